@@ -69,10 +69,10 @@ async def test_a_worker_takes_messages_that_are_no_tasks(app, leveret_worker, au
         await trio.sleep(1)
         for value, kind in (("again", "json"), ("ours", "msgpack"), ("bad", "json"), (7, "json")):
             written = serialization.encode(value, kind)
-            await app._trio_transport.channel.publish(
+            await app._async_transport.channel.publish(
                 written.body, "orders", properties=written.to_properties({}), mandatory=True
             )
-        await app._trio_transport.channel.publish(b"no type", "orders")
+        await app._async_transport.channel.publish(b"no type", "orders")
         await trio.sleep(5)
 
     # What a callback could not handle comes once more.

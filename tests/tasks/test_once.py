@@ -8,7 +8,7 @@ import trio
 
 from leveret.client import connect
 from leveret.tasks import App, Broadcast
-from leveret.tasks.endpoint.trio_transport import declare_bound_queue
+from leveret.tasks.endpoint.async_transport import declare_bound_queue
 from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.routing import Queue
 from leveret.testing.tasks import worker

@@ -95,7 +95,7 @@ async def test_a_result_that_is_forgotten_before_it_is_stored_stays_forgotten(
         result.forget()
         await trio.sleep(10)
 
-        assert [] == await app._trio_transport.channel.read_keys(RESULT_STREAM, result.id)
+        assert [] == await app._async_transport.channel.read_keys(RESULT_STREAM, result.id)
         assert not app.replies.has_final_state(result.id)
 
 

@@ -169,7 +169,7 @@ async def test_a_key_is_free_when_its_caller_died_before_it_called(
     feed, _ = runs_of(app, unique=False)
 
     async with leveret_worker(app):
-        await app._trio_transport.run_operation(
+        await app._async_transport.run_operation(
             acquire_key(key_queue_name(KEY_QUEUE_PREFIX, "feed", "meal"), "of a caller that died")
         )
         begun = trio.current_time()
@@ -187,7 +187,7 @@ async def test_a_task_of_which_the_key_was_taken_over_waits_for_its_turn(
     async with leveret_worker(app):
         first = await app.call_async(feed.s("bob"), countdown=20, unique_key="bob")
         # As when its caller had died before it could say that the task has left.
-        await app._trio_transport.run_operation(
+        await app._async_transport.run_operation(
             release_key(key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob"), first.id)
         )
         await trio.sleep(15)
@@ -204,10 +204,10 @@ async def test_a_mark_that_comes_late_names_nobody(app, leveret_worker, autojump
         await first
         second = await app.call_async(feed.s("bob"), unique_key="bob")
         name = key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob")
-        await app._trio_transport.run_operation(release_key(name, second.id))
-        await app._trio_transport.run_operation(acquire_key(name, second.id))
-        await app._trio_transport.send(marker_batch(name, first.id, 60_000))
-        await app._trio_transport.send(marker_batch(name, second.id, 60_000))
+        await app._async_transport.run_operation(release_key(name, second.id))
+        await app._async_transport.run_operation(acquire_key(name, second.id))
+        await app._async_transport.send(marker_batch(name, first.id, 60_000))
+        await app._async_transport.send(marker_batch(name, second.id, 60_000))
         assert second == await app.call_async(feed.s("bob"), unique_key="bob")
 
 

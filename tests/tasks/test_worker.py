@@ -8,7 +8,7 @@ import trio
 
 from leveret.client import AccessRefused, Message, MessageTooLarge, PreconditionFailed, connect
 from leveret.tasks import App, chord, states
-from leveret.tasks.endpoint.trio_transport import declare_bound_queue
+from leveret.tasks.endpoint.async_transport import declare_bound_queue
 from leveret.tasks.exceptions import (
     Ignore,
     NotRegistered,

@@ -36,7 +36,7 @@ from leveret.tasks import App, signals
 from leveret.tasks.app import INCLUDE_ENV_VARIABLE, URL_ENV_VARIABLES
 from leveret.tasks.app.loader import import_path_of
 from leveret.tasks.beat import Beat
-from leveret.tasks.endpoint.trio_transport import connect_with_retry
+from leveret.tasks.endpoint.async_transport import connect_with_retry
 from leveret.tasks.endpoint.urls import DJANGO_DB, broker_urls, external_backend, results_enabled
 from leveret.tasks.worker import Worker, greenlets
 from leveret.tasks.worker.autoscale import parse_bounds

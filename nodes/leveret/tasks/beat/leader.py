@@ -36,10 +36,10 @@ from leveret.tasks.calls.planner import capturing_batch
 from leveret.tasks.config import clock
 from leveret.tasks.endpoint import unique_keys
 from leveret.tasks.endpoint.async_bridge import run_in_thread
+from leveret.tasks.endpoint.async_transport import is_closed
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.result_cache import TaskMeta, state_message
 from leveret.tasks.endpoint.result_queue import RESULT_STREAM
-from leveret.tasks.endpoint.trio_transport import is_closed
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.routing import Queue
@@ -51,7 +51,7 @@ from .scheduler import ScheduleEntry, Scheduler, Service, evaluate_lazy_argument
 if TYPE_CHECKING:
     from leveret.client import Message
     from leveret.tasks.app import App
-    from leveret.tasks.endpoint.trio_transport import TrioTransport
+    from leveret.tasks.endpoint.async_transport import AsyncTransport
 
 log = logging.getLogger("leveret.tasks.beat")
 
@@ -162,7 +162,7 @@ class Beat:
         """The periodic tasks that this scheduler currently knows."""
         return list(self._entries.values())
 
-    async def run(self, transport: TrioTransport) -> None:
+    async def run(self, transport: AsyncTransport) -> None:
         """Wait to become the active scheduler, then send due tasks until cancelled."""
         lock = Queue(f"celery.beat.{self.app.main or 'default'}")
         await transport.declare(lock)
@@ -178,7 +178,7 @@ class Beat:
                 )
             await trio.sleep(STANDBY_POLL_INTERVAL_S)
 
-    async def _run_while_holding_lock(self, transport: TrioTransport, lock_queue: str) -> None:
+    async def _run_while_holding_lock(self, transport: AsyncTransport, lock_queue: str) -> None:
         """Take the lock by consuming its queue exclusively, and schedule tasks until it is lost."""
         async with (
             transport.connection.channel() as channel,
@@ -192,7 +192,7 @@ class Beat:
                     await message.ack()
             nursery.cancel_scope.cancel()
 
-    async def _serve_as_leader(self, transport: TrioTransport) -> None:
+    async def _serve_as_leader(self, transport: AsyncTransport) -> None:
         """Load the dynamic entries, then send due tasks and apply further changes."""
         if self.service is not None:
             await self._run_custom_scheduler(self.service)
@@ -251,7 +251,7 @@ class Beat:
         self._last_sent[name] = max(self._last_sent.get(name, timestamp), timestamp)
 
     async def _store_last_sent(
-        self, transport: TrioTransport, name: str, sent_at: datetime
+        self, transport: AsyncTransport, name: str, sent_at: datetime
     ) -> None:
         """Store a task's last send time in the broker, at most once per `RESEND_WINDOW`."""
         if sent_at - self._last_sent.get(name, LONG_AGO) < RESEND_WINDOW:
@@ -293,7 +293,7 @@ class Beat:
             self._entry_messages[name] = message
         self._entries_changed.set()
 
-    async def _answer_query(self, transport: TrioTransport, payload: Mapping[str, Any]) -> None:
+    async def _answer_query(self, transport: AsyncTransport, payload: Mapping[str, Any]) -> None:
         """Reply to a query with all entries and their next due times."""
         entries = [
             {
@@ -318,7 +318,7 @@ class Beat:
         registered_task, due = self._next_ticks.get(entry.name, (None, now))
         return due if registered_task is entry else _next_due_after(entry, now)
 
-    async def _run_schedule(self, transport: TrioTransport) -> None:
+    async def _run_schedule(self, transport: AsyncTransport) -> None:
         log.info("beat has started", extra={"entries": len(self.entries)})
         await self._forget_removed_entries()
         deduplicates = transport.connection.guarantee == "exactly once"
@@ -367,7 +367,7 @@ class Beat:
         is_missed = sent is not None and latest >= sent + RESEND_WINDOW
         return latest if is_missed or (deduplicates and latest > now - RESEND_WINDOW) else None
 
-    async def _send_due_ticks(self, transport: TrioTransport, entry: PeriodicEntry) -> None:
+    async def _send_due_ticks(self, transport: AsyncTransport, entry: PeriodicEntry) -> None:
         """Send all ticks of an entry that are due.
 
         Stop early if the entry is changed or removed.
@@ -421,7 +421,7 @@ class Beat:
             capturing_batch.reset(token)
 
     async def _send_tick(
-        self, transport: TrioTransport, entry: PeriodicEntry, due: datetime
+        self, transport: AsyncTransport, entry: PeriodicEntry, due: datetime
     ) -> None:
         """Send one tick, with a sequence number that is the same on all schedulers."""
         sequence = int(due.timestamp() * 1000)

@@ -36,8 +36,8 @@ from leveret.tasks.endpoint.result_store import delete_key, read_stored
 from .planner import CHORD_QUEUE_PREFIX, MULTI_PART_HEADER
 
 if TYPE_CHECKING:
+    from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.endpoint.blocking_transport import BlockingTransport
-    from leveret.tasks.endpoint.trio_transport import TrioTransport
 
 CHORD_STREAM: Final = "celery.chords"
 """The stream with the layout of each chord that Celery has started. Its key is the group's ID."""
@@ -134,7 +134,7 @@ def _nest(ids: list[Any], values: Mapping[Any, Any]) -> list[Any]:
 class ChordQueue:
     """The queue of one chord. Its methods return operations for `transport`."""
 
-    transport: BlockingTransport | TrioTransport
+    transport: BlockingTransport | AsyncTransport
     group_id: str
 
     @property

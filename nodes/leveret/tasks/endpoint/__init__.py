@@ -1,7 +1,7 @@
 """An app's connections to the broker, and the results that come back to its process.
 
 `Endpoint` is the entry point. Calls use `blocking_transport`, and inside `app.open()` they use
-`trio_transport`. Both share the logic in `operations` and `publish_planner`. Results arrive through
+`async_transport`. Both share the logic in `operations` and `publish_planner`. Results arrive through
 a `result_queue`, and are cached in `result_cache`.
 """
 

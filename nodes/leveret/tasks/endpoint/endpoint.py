@@ -22,13 +22,13 @@ from leveret.tasks.protocol.ids import is_celery_address, process_tag
 from leveret.tasks.routing import Routes
 
 from .async_bridge import run_in_thread
+from .async_transport import AsyncTransport
 from .batch import OutgoingBatch
 from .blocking_transport import BlockingTransport
 from .direct_reply import result_store_wait_s
 from .result_cache import TIMESTAMP_HEADER, ResultCache, TaskMeta, state_message
 from .result_queue import DELETE_HEADER, RESULT_STREAM, ResultQueue, choose_result_queue
 from .result_store import delete_result, start_index, watch_states
-from .trio_transport import TrioTransport
 from .urls import add_url_parameters, broker_urls, is_shared_with_celery, results_enabled
 
 if TYPE_CHECKING:
@@ -38,12 +38,12 @@ if TYPE_CHECKING:
     from leveret.client.core.message import BaseMessage
     from leveret.tasks.config.configuration import Configuration
 
+    from .async_transport import Connect
     from .operations import KeyOperation
-    from .trio_transport import Connect
 
 log = logging.getLogger("leveret.tasks.endpoint")
 
-_own_transport: Final[ContextVar[TrioTransport | None]] = ContextVar("own_transport", default=None)
+_own_transport: Final[ContextVar[AsyncTransport | None]] = ContextVar("own_transport", default=None)
 """The transport of the `open` block that the current code has entered last."""
 
 
@@ -68,7 +68,7 @@ class Endpoint:
         self.replies = ResultCache()
         self._routes: Routes | None = None
         self._blocking_transport: BlockingTransport | None = None
-        self._open_transports: dict[TrioTransport, tuple[int, ResultQueue] | None] = {}
+        self._open_transports: dict[AsyncTransport, tuple[int, ResultQueue] | None] = {}
         """The transport of each `open` block, with the process and queue of its results."""
         self._lock = threading.RLock()
         """Guards lazy setup, because several threads may make the first call at once."""
@@ -143,7 +143,7 @@ class Endpoint:
     @asynccontextmanager
     async def open(
         self, *, name: str = "", connect_to: Connect = connect
-    ) -> AsyncGenerator[TrioTransport]:
+    ) -> AsyncGenerator[AsyncTransport]:
         """Send tasks from the program's own trio or asyncio loop, during an `async with` block.
 
         Outside such a block, a background thread sends them. `connect_to` replaces
@@ -165,13 +165,13 @@ class Endpoint:
     @asynccontextmanager
     async def _open_transport(
         self, name: str, connect_to: Connect
-    ) -> AsyncGenerator[TrioTransport]:
+    ) -> AsyncGenerator[AsyncTransport]:
         urls = self.broker_urls(self.conf.broker_write_url)
         async with (
             connect_to(urls, name=name or self.main or "tasks") as connection,
             connection.channel() as channel,
         ):
-            transport = TrioTransport(connection, channel)
+            transport = AsyncTransport(connection, channel)
             async with transport.background:
                 results = await self._start_results(transport) if self.has_results else None
                 self._open_transports[transport] = results
@@ -184,7 +184,7 @@ class Endpoint:
                     del self._open_transports[transport]
 
     @property
-    def _trio_transport(self) -> TrioTransport | None:
+    def _async_transport(self) -> AsyncTransport | None:
         """The transport of the caller's own `open` block, or else of the newest one.
 
         Blocks may overlap and end in any order, for example if each web request has one.
@@ -194,7 +194,7 @@ class Endpoint:
         transports = list(self._open_transports)  # a copy, because other threads may change it
         return transports[-1] if transports else None
 
-    async def _start_results(self, transport: TrioTransport) -> tuple[int, ResultQueue]:
+    async def _start_results(self, transport: AsyncTransport) -> tuple[int, ResultQueue]:
         def on_lost(error: Exception) -> None:
             if self._open_transports.get(transport) is not None:
                 self._open_transports[transport] = None
@@ -241,7 +241,7 @@ class Endpoint:
 
     def _consumed_result_queue(self) -> ResultQueue | None:
         """Return the queue from which the caller's results are already being received."""
-        transport = self._trio_transport
+        transport = self._async_transport
         own = None if transport is None else self._open_transports.get(transport)
         for current in (own, self._result_queue):
             if current is not None and current[0] == os.getpid():
@@ -282,7 +282,7 @@ class Endpoint:
 
     async def _watch_result(self, task_id: str) -> None:
         """Read a task's states until it has finished, if the connection of `open` can do so."""
-        transport = self._trio_transport
+        transport = self._async_transport
         if transport is None or self.reply_to() != RESULT_STREAM:
             return
 
@@ -346,7 +346,7 @@ class Endpoint:
         if self.reply_to() == RESULT_STREAM:
             may_be_late = self.replies.has_final_state(task_id) and result_store_wait_s(task_id) > 0
             steps = partial(delete_result, task_id, may_be_late=may_be_late)
-            transport = self._trio_transport
+            transport = self._async_transport
             if transport is None:
                 self.link.run_on_idle_channel(partial(steps, has_index=self.link.has_stream_index))
             elif transport.background.is_in_loop_thread:
@@ -367,7 +367,7 @@ class Endpoint:
         Raises:
             OperationalError: the broker didn't confirm them in time.
         """
-        transport = self._trio_transport
+        transport = self._async_transport
         if transport is None or transport.background.is_in_loop_thread:
             self.link.send(batch)
         else:
@@ -376,7 +376,7 @@ class Endpoint:
 
     async def _send_async(self, batch: OutgoingBatch) -> None:
         """Publish messages from trio or asyncio code, and wait until the broker has them."""
-        transport = self._trio_transport
+        transport = self._async_transport
         if transport is None:
             await self.link.send_async(batch)
         else:
@@ -385,7 +385,7 @@ class Endpoint:
 
     def _run_operation(self, steps: KeyOperation) -> str | None:
         """Run a multi-step broker operation, and return its result."""
-        transport = self._trio_transport
+        transport = self._async_transport
         if transport is None or transport.background.is_in_loop_thread:
             return self.link.run_operation(steps)
         run = partial(transport.run_operation_with_timeout, steps, self.conf.task_publish_timeout)
@@ -393,7 +393,7 @@ class Endpoint:
 
     async def _run_operation_async(self, steps: KeyOperation) -> str | None:
         """Run a multi-step broker operation from trio or asyncio code, and return its result."""
-        transport = self._trio_transport
+        transport = self._async_transport
         if transport is None:
             return await run_in_thread(partial(self.link.run_operation, steps))
         run = partial(transport.run_operation_with_timeout, steps, self.conf.task_publish_timeout)

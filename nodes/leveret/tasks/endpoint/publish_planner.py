@@ -1,6 +1,6 @@
 """Decides what to declare before publishing a batch, and retries if a queue was deleted.
 
-There is no I/O here, so the transports for threads and for trio follow the same rules.
+There is no I/O here, so the blocking and the async transport follow the same rules.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ import trio
 from leveret.client import AlreadySettled, ChannelClosed
 from leveret.tasks.bootsteps import Blueprint, ConsumerStep, Delivery
 from leveret.tasks.compat.worker_internals import check_worker_internals
-from leveret.tasks.endpoint.trio_transport import declare_bound_queue
+from leveret.tasks.endpoint.async_transport import declare_bound_queue
 from leveret.tasks.exceptions import ContentDisallowed, InvalidTaskError
 from leveret.tasks.protocol import serialization
 

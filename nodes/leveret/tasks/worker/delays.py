@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from leveret.client import ClientError, Message
 from leveret.tasks.calls.message_groups import GROUP_FIRST_HEADER
-from leveret.tasks.endpoint.trio_transport import TrioTransport
+from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.protocol.message import Request
@@ -52,7 +52,7 @@ def overflow_delay_s(delivery: Message) -> float:
 
 
 async def postpone(
-    transport: TrioTransport, request: Request, delivery: Message, queue: str, delay_s: float
+    transport: AsyncTransport, request: Request, delivery: Message, queue: str, delay_s: float
 ) -> bool:
     """Republish a message with a broker delay of `delay_s`, and acknowledge the original.
 

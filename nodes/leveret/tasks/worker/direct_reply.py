@@ -26,8 +26,8 @@ from leveret.tasks.execution.runner import TaskOutcome, exception_to_dict
 
 if TYPE_CHECKING:
     from leveret.client import Channel
+    from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.endpoint.batch import OutgoingMessage
-    from leveret.tasks.endpoint.trio_transport import TrioTransport
     from leveret.tasks.protocol.message import Request
 
     from .crash_journal import CrashJournal
@@ -52,7 +52,7 @@ class DirectReplySender:
 
     def __init__(
         self,
-        transport: TrioTransport,
+        transport: AsyncTransport,
         registry: RequestTracker,
         prefetch: AdaptivePrefetch,
         nursery: trio.Nursery,

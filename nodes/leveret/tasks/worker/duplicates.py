@@ -17,10 +17,10 @@ from uuid import UUID
 import trio
 
 from leveret.tasks.endpoint import Endpoint
+from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.operations import Operation
 from leveret.tasks.endpoint.result_queue import FINISHED_ATTEMPT_HEADER, RESULT_STREAM
 from leveret.tasks.endpoint.result_store import StoredMessages, await_earlier_results, read_stored
-from leveret.tasks.endpoint.trio_transport import TrioTransport
 from leveret.tasks.protocol.message import Request
 
 from .batched_lookup import BatchedLookup
@@ -53,7 +53,7 @@ def is_generated_id(id_: str) -> bool:
 class DuplicateFilter:
     """Tracks which task attempts have finished."""
 
-    def __init__(self, app: Endpoint, transport: TrioTransport) -> None:
+    def __init__(self, app: Endpoint, transport: AsyncTransport) -> None:
         self._app = app
         self._transport = transport
         self._finished_attempts: OrderedDict[str, int] = OrderedDict()

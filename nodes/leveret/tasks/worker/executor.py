@@ -18,7 +18,7 @@ from leveret.client import AlreadySettled, ClientError, ConnectionClosed, Messag
 from leveret.tasks import signals, states
 from leveret.tasks.app import App, trace
 from leveret.tasks.config import clock
-from leveret.tasks.endpoint.trio_transport import TrioTransport
+from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.exceptions import (
     InvalidTaskError,
@@ -78,7 +78,7 @@ class TaskExecutor:
     def __init__(
         self,
         app: App,
-        transport: TrioTransport,
+        transport: AsyncTransport,
         *,
         pools: ExecutionPools,
         prefetch: AdaptivePrefetch,

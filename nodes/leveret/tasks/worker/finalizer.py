@@ -73,7 +73,7 @@ if TYPE_CHECKING:
 
     from leveret.client import Properties
     from leveret.tasks.app import App
-    from leveret.tasks.endpoint.trio_transport import TrioTransport
+    from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
 
@@ -105,7 +105,7 @@ class TaskFinalizer:
     def __init__(
         self,
         app: App,
-        transport: TrioTransport,
+        transport: AsyncTransport,
         events: EventSender,
         held_messages: HeldMessages,
         direct_replies: DirectReplySender,

@@ -24,7 +24,7 @@ from .duplicates import attempt_key, is_generated_id
 
 if TYPE_CHECKING:
     from leveret.client import Channel
-    from leveret.tasks.endpoint.trio_transport import TrioTransport
+    from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.protocol.message import Request
 
     from .held_messages import HeldMessages
@@ -49,7 +49,7 @@ _FINISHED_PREFIX: Final = "ended."
 class Leases:
     """Maintains this worker's leases, and checks those of other workers."""
 
-    def __init__(self, transport: TrioTransport, registry: RequestTracker) -> None:
+    def __init__(self, transport: AsyncTransport, registry: RequestTracker) -> None:
         self._transport = transport
         self._registry = registry
         self._lease_queue = ""

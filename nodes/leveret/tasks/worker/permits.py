@@ -48,8 +48,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from leveret.client import Deliveries, Guarantee, Message
+    from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.endpoint.operations import KeyOperation
-    from leveret.tasks.endpoint.trio_transport import TrioTransport
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
 
@@ -206,7 +206,7 @@ class ClusterLimiter:
 
     def __init__(
         self,
-        transport: TrioTransport,
+        transport: AsyncTransport,
         held_messages: HeldMessages,
         nursery: trio.Nursery,
         slots: trio.CapacityLimiter,

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from leveret.client import Channel, ClientError, Properties, connect
 from leveret.tasks.control import REVOCATION_STREAM, STAMPS_HEADER
-from leveret.tasks.endpoint.trio_transport import TrioTransport
+from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol.message import Request
 
 from .batched_lookup import BatchedLookup
@@ -144,7 +144,7 @@ class PoisonTaskGuard:
     It also reports such tasks to the other workers.
     """
 
-    def __init__(self, transport: TrioTransport, crash_counts: CrashCounts) -> None:
+    def __init__(self, transport: AsyncTransport, crash_counts: CrashCounts) -> None:
         self._transport = transport
         self._crash_counts = crash_counts
         self._rerun_reports = BatchedLookup(self._publish_reruns)

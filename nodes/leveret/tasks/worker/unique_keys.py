@@ -14,7 +14,7 @@ import trio
 from leveret.client import ClientError, ConnectionClosed
 from leveret.tasks import states
 from leveret.tasks.config import clock
-from leveret.tasks.endpoint.trio_transport import TrioTransport
+from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.unique_keys import (
     KEY_HEADER,
     KEY_TTL_HEADER,
@@ -43,7 +43,7 @@ class UniqueKeyManager:
     """Verifies, renews and releases the keys of the unique tasks in one worker."""
 
     def __init__(
-        self, transport: TrioTransport, held_messages: HeldMessages, nursery: trio.Nursery
+        self, transport: AsyncTransport, held_messages: HeldMessages, nursery: trio.Nursery
     ) -> None:
         self._transport = transport
         self._held_messages = held_messages

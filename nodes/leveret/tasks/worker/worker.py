@@ -27,8 +27,8 @@ from leveret.tasks.app import App
 from leveret.tasks.beat import Beat
 from leveret.tasks.calls.message_groups import check_broker_keeps_order
 from leveret.tasks.config.rates import parse_rate
-from leveret.tasks.endpoint.trio_transport import (
-    TrioTransport,
+from leveret.tasks.endpoint.async_transport import (
+    AsyncTransport,
     connect_with_retry,
     declare_bound_queue,
     is_closed,
@@ -302,7 +302,7 @@ class Worker(WorkerState):
             signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
         signals.worker_shutdown.send(self)
 
-    async def _check_ordering(self, transport: TrioTransport) -> None:
+    async def _check_ordering(self, transport: AsyncTransport) -> None:
         """Raise ImproperlyConfigured if the broker would ignore an `ordered_by`."""
         names = [name for name, task in self.app.tasks.items() if task.ordered_by]
         names += [name for name, workflow in self.app.workflows.items() if workflow.ordered_by]
@@ -317,7 +317,7 @@ class Worker(WorkerState):
             else:
                 return
 
-    async def _serve_workflows(self, transport: TrioTransport) -> None:
+    async def _serve_workflows(self, transport: AsyncTransport) -> None:
         """Execute workflow runs until the worker stops. Their steps have their own threads."""
         async with trio.open_nursery() as nursery:
             slots, limit = (
@@ -350,7 +350,7 @@ class Worker(WorkerState):
 
     @asynccontextmanager
     async def _run_bootsteps(
-        self, steps: BootstepRunner, transport: TrioTransport, background: trio.Nursery
+        self, steps: BootstepRunner, transport: AsyncTransport, background: trio.Nursery
     ) -> AsyncGenerator[None]:
         """Start the bootsteps and their consumers, and stop the steps on exit."""
         try:
@@ -385,7 +385,7 @@ class Worker(WorkerState):
 
     async def _consume_queues(
         self,
-        transport: TrioTransport,
+        transport: AsyncTransport,
         channel: Channel,
         executor: TaskExecutor,
         task_nursery: trio.Nursery,

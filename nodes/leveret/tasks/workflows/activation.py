@@ -24,8 +24,8 @@ from leveret.client import ClientError
 from leveret.histories import records
 from leveret.histories.records import Record
 from leveret.tasks import states
+from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.result_cache import TaskMeta
-from leveret.tasks.endpoint.trio_transport import TrioTransport
 from leveret.tasks.exceptions import WorkerLostError
 from leveret.tasks.runtime.validation import convert_arguments
 
@@ -68,7 +68,7 @@ _PROGRESS_RECORD_KINDS: Final = frozenset(
 class WorkflowWorkerContext:
     """The services that a worker provides to the workflow runs that it executes."""
 
-    transport: TrioTransport
+    transport: AsyncTransport
     in_thread: ThreadRunner
     stop: trio.Event
     """An event that is set when the worker stops. No new step begins after that."""

@@ -12,7 +12,7 @@ from leveret.client import Message, MessageTooLarge, NotFound
 from leveret.client.errors import is_transient
 from leveret.histories import records
 from leveret.histories.records import Record
-from leveret.tasks.endpoint.trio_transport import TrioTransport
+from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.routing import Queue
 
@@ -37,7 +37,7 @@ class SignalSource(NamedTuple):
 
 
 async def forward_as_signals(
-    source: SignalSource, serializer: str, transport: TrioTransport, stop: trio.Event
+    source: SignalSource, serializer: str, transport: AsyncTransport, stop: trio.Event
 ) -> None:
     """Turn messages into signals, in their order, until the worker stops."""
     async with (
@@ -58,7 +58,7 @@ async def forward_as_signals(
 
 
 async def _forward_message(
-    message: Message, source: SignalSource, serializer: str, transport: TrioTransport
+    message: Message, source: SignalSource, serializer: str, transport: AsyncTransport
 ) -> None:
     problem: Exception | None = None
     try:

@@ -14,7 +14,7 @@ from leveret.client import AccessRefused, ClientError, Message, NotFound
 from leveret.client.errors import is_transient
 from leveret.histories import records
 from leveret.histories.history import History
-from leveret.tasks.endpoint.trio_transport import TrioTransport, is_closed
+from leveret.tasks.endpoint.async_transport import AsyncTransport, is_closed
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.routing import Queue
 
@@ -59,7 +59,7 @@ Its publisher may be reconnecting. After the last delay, the record counts as ne
 
 async def serve_workflows(
     workflows: Iterable[Workflow[..., Any]],
-    transport: TrioTransport,
+    transport: AsyncTransport,
     *,
     in_thread: ThreadRunner,
     stop: trio.Event,
@@ -86,7 +86,10 @@ async def serve_workflows(
 
 
 async def _keep_consuming(
-    transport: TrioTransport, stop: trio.Event, queue: Queue, consume: Callable[[], Awaitable[None]]
+    transport: AsyncTransport,
+    stop: trio.Event,
+    queue: Queue,
+    consume: Callable[[], Awaitable[None]],
 ) -> None:
     while not stop.is_set() and not is_closed(transport.connection):
         try:
@@ -107,7 +110,7 @@ class WakeupConsumer:
     def __init__(
         self,
         workflow: Workflow[..., Any],
-        transport: TrioTransport,
+        transport: AsyncTransport,
         in_thread: ThreadRunner,
         stop: trio.Event,
     ) -> None:

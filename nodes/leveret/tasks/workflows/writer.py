@@ -10,11 +10,11 @@ from leveret.histories import records
 from leveret.histories.records import Record
 from leveret.tasks import states
 from leveret.tasks.control import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
+from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.operations import KeyOperation
 from leveret.tasks.endpoint.result_cache import ABORTED, TASK_NAME_HEADER, TaskMeta, state_message
 from leveret.tasks.endpoint.result_queue import RESULT_STREAM
-from leveret.tasks.endpoint.trio_transport import TrioTransport
 from leveret.tasks.execution.step_errors import step_error_to_dict
 from leveret.tasks.routing import Queue
 from leveret.tasks.signature import SignatureApp
@@ -45,7 +45,7 @@ def child_cancel_id(key: str, name: str = "") -> str:
     return f"{key}/{name or 'cancel'}"
 
 
-async def publish_confirmed(transport: TrioTransport, *outgoing: OutgoingMessage) -> None:
+async def publish_confirmed(transport: AsyncTransport, *outgoing: OutgoingMessage) -> None:
     """Publish messages, and wait until the broker has stored them."""
     batch = OutgoingBatch()
     batch.messages += outgoing
@@ -55,7 +55,7 @@ async def publish_confirmed(transport: TrioTransport, *outgoing: OutgoingMessage
 class RunWriter:
     """Publishes the messages of one run. `run` is the name of its history queue."""
 
-    def __init__(self, app: SignatureApp, transport: TrioTransport, run: str) -> None:
+    def __init__(self, app: SignatureApp, transport: AsyncTransport, run: str) -> None:
         self.app = app
         self.run = run
         self._transport = transport

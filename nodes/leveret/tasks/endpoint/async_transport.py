@@ -135,7 +135,7 @@ def connect_with_retry(
     return connect_retrying
 
 
-class TrioTransport:
+class AsyncTransport:
     """An async connection, with a channel for publishing and a record of declared queues."""
 
     def __init__(self, connection: Connection, channel: Channel) -> None:
