@@ -180,10 +180,10 @@ async def test_very_many_tasks_leave_by_lots(app, leveret_worker, monkeypatch):
     lots = []
     publish_all = Channel.publish_all
 
-    async def counted(self, messages):
+    async def counted(self, messages, **options):
         messages = list(messages)
         lots.append(len(messages))
-        return await publish_all(self, messages)
+        return await publish_all(self, messages, **options)
 
     monkeypatch.setattr(Channel, "publish_all", counted)
     monkeypatch.setattr("leveret.tasks.endpoint.batch.CHUNK_MESSAGES_MAX", 10)

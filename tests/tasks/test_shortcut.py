@@ -36,10 +36,10 @@ def told(monkeypatch):
             told.append("caller")
         await publish(self, body, routing_key, **options)
 
-    async def note_all(self, messages):
+    async def note_all(self, messages, **options):
         messages = list(messages)
         told.extend("stream" for _, key, _, _, _ in messages if key == RESULT_STREAM)
-        return await publish_all(self, messages)
+        return await publish_all(self, messages, **options)
 
     monkeypatch.setattr(Channel, "publish", note)
     monkeypatch.setattr(Channel, "publish_all", note_all)

@@ -218,12 +218,19 @@ class Channel(ChannelDeclarations):
         return self._connection._send_now(core, frames)
 
     async def publish_all(
-        self, messages: Iterable[tuple[str, str, Properties, bytes, bool]]
+        self,
+        messages: Iterable[tuple[str, str, Properties, bytes, bool]],
+        *,
+        declare: Mapping[str, Mapping[str, Value]] | None = None,
     ) -> list[ClientError | None]:
         """Publish several messages in order, and wait for all their confirms.
 
         Each message is a tuple of exchange, routing key, properties, body and the flag `mandatory`.
         The result has an item for each: None, or the error that `publish` would raise.
+
+        - `declare`: the arguments of durable queues, by name. Such a queue is declared right before
+          a message with that routing key, which saves a round trip. The message can then also fail
+          with the errors of `declare_queue`.
 
         Raises:
             Misuse: the channel has no confirms.
@@ -255,6 +262,7 @@ class Channel(ChannelDeclarations):
                 header_template(properties).encode(len(body)),
                 body,
                 mandatory=mandatory,
+                declare=declare.get(routing_key) if declare else None,
             )
             for exchange, routing_key, properties, body, mandatory in messages
         ]

@@ -158,11 +158,11 @@ def dying_at_each_write(is_new: Callable[[str], bool], die: Callable[[], Awaitab
             key, properties, lambda: publish(channel, body, key, properties=properties, **options)
         )
 
-    async def several(channel, messages):
+    async def several(channel, messages, **options):
         messages = list(messages)
         if not messages:
             return []
-        return await around(*messages[0][1:3], lambda: publish_all(channel, messages))
+        return await around(*messages[0][1:3], lambda: publish_all(channel, messages, **options))
 
     with (
         patch.object(Channel, "publish", one),

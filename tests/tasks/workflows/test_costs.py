@@ -6,8 +6,7 @@ from collections import Counter
 import pytest
 import trio
 
-from leveret.amqp import spec
-from leveret.client import Channel, connect
+from leveret.client import Channel
 from leveret.tasks.workflows import wakeup_consumer
 from leveret.tasks.workflows.activation import WorkflowActivation
 
@@ -70,22 +69,15 @@ async def test_runs_that_are_woken_in_quick_succession_begin_together(
     assert max(waits) <= wakeup_consumer.BATCH_WAIT_MAX_S + 0.006
 
 
-async def test_one_disk_sync_stores_a_new_run_with_its_queue(short, leveret_broker, autojump_clock):
-    disk, counts = leveret_broker._nodes[1].disk, []
-    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
-        await channel.declare_queue(f"workflow.{short.name}", durable=True)
-        for number in range(10):
+async def test_one_disk_sync_stores_a_new_run_with_its_queue(
+    app, short, leveret_broker, autojump_clock
+):
+    app.conf.broker_url, disk, counts = leveret_broker.url, leveret_broker._nodes[1].disk, []
+    async with app.open():
+        for _ in range(11):
             await trio.sleep(0.01)
-            start, before = short.start_message("s", str(number), ((), {}), None), disk.sync_count
-            declaration = spec.QueueDeclare(
-                queue=start.routing_key, durable=True, nowait=True, arguments=dict(start.declare)
-            )
-            header = start.properties.encode(len(start.body))
-            await channel._loop.wait_for(
-                channel._core.publish(
-                    "", start.routing_key, header, start.body, mandatory=True, declare=declaration
-                )
-            )
+            before = disk.sync_count
+            await short.send()
             counts.append(disk.sync_count - before)
 
     assert statistics.median(counts) == 1

@@ -13,7 +13,7 @@ from datetime import datetime
 from functools import partial
 from typing import Self
 
-from leveret.amqp import Properties, spec
+from leveret.amqp import Properties
 from leveret.amqp.fields import Value
 from leveret.client import tracing
 from leveret.client.base_connection import CLOSE_TIMEOUT_S
@@ -192,11 +192,6 @@ class Channel(ChannelDeclarations):
             )
         data, properties = encode_payload(body, properties, headers)
         header = header_template(properties).encode(len(data))
-        declaration = None
-        if declare is not None:
-            declaration = spec.QueueDeclare(
-                queue=routing_key, durable=True, nowait=True, arguments=dict(declare)
-            )
 
         def on_confirm(pending: Outcome[None]) -> None:
             try:
@@ -212,7 +207,7 @@ class Channel(ChannelDeclarations):
         with connection._lock:
             with connection.together():
                 pending = self._core.publish(
-                    exchange, routing_key, header, data, mandatory=mandatory, declare=declaration
+                    exchange, routing_key, header, data, mandatory=mandatory, declare=declare
                 )
             # The future is created after sending, to reduce latency.
             future: Future[None] = Future()

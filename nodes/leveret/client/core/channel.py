@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Final
 
 from leveret.amqp import Method, Properties, spec
 from leveret.amqp.events import Ack, ContentReceived
-from leveret.amqp.fields import Table, encode_shortstr
+from leveret.amqp.fields import Table, Value, encode_shortstr
 from leveret.amqp.frames import encode_content
 from leveret.client.errors import (
     ChannelClosed,
@@ -336,12 +336,12 @@ class ChannelCore:
         body: bytes,
         *,
         mandatory: bool,
-        declare: spec.QueueDeclare | None = None,
+        declare: Mapping[str, Value] | None = None,
     ) -> PendingPublish:
         """Publish a message. Without confirms, the outcome is complete at once.
 
-        declare: a queue declaration to send first. It gets no reply of its own; the message's
-            confirm shows that it succeeded.
+        declare: first declare the durable queue `routing_key` with these arguments. This gets no
+            reply of its own; the message's confirm shows that it succeeded.
 
         Raises:
             MessageTooLarge: the body exceeds the broker's limit.
@@ -361,9 +361,11 @@ class ChannelCore:
         self.confirm_window.check_encodable(pending)
         if declare is not None:
             assert isinstance(pending, DeclaringPublish)
-            pending.declaration = declare
+            pending.declaration = spec.QueueDeclare(
+                queue=routing_key, durable=True, nowait=True, arguments=dict(declare)
+            )
             if self.settlements.is_channel_open:
-                self._wire.write(self.number, declare)
+                self._wire.write(self.number, pending.declaration)
         self.published_count += 1
         if self.confirms:
             # This is `is_channel_open`, inlined because it runs for every message.

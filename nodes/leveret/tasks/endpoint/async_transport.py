@@ -268,15 +268,12 @@ class AsyncTransport:
     async def _publish(
         self, messages: Sequence[OutgoingMessage], channel: Channel
     ) -> list[ClientError | None]:
-        for one in messages:
-            if one.declare is not None:
-                declare_queue = partial(
-                    self.channel.declare_queue, one.routing_key, arguments=one.declare
-                )
-                (await retry_until_quorum(self.connection, declare_queue)).forget()
         return await channel.publish_all(
-            (one.exchange, one.routing_key, one.properties, one.body, is_mandatory(one))
-            for one in messages
+            (
+                (one.exchange, one.routing_key, one.properties, one.body, is_mandatory(one))
+                for one in messages
+            ),
+            declare={one.routing_key: one.declare for one in messages if one.declare is not None},
         )
 
     async def consume_results(

@@ -297,22 +297,27 @@ class Request:
         values = dict(zip(_FIELD_NAMES, _field_values(self), strict=True), **changes)
         return type(self)(**values)
 
-    def to_values(self) -> tuple[Any, ...]:
+    def to_values(self) -> tuple[Any, Any]:
         """Return the fields that another process needs, in a form that is quick to pickle."""
-        values: tuple[Any, ...] = _portable_values(self)
-        return values
+        properties = self.message_properties
+        # The encoded header is quicker still, and most tasks never read it.
+        return _portable_values(self), getattr(properties, "_header", properties)
 
     @classmethod
     def from_values(cls, values: Sequence[Any]) -> Self:
         """Return the request whose `to_values` these are."""
-        request = cls.__new__(cls)
-        vars(request).update(zip(_PORTABLE_NAMES, values, strict=True))
+        request, (portable, properties) = cls.__new__(cls), values
+        vars(request).update(zip(_PORTABLE_NAMES, portable, strict=True))
+        is_encoded = isinstance(properties, bytes)
+        request.message_properties = Properties.decode(properties) if is_encoded else properties
         return request
 
 
 _FIELD_NAMES: Final = tuple(one.name for one in fields(Request))
 _field_values: Final = attrgetter(*_FIELD_NAMES)
-_PORTABLE_NAMES: Final = tuple(name for name in _FIELD_NAMES if name != "report_state")
+_PORTABLE_NAMES: Final = tuple(
+    name for name in _FIELD_NAMES if name not in {"report_state", "message_properties"}
+)
 _portable_values: Final = attrgetter(*_PORTABLE_NAMES)
 
 
