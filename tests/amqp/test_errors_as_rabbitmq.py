@@ -419,9 +419,9 @@ def test_a_peer_that_sends_ahead_without_end_before_login_is_cut_off() -> None:
 def test_a_large_frame_before_login_is_refused() -> None:
     server = server_at("starting")
 
-    events = server.receive_data(b"\x01\0\0" + (4097).to_bytes(4, "big") + b"\0")
+    events = server.receive_data(b"\x01\0\0" + (16_385).to_bytes(4, "big") + b"\0")
 
-    text = "FRAME_ERROR - type 1, all octets = <<>>: {frame_too_large,4097,4088}"
+    text = "FRAME_ERROR - type 1, all octets = <<>>: {frame_too_large,16385,4088}"
     assert ("connection", 501, text, 0, 0) == failure(events)
 
 

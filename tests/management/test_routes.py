@@ -431,7 +431,11 @@ async def test_only_the_listed_paths_are_served_beside_the_routes(autojump_clock
 
     others = {one.path for one in router.routes} - {route.split()[1] for route in ROWS}
     # Login sessions, live updates, WebSocket upgrades, unknown paths, and the page's files.
-    assert {"/api/login", "/api/events", "/ws", "/api/{rest:path}", ""} == others
+    expected = {"/api/login", "/api/events", "/ws", "/api/{rest:path}", ""}
+    # The page's single sign-on.
+    steps = ("methods", "oauth2", "oauth2/code", "oauth2/refresh")
+    expected |= {"/js/oidc-oauth/login-callback.html", *(f"/api/login/{one}" for one in steps)}
+    assert expected == others
 
 
 async def test_each_route_runs_the_operation_that_describes_it(autojump_clock, monkeypatch) -> None:

@@ -43,7 +43,7 @@ def shown(config, name):
             "node.loopback_users",
             "guest, ada",
         ),
-        ("auth_backends.1 = ldap", "node.loopback_users", "guest"),
+        ("auth_backends.1 = ldap\nauth_ldap.servers.1 = a", "node.loopback_users", "guest"),
         ("default_pass = secret", "node.anonymous_user", ""),
         ("mqtt.allow_anonymous = false", "node.anonymous_user", ""),
         ("default_user = ada\nload_definitions = HERE/definitions.json", "node.default_user", ""),
@@ -88,7 +88,7 @@ def test_a_first_user_with_a_secret_file_turns_anonymous_logins_off(tmp_path):
 def test_everything_without_effect_is_named_but_no_secret(container, tmp_path):
     (tmp_path / "enabled_plugins").write_text("[rabbitmq_shovel, rabbitmq_sharding]. % both")
     (tmp_path / "advanced.config").write_text("[].")
-    keys = ["ssl_options.crl_check", "auth_ldap.dn_lookup_bind.password", "channel_max_per_node"]
+    keys = ["ssl_options.crl_check", "auth_ldap", "channel_max_per_node"]
 
     config = container("\n".join(f"{key} = hush" for key in keys), RABBITMQ_ERLANG_COOKIE="hush")
 

@@ -4,7 +4,7 @@
 FROM python:3.13 AS build
 COPY . /source
 RUN python -m venv --without-pip /opt/leveret \
-    && pip --python /opt/leveret install --no-cache-dir /source \
+    && pip --python /opt/leveret install --no-cache-dir "/source[ldap,oauth2]" \
     # A quarter of it is sources that the package of pcre2 brings along.
     && rm -r /opt/leveret/src /opt/leveret/share
 

@@ -34,6 +34,8 @@ from leveret.amqp.states import (
     Role,
 )
 
+LOGIN_PAYLOAD_MAX: Final = 16_384
+"""The limit for a frame before tuning. It exceeds the specification's, to make room for a token."""
 FRAME_MAX_INITIAL: Final = 4096
 """The maximum frame size until tune-ok, in bytes. This is frame-min-size in the specification,
 4.2.3."""
@@ -92,7 +94,7 @@ class ProtocolStateMachine:
         self._ignores_input = False
         """Whether all further input is discarded, after a framing error or once the connection is
         closed."""
-        self._payload_max = FRAME_MAX_INITIAL
+        self._payload_max = LOGIN_PAYLOAD_MAX
 
     @property
     def is_waiting_for_us(self) -> bool:

@@ -1,20 +1,31 @@
 """Authentication of users, and authorization of their access to resources.
 
-Every check uses the catalog's applied model, so a change takes effect as soon as this node has
-applied it. The caches only save hashing and compiling. The error texts are RabbitMQ's, because
-clients' test suites match on them.
+Checks of the catalog's users read its applied model, so a change takes effect as soon as this node
+has applied it. The caches only save hashing and compiling. Other users come from a chain of back
+ends; see `outside_users.py`. The error texts are RabbitMQ's, because clients' test suites match on
+them.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+import unicodedata
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import ClassVar, Final, Literal, Protocol, TypeVar
 
 import trio
 
+from leveret.broker.outside_users import (
+    ChainLink,
+    LoginAttempt,
+    OutsideUser,
+    Question,
+    Subject,
+    name_of,
+)
 from leveret.broker.passwords import (
     SALT_BYTES,
     PasswordHasher,
@@ -34,6 +45,9 @@ from .password_checks import CONCURRENT_HASHES_MAX, PasswordChecker
 K = TypeVar("K")
 P = TypeVar("P")
 T = TypeVar("T")
+
+Account = User | OutsideUser
+"""The result of a login."""
 
 AccessRight = Literal["configure", "write", "read"]
 TopicAccessRight = Literal["write", "read"]
@@ -57,6 +71,9 @@ REHASH_WAITING_MAX: Final = 20
 
 CLIENT_ID_PLACEHOLDER: Final = "{client_id}"
 """The placeholder for the MQTT client's ID in the pattern of a topic permission."""
+
+
+INTERNAL_ONLY: Final = (ChainLink(None, None),)
 
 
 class ThreadRunner(Protocol):
@@ -103,6 +120,19 @@ class ResourceRefused(AccessError):
     reply_code = 403
 
 
+class AnswerMissing(ResourceRefused):
+    """The user's back end hasn't answered `question` yet. Until it does, the answer is no."""
+
+    def __init__(self, text: str, question: Question) -> None:
+        super().__init__(text)
+        self.question = question
+
+
+def subject_of(account: Account) -> Subject:
+    """Return whose permissions apply to a user who has logged in."""
+    return account if isinstance(account, OutsideUser) else account.name
+
+
 def validate_permission_pattern(pattern: str) -> None:
     """Validate the regular expression of a permission.
 
@@ -124,6 +154,8 @@ class AccessControl:
         hash_password: PasswordHasher = hash_password,
         catalog: Catalog | None = None,
         loopback_users: Collection[str] | None = None,
+        chain: Sequence[ChainLink] = INTERNAL_ONLY,
+        answer_lifetime_s: float = 15.0,
     ) -> None:
         """Check access against the users and permissions in `model`.
 
@@ -133,7 +165,11 @@ class AccessControl:
         catalog: stores passwords that are rehashed at login. None disables rehashing.
         loopback_users: the users who may log in only from this machine. None means the users that
             the catalog marks as loopback-only.
+        chain: the back ends that a login tries, in order.
+        answer_lifetime_s: how long a connection may rely on a back end's answers.
         """
+        self.chain = chain
+        self.answer_lifetime_s = answer_lifetime_s
         self._model = model
         self._in_thread = in_thread
         self.hash_password = hash_password
@@ -166,10 +202,90 @@ class AccessControl:
             limiter=self._new_password_limiter,
         )
 
+    async def log_in(self, attempt: LoginAttempt) -> Account:
+        """Return the user of the first back end that accepts the client.
+
+        Raises:
+            LoginRefused: the text gives each back end's reason, for the log.
+        """
+        reasons = []
+        for link in self.chain:
+            try:
+                return await self._log_in_through(link, attempt)
+            except LoginRefused as error:
+                if len(self.chain) == 1:
+                    raise
+                backend = "internal" if link.authenticator is None else link.authenticator.name
+                reasons.append(f"{backend}: {error}")
+        raise LoginRefused("; ".join(reasons))
+
+    def log_in_anonymously(self, name: str, *, is_loopback: bool) -> User:
+        """Return the user for anonymous clients. No outside back end is asked.
+
+        Raises:
+            LoginRefused: the text gives the reason, for the log.
+        """
+        if ChainLink(None, None) not in self.chain:
+            raise LoginRefused("anonymous logins need the back end `internal` in auth.backends")
+        return self.authenticate_without_password(name, is_loopback=is_loopback)
+
+    async def renew(self, user: OutsideUser, secret: bytes, vhost: str) -> None:
+        """Give a login a new password or token, and with it new permissions and a new expiry time.
+
+        Raises:
+            AccessError: the secret is invalid, is another user's, or doesn't open `vhost`.
+        """
+        renewal = await self._log_in_through(user.link, replace(user.attempt, password=secret))
+        await self.adopt_renewal(user, renewal, vhost)
+
+    async def adopt_renewal(self, user: OutsideUser, renewal: Account, vhost: str) -> None:
+        """Like `renew`, but for a client that has already logged in again."""
+        if not isinstance(renewal, OutsideUser) or (renewal.name, renewal.link) != (
+            user.name,
+            user.link,
+        ):
+            raise LoginRefused(f"the new secret belongs to another user, '{renewal.name}'")
+        await renewal.settle(partial(self.check_vhost, renewal, vhost))
+        user.adopt(renewal)
+
+    async def _log_in_through(self, link: ChainLink, attempt: LoginAttempt) -> Account:
+        name, is_loopback, expires_at_ms = attempt.name, attempt.is_loopback, None
+        if link.authenticator is None:
+            if attempt.password is None:
+                user = self.authenticate_without_password(name, is_loopback=is_loopback)
+            else:
+                user = await self.authenticate(
+                    name, attempt.password, is_loopback=is_loopback, address=attempt.address
+                )
+            if link.authorizer is None:
+                return user
+            tags, rules = user.tags, None
+        else:
+            name, tags, rules, expires_at_ms = await link.authenticator.log_in(attempt)
+            if not is_loopback and self._is_loopback_name(name):
+                raise LoginRefused(f"user '{name}' can only connect via localhost")
+        attempt = replace(attempt, name=name, password=None)
+        if link.authorizer is None:
+            user = self.authenticate_without_password(name, is_loopback=is_loopback)
+            tags, rules = tags + user.tags, None
+        elif link.authorizer is not link.authenticator:
+            grant = await link.authorizer.log_in(attempt)
+            tags, rules = tags + grant.tags, grant.rules
+        return OutsideUser(
+            name, tags, rules, expires_at_ms=expires_at_ms, link=link, attempt=attempt
+        )
+
+    def _is_loopback_name(self, name: str) -> bool:
+        """Return whether an outside user must be local. Directories ignore the case of names."""
+        folded = unicodedata.normalize("NFKC", name).casefold()
+        if self._loopback_users is not None:
+            return any(folded == one.casefold() for one in self._loopback_users)
+        return any(one and one.loopback_only for one in map(self._model.user, (name, folded)))
+
     async def authenticate(
         self, name: str, password: bytes, *, is_loopback: bool, address: str = ""
     ) -> User:
-        """Check a name and password and return the user.
+        """Check a name and password against the catalog's users, and return the user.
 
         This is a checkpoint only if the password has to be hashed.
 
@@ -237,7 +353,14 @@ class AccessControl:
             raise LoginRefused(f"user '{name}' can only connect via localhost")
         return user
 
-    def check_vhost(self, user: str, vhost: str) -> None:
+    def may_open(self, user: Subject, vhost: str) -> bool:
+        """Return whether `user` has any permissions in `vhost`."""
+        if isinstance(user, str) or user.rules is None:
+            return self._model.permission(name_of(user), vhost) is not None
+        exists = self._model.vhost(vhost) is not None
+        return exists and user.known_answer(Question("vhost", vhost)) is True
+
+    def check_vhost(self, user: Subject, vhost: str) -> None:
         """Check that `user` may open `vhost`.
 
         Raises:
@@ -245,11 +368,12 @@ class AccessControl:
         """
         if self._model.vhost(vhost) is None:
             raise VirtualHostRefused(f"vhost {vhost} not found")
-        if self._model.permission(user, vhost) is None:
-            raise VirtualHostRefused(f"access to vhost '{vhost}' refused for user '{user}'")
+        if not self.may_open(user, vhost):
+            name = name_of(user)
+            raise VirtualHostRefused(f"access to vhost '{vhost}' refused for user '{name}'")
 
     def check_resource(
-        self, user: str, vhost: str, kind: ResourceKind, name: str, right: AccessRight
+        self, user: Subject, vhost: str, kind: ResourceKind, name: str, right: AccessRight
     ) -> None:
         """Check that `user` has the permission `right` on the queue or exchange `name`.
 
@@ -258,15 +382,18 @@ class AccessControl:
         """
         if kind == "exchange" and name == "":
             name = "amq.default"
+        if not isinstance(user, str):
+            if user.rules is not None:
+                _check_outside_user(user, Question(kind, vhost, name, right))
+                return
+            user = user.name
         permission = self._model.permission(user, vhost)
         if permission is None or not self._compiled_permission(permission).allows(right, name):
-            raise ResourceRefused(
-                f"access to {kind} '{name}' in vhost '{vhost}' refused for user '{user}'"
-            )
+            raise ResourceRefused(_refusal_text(user, Question(kind, vhost, name, right)))
 
     def check_topic(
         self,
-        user: str,
+        user: Subject,
         vhost: str,
         exchange: str,
         routing_key: str,
@@ -281,6 +408,12 @@ class AccessControl:
         Raises:
             ResourceRefused: the user's topic permission for the exchange doesn't match the key.
         """
+        if not isinstance(user, str):
+            if user.rules is not None:
+                question = Question("topic", vhost, exchange, right, routing_key, client_id)
+                _check_outside_user(user, question)
+                return
+            user = user.name
         permission = self._model.topic_permission(user, vhost, exchange)
         if permission is None:
             return
@@ -291,10 +424,8 @@ class AccessControl:
         compiled = partial(_compile_topic_permission, client_id=client_id)
         rules = _get_or_compile(self._topic_permission_cache, key, permission, compiled)
         if not rules.allows(right, routing_key):
-            raise ResourceRefused(
-                f"{right} access to topic '{routing_key}' in exchange '{exchange}' "
-                f"in vhost '{vhost}' refused for user '{user}'"
-            )
+            question = Question("topic", vhost, exchange, right, routing_key)
+            raise ResourceRefused(_refusal_text(user, question))
 
     async def _verify_password(self, record: PasswordHash, password: bytes) -> bool:
         return await self._in_thread(
@@ -304,6 +435,22 @@ class AccessControl:
     def _compiled_permission(self, permission: Permission) -> _CompiledPermission:
         key = (permission.user, permission.vhost)
         return _get_or_compile(self._permission_cache, key, permission, _compile_permission)
+
+
+def _check_outside_user(user: OutsideUser, question: Question) -> None:
+    answer = user.known_answer(question)
+    if answer is None:
+        raise AnswerMissing(_refusal_text(user.name, question), question)
+    if not answer:
+        raise ResourceRefused(_refusal_text(user.name, question))
+
+
+def _refusal_text(user: str, question: Question) -> str:
+    kind, vhost, name, right, routing_key, _ = question
+    what = f"access to {kind} '{name}'"
+    if kind == "topic":
+        what = f"{right} access to topic '{routing_key}' in exchange '{name}'"
+    return f"{what} in vhost '{vhost}' refused for user '{user}'"
 
 
 class _CompiledPermission:

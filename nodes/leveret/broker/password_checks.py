@@ -72,7 +72,7 @@ class PasswordChecker:
         self._correct_digests: dict[PasswordHash, bytes] = {}
         self._wrong_digests: dict[tuple[PasswordHash, bytes], None] = {}
         self._failed_logins = FailedLogins()
-        self._limiter = _PriorityLimiter(CONCURRENT_HASHES_MAX)
+        self._limiter = PriorityLimiter(CONCURRENT_HASHES_MAX)
 
     async def is_correct(
         self, password_hash: PasswordHash | None, password: bytes, *, name: str, address: str
@@ -124,8 +124,8 @@ class PasswordChecker:
             }
 
 
-class _PriorityLimiter:
-    """Limits concurrent hashing. Waiters with fewer failed logins are admitted first."""
+class PriorityLimiter:
+    """Limits concurrent password checks. Waiters with fewer failed logins are admitted first."""
 
     def __init__(self, slots: int) -> None:
         self._free_slots = slots

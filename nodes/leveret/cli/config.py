@@ -16,6 +16,7 @@ from leveret.node.configuration.rabbitmq.files import (
     read_conf_files,
     read_plugins,
 )
+from leveret.node.configuration.rabbitmq.outside_logins import read_ldap_queries
 from leveret.node.configuration.sections import SECTIONS, SETTINGS, environment_name
 from leveret.node.configuration.settings import Setting, settings_of
 
@@ -84,13 +85,19 @@ def convert(files: tuple[Path, ...], plugins: Path | None) -> None:
       leveret config convert /etc/rabbitmq/rabbitmq.conf > leveret.toml
       leveret config convert rabbitmq.conf conf.d --plugins enabled_plugins
     """  # noqa: D301 - click's marker against rewrapping
+    advanced = files[0].parent / "advanced.config"
     try:
         conversion = convert_settings(
-            read_conf_files(files, os.environ),
+            read_conf_files(files, os.environ) | read_ldap_queries(advanced),
             read_plugins(plugins or files[0].parent / "enabled_plugins"),
         )
     except RabbitmqFileError as error:
         raise BadConfiguration(str(error)) from error
+    if advanced.is_file():
+        conversion.notices.append(
+            f"no effect, except for LDAP queries: {advanced}; if it makes RabbitMQ stricter, "
+            "Leveret does NOT enforce that"
+        )
     click.echo(conversion.to_toml(), nl=False)
     for notice in conversion.notices:
         click.echo(f"leveret: {notice}", err=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from contextlib import contextmanager
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,7 +14,7 @@ from leveret.protocols.amqp091.connection import AMQP, Amqp091Connection
 from leveret.protocols.amqp091.handshake import Handshake
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import AsyncIterator
 
     from leveret.actors import Ref
     from leveret.amqp import spec
@@ -96,8 +96,8 @@ class _LinkHandshake(Handshake):
     async def _log_in(self, start_ok: spec.ConnectionStartOk) -> str:
         return LINK_USER
 
-    @contextmanager
-    def _admit_connection(self, number: int, user: str, vhost: str) -> Iterator[None]:
+    @asynccontextmanager
+    async def _admit_connection(self, number: int, user: str, vhost: str) -> AsyncIterator[None]:
         self._connection_counts.add_connection(number, user, vhost)
         try:
             yield

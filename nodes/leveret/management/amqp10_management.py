@@ -7,6 +7,7 @@ use operations. Other changes use the client's own channel.
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
@@ -14,10 +15,12 @@ from urllib.parse import parse_qsl
 
 import trio
 
-from leveret.actors import paced
+from leveret.actors import paced, tell
 from leveret.amqp.errors import AmqpError
+from leveret.broker.access import AccessError
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.channels.operations import bindings, exchanges, names, queues, requests
+from leveret.broker.connections.messages import Shutdown
 from leveret.broker.queues.messages import QueueFailed
 from leveret.catalog.catalog import ChangeRefused
 from leveret.management.operations.queues.listing import (
@@ -60,6 +63,8 @@ _STATUS_BY_ERROR_TEXT: Final = {
 """Maps the start of an error text to an HTTP status. The reply code isn't enough, because AMQP
 0-9-1 uses the same code for all of these errors."""
 _DIGEST_BYTES: Final = 9
+
+log = logging.getLogger(__name__)
 
 _COMMON_FIELDS: Final = {"durable": bool, "auto_delete": bool, "arguments": dict}
 _QUEUE_FIELDS: Final = _COMMON_FIELDS | {"exclusive": bool}
@@ -119,6 +124,8 @@ class _RequestHandler:
                 await exchanges.declare_exchange(channel, _parse_name(name), **given)
             case "DELETE", ["exchanges", name]:
                 await exchanges.delete_exchange(channel, _parse_name(name))
+            case "PUT", ["auth", "tokens"]:
+                return await self._renew_login(body)
             case "POST", ["bindings"]:
                 await self._bind(body)
             case "GET", ["bindings"]:
@@ -134,11 +141,23 @@ class _RequestHandler:
                 )
         return ManagementResponse(204)
 
+    async def _renew_login(self, token: object) -> ManagementResponse:
+        if not isinstance(token, bytes):
+            raise OperationError("malformed", "the body must be the token, as a binary value")
+        connection = self._channel.connection
+        try:
+            await connection.permissions.renew_login(token)
+        except AccessError as error:
+            extra = {"connection": connection.session.name, "reason": str(error)}
+            log.warning("refused a client's new secret", extra=extra)
+            tell(connection.ref, Shutdown("the new token was refused"))
+            return ManagementResponse(401, "the new token was refused")
+        return ManagementResponse(204)
+
     async def _invoke(self, operation: Operation[P, R], *_: P.args, **arguments: P.kwargs) -> R:
         channel = self._channel
-        principal = Principal(
-            channel.connection.session.user, _IMPLICIT_TAGS, partial(names.owns_queue, channel)
-        )
+        session, owns_queue = channel.connection.session, partial(names.owns_queue, channel)
+        principal = Principal(session.user, _IMPLICIT_TAGS, owns_queue, session.outside_user)
         return cast("R", await self._operations.invoke(principal, operation.name, arguments))
 
     # Queues
@@ -172,7 +191,7 @@ class _RequestHandler:
         except OperationError as error:
             if error.kind != "not_found":
                 raise
-            names.check_permission(self._channel, "queue", name, "configure")
+            await names.check_permission(self._channel, "queue", name, "configure")
             return 0
         if queue is not None:
             self._channel.connection.exclusive_queues.forget(queue.uid)

@@ -50,6 +50,7 @@ from leveret.management.operations.table import OperationTable
 from leveret.management.operations.task_index import StepTaskIndex
 from leveret.management.operations.workflows.watchdog import RunWatchdog
 from leveret.node.alarms import Alarms
+from leveret.node.auth_backends.chain import AuthChain
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.endpoints import Endpoints
 from leveret.node.machine.boot_counter import allocate_boot_number, read_last_boot_number
@@ -293,7 +294,10 @@ async def _run_broker(
             stack.peers.on_join(admissions.admit, now=stack.now)
             peer_address = await nursery.start(stack.peers.run)
         async with supervise() as supervisor:
-            services = _build_services(stack, supervisor, timers)
+            cache_key = stack.environment.secure_random_bytes(32)
+            auth_chain = AuthChain(config, now_ms=stack.clock.now_ms, cache_key=cache_key)
+            auth_chain.start(nursery)
+            services = _build_services(stack, supervisor, timers, auth_chain, cache_key)
             listeners = ClientListeners(
                 stack, services, nursery, partial(handle_management_request, operations)
             )
@@ -404,7 +408,11 @@ async def _join_cluster(
 
 
 def _build_services(
-    stack: ConsensusStack, supervisor: Supervisor, timers: TimerWheel
+    stack: ConsensusStack,
+    supervisor: Supervisor,
+    timers: TimerWheel,
+    auth_chain: AuthChain,
+    cache_key: bytes,
 ) -> BrokerServices:
     """Create the broker's exchanges and queues, and the services that connections use."""
     config, catalog, environment = stack.config, stack.catalog, stack.environment
@@ -437,11 +445,13 @@ def _build_services(
         directory=directory,
         access=AccessControl(
             catalog.model,
-            cache_key=environment.secure_random_bytes(32),
+            cache_key=cache_key,
             in_thread=environment.in_thread,
             hash_password=environment.hash_password,
             catalog=catalog,
             loopback_users=config.node.loopback_users,
+            chain=auth_chain.links,
+            answer_lifetime_s=config.auth.cache_ttl_s,
         ),
         timers=timers,
         random_bytes=environment.secure_random_bytes,

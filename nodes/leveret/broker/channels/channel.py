@@ -18,6 +18,7 @@ import trio
 from leveret.actors import tell
 from leveret.amqp import errors
 from leveret.amqp.events import split_route
+from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 from leveret.broker.publishing.publisher_sequence import PublisherSequence
 from leveret.broker.queues.messages import ConsumerTimedOut, LocalConsumer, QueueFailed
@@ -69,16 +70,24 @@ class Channel(ChannelState):
         Raises:
             AmqpError: a message is refused at once. A later refusal goes to `fail`.
         """
-        if not self._is_operation_running and self.publish_handler.publish(
-            route, records, mandatory=mandatory
-        ):
-            return
+        question = None
+        try:
+            if not self._is_operation_running and self.publish_handler.publish(
+                route, records, mandatory=mandatory
+            ):
+                return
+        except PermissionPending as pending:
+            question = pending.question
         self._add_to_backlog(partial(self.publish, route, records, mandatory=mandatory), records)
         if not self._is_operation_running:
-            # The exchange may be so new that this node doesn't know it yet. Look it up, and then
-            # try this message again before any other request.
+            # A back end must be asked, or the exchange is so new that this node doesn't know it
+            # yet. Wait for that, and then try this message again before any other request.
             self._backlog.rotate()
-            self._start_operation(ensure_exchange_exists(self, split_route(route)[0]))
+            self._start_operation(
+                ensure_exchange_exists(self, split_route(route)[0])
+                if question is None
+                else self.connection.permissions.fetch_answer(question)
+            )
 
     def settle(self, tag: int, outcome: AckOutcome) -> None:
         """Acknowledge, reject or requeue a delivery after all earlier requests.

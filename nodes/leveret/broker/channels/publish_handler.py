@@ -243,6 +243,10 @@ class PublishHandler:
             last_sequence=sequence.last_sequence - published
         )
 
+    def forget_routes(self) -> None:
+        """Check the permissions again at the next publish to each route."""
+        self._route_cache.clear()
+
     def flush_batch(self) -> None:
         """Send the open batch to its exchange, or hold it in the transaction."""
         batch, self.open_batch = self.open_batch, None

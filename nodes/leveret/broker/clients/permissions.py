@@ -2,14 +2,42 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import TypeVar
+
 from leveret.actors import Ref
 from leveret.amqp import errors
-from leveret.broker.access import AccessRight, ResourceKind, ResourceRefused, TopicAccessRight
+from leveret.broker.access import (
+    AccessRight,
+    Account,
+    AnswerMissing,
+    ResourceKind,
+    ResourceRefused,
+    TopicAccessRight,
+)
+from leveret.broker.outside_users import Question, Subject, settle
 from leveret.broker.publishing.batch import PublishBatch
 from leveret.catalog.model import Exchange
 
 from .services import BrokerServices
 from .session import Session
+
+T = TypeVar("T")
+
+
+class PermissionPending(errors.AmqpError):
+    """A refusal that stands only until the user's back end has answered `question`."""
+
+    def __init__(self, missing: AnswerMissing) -> None:
+        refusal = errors.access_refused(str(missing))
+        super().__init__(refusal.reply_code, refusal.reply_text)
+        self.question = missing.question
+
+
+def _to_amqp_error(error: ResourceRefused) -> errors.AmqpError:
+    if isinstance(error, AnswerMissing):
+        return PermissionPending(error)
+    return errors.access_refused(str(error))
 
 
 class ClientPermissions:
@@ -17,10 +45,48 @@ class ClientPermissions:
 
     def __init__(self, services: BrokerServices, session: Session) -> None:
         self._services = services
-        self._user = session.user
+        self._outside_user = outside_user = session.outside_user
+        self.subject: Subject = outside_user or session.user
+        rules = None if outside_user is None else outside_user.rules
+        self.asks_server = rules is not None and rules.asks_server
+        """Whether a check may raise `PermissionPending`."""
+        self.on_renewed: Callable[[], object] = lambda: None
         self._vhost = session.vhost
         self.client_id: str | None = None
         """The client identifier, if it is an MQTT client."""
+
+    async def settle(self, check: Callable[[], T]) -> T:
+        """Return the result of `check`, once the back end has answered its permission checks."""
+        return await settle(self.subject, check)
+
+    async def fetch_answer(self, question: Question) -> None:
+        """Get the answer that a `PermissionPending` lacked, so that a request can be repeated."""
+        assert self._outside_user is not None, "the catalog always has an answer"
+        await self._outside_user.fetch_answer(question)
+
+    async def renew_login(self, secret: bytes) -> None:
+        """Replace the client's token or password. For the catalog's users, this does nothing.
+
+        Raises:
+            AccessError: the secret is refused, and the old one still applies.
+        """
+        if self._outside_user is not None:
+            await self._services.access.renew(self._outside_user, secret, self._vhost)
+            self.on_renewed()
+
+    async def adopt_login(self, account: Account) -> None:
+        """Like `renew_login`, but for a client that has already logged in again."""
+        if self._outside_user is not None:
+            await self._services.access.adopt_renewal(self._outside_user, account, self._vhost)
+            self.on_renewed()
+
+    def is_revoked(self, queue: str, right: AccessRight) -> bool:
+        """Return whether the user is known to lack a permission on a queue."""
+        try:
+            self.check_resource("queue", queue, right)
+        except errors.AmqpError as error:
+            return not isinstance(error, PermissionPending)
+        return False
 
     def check_resource(self, kind: ResourceKind, name: str, right: AccessRight) -> None:
         """Check that the user has the permission `right` on a queue or exchange.
@@ -29,9 +95,9 @@ class ClientPermissions:
             AmqpError: 403, its permissions do not allow it.
         """
         try:
-            self._services.access.check_resource(self._user, self._vhost, kind, name, right)
+            self._services.access.check_resource(self.subject, self._vhost, kind, name, right)
         except ResourceRefused as error:
-            raise errors.access_refused(str(error)) from None
+            raise _to_amqp_error(error) from None
 
     def check_topic(self, exchange: Exchange, routing_key: str, right: TopicAccessRight) -> None:
         """Check the user's topic permission for a routing key, if this is a topic exchange.
@@ -43,7 +109,7 @@ class ClientPermissions:
             return
         try:
             self._services.access.check_topic(
-                self._user,
+                self.subject,
                 self._vhost,
                 exchange.name,
                 routing_key,
@@ -51,11 +117,12 @@ class ClientPermissions:
                 client_id=self.client_id,
             )
         except ResourceRefused as error:
-            raise errors.access_refused(str(error)) from None
+            raise _to_amqp_error(error) from None
 
     def may_impersonate(self) -> bool:
         """Return whether the user may publish with another user's `user_id`."""
-        user = self._services.catalog.model.user(self._user)
+        subject, model = self.subject, self._services.catalog.model
+        user = model.user(subject) if isinstance(subject, str) else subject
         return user is not None and "impersonator" in user.tags
 
     def authorize_publish(self, exchange: str, routing_key: str) -> Ref[PublishBatch] | None:

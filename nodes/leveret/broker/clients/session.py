@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from leveret.amqp.fields import Long, Value
+from leveret.broker.outside_users import OutsideUser
 
 
 class Session:
@@ -32,6 +33,8 @@ class Session:
         self.name = name
         """The connection's name: `client host:port -> server host:port (client-provided name)`."""
         self.user = user
+        self.outside_user: OutsideUser | None = None
+        """The login, if `user` came from a back end and not only from the catalog."""
         self.vhost = vhost
         self.client_name = client_name
         """The client-provided connection name, or ""."""

@@ -29,6 +29,7 @@ from leveret.broker.clients.flow_control import STALL_CHECK_INTERVAL_S
 from leveret.broker.clients.permissions import ClientPermissions
 from leveret.broker.connection_counts import TooManyChannels
 from leveret.broker.direct_reply_to import ReplyDelivery
+from leveret.broker.outside_users import OutsideUser
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES, BatchReturned, PublishBatch
 from leveret.broker.publishing.publisher_sequence import PublisherSequence
 from leveret.broker.queues.leader.consumer import WINDOW_BYTES, WINDOW_MESSAGES
@@ -57,10 +58,13 @@ from .messages import (
     TaskCrashed,
 )
 from .output import PendingOutput, SocketWriter
+from .outside_login import wait_for_expiry
 from .slow_readers import SlowReaderMonitor
 from .sockets import DISCONNECT_ERRORS
 
 log = logging.getLogger(__name__)
+
+LOGIN_EXPIRED: Final = "credential expired"
 
 CLOSE_TIMEOUT_S: Final = 3.0
 """The timeout for pending requests to finish on close, or for the client to confirm a close."""
@@ -103,6 +107,8 @@ class ConnectionActor(Actor[object], Generic[C]):
         self.vhost = session.vhost
         self.services = services
         self.permissions = ClientPermissions(services, session)
+        if session.outside_user is not None:
+            self.permissions.on_renewed = lambda: tell(self.ref, CallInActor(self.on_login_renewed))
         self.flow = flow
         self.exclusive_queues = ExclusiveQueues(services.catalog)
         self.out: list[bytes | memoryview] = []
@@ -438,6 +444,34 @@ class ConnectionActor(Actor[object], Generic[C]):
                 tell(self.ref, TaskCrashed())
 
         self._background_nursery.start_soon(run)
+
+    # Logins from a back end
+
+    async def close_at_expiry(self, user: OutsideUser) -> None:
+        """Close the connection when the user's credential expires."""
+        await wait_for_expiry(user, self.services, self._forget_routes)
+        tell(self.ref, CallInActor(self.on_login_expired))
+
+    def on_login_expired(self) -> None:
+        """Close the connection, because its token has expired."""
+        self._fail(errors.connection_forced(LOGIN_EXPIRED))
+
+    def on_login_renewed(self) -> None:
+        """Apply the new token's permissions to the routes and consumers that are in use."""
+        self._forget_routes()
+        queue_by_uid = self.services.catalog.model.queue_by_uid
+        for channel in list(self._channels.values()):
+            for queue in filter(
+                None, (queue_by_uid(one.uid) for one in channel.consumers.values())
+            ):
+                if self._is_running and self.permissions.is_revoked(queue.name, "read"):
+                    text = f"the new secret gives no read access to queue '{queue.name}'"
+                    self.on_channel_error(channel.number, errors.access_refused(text))
+                    break
+
+    def _forget_routes(self) -> None:
+        for channel in self._channels.values():
+            channel.publish_handler.forget_routes()
 
     # Errors and closing
 

@@ -253,6 +253,8 @@ class Listener:
         model, session = self._services.catalog.model, client.session
         if model.vhost(session.vhost) is None:
             client.close(f"vhost '{session.vhost}' is deleted")
+        elif session.outside_user is not None and not session.outside_user.is_in_catalog:
+            return
         elif model.user(session.user) is None and not session.is_link:
             client.close(f"user '{session.user}' is deleted")
 
@@ -381,6 +383,7 @@ class Listener:
                 )
                 handshake.initial_data, handshake.bytes_max = initial_data, handler.login_bytes_max
                 session, early_events = await self._log_in(handshake)
+                session.outside_user = handshake.outside_user
             if login_scope.cancelled_caught:
                 return
         except HandshakeFailed:
@@ -389,7 +392,7 @@ class Listener:
             if handshake is not None and handshake.is_checking_password:
                 log.warning(
                     "refused a login, because the node could not check the password in time. Too "
-                    "many clients are logging in at once",
+                    "many clients are logging in at once, or a login back end is slow",
                     extra={"connection": name, "setting": "amqp.handshake_timeout_s"},
                 )
                 return

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from contextlib import contextmanager
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
 import trio
@@ -15,18 +15,18 @@ import trio
 from leveret.actors import Pacer
 from leveret.amqp import errors
 from leveret.amqp.fields import decode_table
-from leveret.broker.access import LoginRefused
+from leveret.broker.access import LoginRefused, subject_of
+from leveret.broker.outside_users import LoginAttempt, OutsideUser, settle
 
 from .codec import Codec
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator, Mapping
+    from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 
     from leveret.amqp.fields import Value
-    from leveret.broker.access import AccessControl
+    from leveret.broker.access import AccessControl, Account
     from leveret.broker.clients.session import Session
     from leveret.broker.connection_counts import ConnectionCounts
-    from leveret.catalog.model import User
 
     from .server_info import ServerInfo
     from .sockets import ClientStream
@@ -95,6 +95,19 @@ class LoginBase(Generic[C]):
         self.mechanism = ""
         """The SASL mechanism that the client used."""
         self.allowed_mechanisms = server_info.mechanisms
+        self._account: Account | None = None
+        """The result of the latest successful login."""
+
+    @property
+    def outside_user(self) -> OutsideUser | None:
+        """The client's login, if it came from a back end."""
+        return self._account if isinstance(self._account, OutsideUser) else None
+
+    async def _check_vhost(self, vhost: str) -> None:
+        """Raise `VirtualHostRefused` unless the user who has logged in may open `vhost`."""
+        assert self._account is not None, "the login comes first"
+        subject = subject_of(self._account)
+        await settle(subject, lambda: self._access.check_vhost(subject, vhost))
 
     async def run(self, number: int) -> tuple[Session, list[Any]]:
         """Log the client in. Return its session and any events that followed the login.
@@ -162,8 +175,8 @@ class LoginBase(Generic[C]):
         await self._stream.send_all(reply)
         raise HandshakeFailed
 
-    @contextmanager
-    def _admit_connection(self, number: int, user: str, vhost: str) -> Iterator[None]:
+    @asynccontextmanager
+    async def _admit_connection(self, number: int, user: str, vhost: str) -> AsyncIterator[None]:
         """Count the connection against its limits. If the block raises, it is no longer counted.
 
         Raises:
@@ -171,7 +184,7 @@ class LoginBase(Generic[C]):
         """
         self._connection_counts.add_connection(number, user, vhost)
         try:
-            self._access.check_vhost(user, vhost)
+            await self._check_vhost(vhost)
             yield
         except BaseException:
             self._connection_counts.remove_connection(number)
@@ -188,8 +201,8 @@ class LoginBase(Generic[C]):
         ]
 
     async def _await_if_allowed(
-        self, mechanism: str, lookup: Coroutine[object, object, User]
-    ) -> User:
+        self, mechanism: str, lookup: Coroutine[object, object, Account]
+    ) -> Account:
         if mechanism not in self.allowed_mechanisms:
             lookup.close()
             raise LoginRefused(
@@ -199,7 +212,7 @@ class LoginBase(Generic[C]):
         return await lookup
 
     async def _log_in_as(
-        self, name: str, mechanism: str, lookup: Coroutine[object, object, User]
+        self, name: str, mechanism: str, lookup: Coroutine[object, object, Account]
     ) -> str:
         """Await `lookup`, report the attempt, and return the user's name.
 
@@ -224,6 +237,7 @@ class LoginBase(Generic[C]):
             await trio.sleep_until(started_s + self._server_info.refused_login_delay_s)
             raise
         self.is_checking_password = False
+        self._account = user
         self._report_attempt(user.name, mechanism, None)
         return user.name
 
@@ -233,28 +247,34 @@ class LoginBase(Generic[C]):
         Raises:
             LoginRefused: see `_log_in_as`.
         """
-        if name:
-            lookup = self._check_password(name, password or b"")
-            return await self._log_in_as(name, "PLAIN", lookup)
+        # A token needs no user name.
+        if name or (password and self._certificate_user is None and self._accepts_tokens()):
+            lookup = self._check_password(name or "", password or b"")
+            return await self._log_in_as(name or "", "PLAIN", lookup)
         mechanism = "ANONYMOUS" if self._certificate_user is None else "EXTERNAL"
         return await self._log_in_as(
             "", mechanism, self._authenticate_without_name(has_password=bool(password))
         )
 
-    async def _check_password(self, name: str, password: bytes) -> User:
-        return await self._access.authenticate(
-            name, password, is_loopback=self._is_loopback, address=self._address
+    def _accepts_tokens(self) -> bool:
+        return any(one and one.name == "oauth2" for one, _ in self._access.chain)
+
+    async def _check_password(self, name: str, password: bytes) -> Account:
+        return await self._access.log_in(self._make_attempt(name, password))
+
+    def _make_attempt(self, name: str, password: bytes | None) -> LoginAttempt:
+        return LoginAttempt(
+            name=name, password=password, is_loopback=self._is_loopback, address=self._address
         )
 
-    async def _authenticate_without_name(self, *, has_password: bool = False) -> User:
+    async def _authenticate_without_name(self, *, has_password: bool = False) -> Account:
         """Return the certificate's user or the anonymous user, for a client without a name."""
         if self._certificate_user is not None:
-            name = self._certificate_user()
-        elif has_password or not self._server_info.anonymous_user:
+            return await self._access.log_in(self._make_attempt(self._certificate_user(), None))
+        if has_password or not self._server_info.anonymous_user:
             raise LoginRefused("the client sent neither a user name nor a certificate")
-        else:
-            name = self._server_info.anonymous_user
-        return self._access.authenticate_without_password(name, is_loopback=self._is_loopback)
+        name = self._server_info.anonymous_user
+        return self._access.log_in_anonymously(name, is_loopback=self._is_loopback)
 
     def _report_attempt(self, user: str, mechanism: str, error: str | None) -> None:
         if self._on_attempt is not None:

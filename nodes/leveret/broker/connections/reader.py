@@ -94,6 +94,8 @@ async def serve_connection(
                 )
                 try:
                     on_started(ref)
+                    if session.outside_user is not None:
+                        actor.start_background(actor.close_at_expiry(session.outside_user))
                     if early_events:
                         tell(ref, EventsReceived(early_events))
                     async with trio.open_nursery() as reader:

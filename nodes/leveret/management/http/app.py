@@ -31,6 +31,7 @@ from leveret.management.operations.rows import Rows
 from leveret.management.operations.table import OperationError, OperationTable, Principal
 
 from . import event_stream, metrics, websockets
+from .oauth_login import OAuthLogin
 from .responses import accepts_json, error_response, json_response, to_http_error
 from .routing import routes_of
 from .sessions import SAFE_METHODS, Authenticator, login_endpoint
@@ -113,6 +114,7 @@ def make_app(context: NodeContext, operations: OperationTable, nursery: trio.Nur
     router = routing.Router(
         [
             routing.Route("/api/login", login_endpoint(logins), methods=["GET", "POST", "DELETE"]),
+            *OAuthLogin(context, logins).routes(),
             routing.Route(
                 "/api/events", event_stream.events_endpoint(watched, logins), methods=["GET"]
             ),

@@ -1,8 +1,11 @@
-"""Authenticates HTTP requests, by HTTP Basic credentials or by a session cookie.
+"""Authenticates HTTP requests, by HTTP Basic credentials, a bearer token or a session cookie.
 
 A cookie holds the user name and the expiry time, signed with a cluster-wide key, so every node can
 verify it without storing it. A session ends when it expires, when the password changes, when the
 user is deleted, or at logout. The catalog records a logout until the cookie expires.
+
+An outside user's cookie holds the password or token instead, encrypted, and the back ends check it
+at each request. So the session ends when they no longer accept it.
 
 A request that changes something must also carry the session's CSRF token.
 """
@@ -12,10 +15,11 @@ from __future__ import annotations
 import base64
 import hashlib
 import hmac
+import logging
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 import msgspec
@@ -23,7 +27,8 @@ import trio
 from starlette.requests import HTTPConnection, Request
 from starlette.responses import Response
 
-from leveret.broker.access import LoginRefused
+from leveret.broker.access import Account, LoginRefused
+from leveret.broker.outside_users import ChainLink, LoginAttempt, OutsideUser
 from leveret.broker.password_checks import FailedLogins
 from leveret.catalog.commands import ClearParameter, SetParameter
 from leveret.catalog.model import CatalogModel, User
@@ -37,6 +42,14 @@ from leveret.transport.listener import is_loopback
 
 from .connection import http_connection_of
 from .responses import json_response
+from .sealed_cookies import CookieTooLarge, SealedCookie
+
+if TYPE_CHECKING:
+    from leveret.node.auth_backends.code_flow import CodeFlow
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 SESSION_COOKIE: Final = "leveret_session"
 CSRF_TOKEN_HEADER: Final = "x-csrf-token"  # noqa: S105 - a header's name
@@ -59,6 +72,25 @@ class Session(NamedTuple):
 
     cookie: str
     token: str
+    renew_in_s: int | None = None
+    """When the page should ask for a new OAuth 2 token."""
+
+
+class OutsideSession(msgspec.Struct):
+    """The contents of an outside user's cookie.
+
+    id: stays the same when the token is renewed.
+    secret: the password or the access token.
+    page_url: set if the user has logged in at the OAuth 2 provider.
+    """
+
+    id: str
+    until_s: int
+    name: str
+    secret: bytes
+    refresh_token: str = ""
+    renew_at_s: int = 0
+    page_url: str = ""
 
 
 class _PendingLogins:
@@ -121,6 +153,15 @@ class Authenticator:
         secret = context.endpoints.token or context.random_bytes(32)
         self._signing_key = hmac.digest(secret, b"leveret management sessions", "sha256")
         self._limiter = _LoginLimiter()
+        self._outside_cookie = self.sealed_cookie("leveret_outside", OutsideSession)
+        backends = (link.authenticator for link in context.access.chain)
+        flows = (getattr(backend, "code_flow", None) for backend in backends)
+        self.code_flow: CodeFlow | None = next(filter(None, flows), None)
+        self._has_outside_users = any(any(link) for link in context.access.chain)
+
+    def sealed_cookie(self, name: str, kind: type[T]) -> SealedCookie[T]:
+        """Return a cookie that every node of the cluster can read."""
+        return SealedCookie(name, kind, self._signing_key, self._context.random_bytes)
 
     async def authenticate(self, request: Request) -> Principal:
         """Return the user who sent a request.
@@ -132,9 +173,11 @@ class Authenticator:
         check_origin(request)
         header = request.headers.get("authorization")
         if header is not None:
-            name, password = _parse_basic_auth(header)
-            return await self.log_in(request, name, password)
-        user, session = self.get_session(request)
+            scheme, _, token = header.partition(" ")
+            if scheme.lower() == "bearer" and self._context.config.auth.uses("oauth2"):
+                return await self._check_credentials(request, "", token.strip().encode())
+            return await self.log_in(request, *_parse_basic_auth(header))
+        user, session = await self.get_session(request)
         if request.method not in SAFE_METHODS and not hmac.compare_digest(
             request.headers.get(CSRF_TOKEN_HEADER, "").encode(), session.token.encode()
         ):
@@ -145,13 +188,21 @@ class Authenticator:
             raise HttpError(403, "forbidden", reason)
         return user
 
-    def get_session(self, request: Request) -> tuple[Principal, Session]:
+    async def get_session(self, request: Request) -> tuple[Principal, Session]:
         """Return the user and the session for a request's cookie.
 
         Raises:
             HttpError, OperationError: as for `authenticate`.
         """
         cookie = request.cookies.get(SESSION_COOKIE)
+        if cookie is None and self._outside_cookie.is_in(request):
+            session = self.read_outside_session(request)
+            if session is None:
+                raise session_ended()
+            try:
+                return await self._resume_outside_session(request, session)
+            except LoginRefused:
+                raise session_ended() from None
         if cookie is None:
             raise HttpError(
                 401,
@@ -161,7 +212,7 @@ class Authenticator:
             )
         user = self._user_for_cookie(cookie)
         if user is None:
-            raise HttpError(401, "not_authorized", "The session has ended: log in again")
+            raise session_ended()
         _mark_authenticated(request)
         return _to_principal(user), Session(cookie, self._csrf_token_for(cookie))
 
@@ -171,18 +222,30 @@ class Authenticator:
         Raises:
             HttpError, OperationError: as for `authenticate`.
         """
-        host = request.client.host if request.client is not None else ""
-        began_s = trio.current_time()
+        if not self._context.config.management.password_login:
+            reason = "This node accepts only tokens; see the setting management.password_login"
+            raise HttpError(401, "not_authorized", reason)
+        return await self._check_credentials(request, name, password)
+
+    async def _check_credentials(self, request: Request, name: str, password: bytes) -> Principal:
+        attempt, began_s = _make_attempt(request, name, password), trio.current_time()
+        counted_name = name
+        if self._has_outside_users:
+            # A directory ignores the case of a name. Tokens are counted one by one, so that one
+            # client's expired token doesn't lock out the others behind the same proxy.
+            counted_name = name.casefold() or hashlib.sha256(password).hexdigest()
         try:
-            async with self._limiter.attempt(host, name):
-                user = await self._context.access.authenticate(
-                    name, password, is_loopback=is_local_request(request), address=host
-                )
+            async with self._limiter.attempt(attempt.address, counted_name):
+                user = await self._context.access.log_in(attempt)
         except (LoginRefused, HttpError) as error:
             await trio.sleep_until(began_s + self._context.config.limits.refused_login_delay_s)
             if isinstance(error, HttpError):
                 raise
-            reason = str(error) if "localhost" in str(error) else "Login failed"
+            if self._has_outside_users:
+                extra = {"client": attempt.address, "reason": str(error)}
+                log.warning("refused a login at the HTTP API", extra=extra)
+            is_remote = str(error) == f"user '{name}' can only connect via localhost"
+            reason = str(error) if is_remote else "Login failed"
             raise HttpError(401, "not_authorized", reason) from None
         _mark_authenticated(request)
         return _to_principal(user)
@@ -192,11 +255,55 @@ class Authenticator:
         user = self._context.catalog.model.user(principal.user)
         assert user is not None, "it has logged in"
         spread_s = int.from_bytes(self._context.random_bytes(4)) % EXPIRY_JITTER_S
-        cookie = self._signed_cookie(user, self._now_s() + SESSION_LIFETIME_S - spread_s)
+        cookie = self._signed_cookie(user, self.now_s() + SESSION_LIFETIME_S - spread_s)
         return Session(cookie, self._csrf_token_for(cookie))
 
-    async def close_session(self, request: Request) -> None:
-        """End the session of a browser on all nodes, if it has one.
+    def new_outside_session(self, name: str, secret: bytes) -> OutsideSession:
+        """Return a session for `open_outside_session`."""
+        until_s = self.now_s() + SESSION_LIFETIME_S
+        return OutsideSession(self._context.random_bytes(16).hex(), until_s, name, secret)
+
+    def read_outside_session(self, request: Request) -> OutsideSession | None:
+        """Return an outside user's session, unless it is invalid, expired or logged out."""
+        session = self._outside_cookie.read(request)
+        if session is None or session.until_s < self.now_s():
+            return None
+        return None if _is_logged_out(self._context.catalog.model, session.id) else session
+
+    async def open_outside_session(self, request: Request, session: OutsideSession) -> Response:
+        """Check a session's credentials, and return the response that sets its cookie.
+
+        Raises:
+            LoginRefused: no back end accepts the credentials, or they don't fit into a cookie.
+            OperationError: the user has no management tag.
+        """
+        response = _session_response(*await self._resume_outside_session(request, session))
+        try:
+            self._outside_cookie.write(request, response, session, session.until_s - self.now_s())
+        except CookieTooLarge:
+            raise LoginRefused("the tokens are too large for a browser's cookies") from None
+        if SESSION_COOKIE in request.cookies:
+            response.delete_cookie(SESSION_COOKIE, path="/", httponly=True, samesite="strict")
+        return response
+
+    async def _resume_outside_session(
+        self, request: Request, session: OutsideSession
+    ) -> tuple[Principal, Session]:
+        if not (session.page_url or self._context.config.management.password_login):
+            raise LoginRefused("passwords are not accepted")
+        attempt = _make_attempt(request, session.name, session.secret)
+        user = await self._context.access.log_in(attempt)
+        _mark_authenticated(request)
+        expires_at_ms = user.expires_at_ms if isinstance(user, OutsideUser) else None
+        renew_in_s = None
+        if session.refresh_token and expires_at_ms is not None:
+            halfway_s = (self.now_s() + expires_at_ms // 1000) // 2
+            session.renew_at_s = session.renew_at_s or halfway_s
+            renew_in_s = max(session.renew_at_s - self.now_s(), 0)
+        return _to_principal(user), Session("", self._csrf_token_for(session.id), renew_in_s)
+
+    async def close_session(self, request: Request) -> Response:
+        """End the session of a browser on all nodes, if it has one, and return the response.
 
         Raises:
             OperationError: the logout couldn't be committed.
@@ -204,6 +311,15 @@ class Authenticator:
         cookie = request.cookies.get(SESSION_COOKIE, "")
         if self._user_for_cookie(cookie) is not None:
             await _end_session(self._context, cookie, expires_at_s=int(cookie.split(".")[1]))
+        response = Response(status_code=204)
+        session = self.read_outside_session(request)
+        if session is not None:
+            await _end_session(self._context, session.id, expires_at_s=session.until_s)
+            if session.page_url and self.code_flow is not None:
+                response = json_response({"url": self.code_flow.logout_url(session.page_url)})
+        response.delete_cookie(SESSION_COOKIE, path="/", httponly=True, samesite="strict")
+        self._outside_cookie.delete(request, response)
+        return response
 
     def _csrf_token_for(self, cookie: str) -> str:
         return self._sign("token", cookie)
@@ -216,7 +332,11 @@ class Authenticator:
             expires_at_s = int(rest)
         except ValueError:
             return None
-        if user is None or expires_at_s < self._now_s():
+        # The settings may have changed since the login.
+        is_allowed = self._context.config.management.password_login and (
+            ChainLink(None, None) in self._context.access.chain
+        )
+        if user is None or expires_at_s < self.now_s() or not is_allowed:
             return None
         if not hmac.compare_digest(cookie, self._signed_cookie(user, expires_at_s)):
             return None
@@ -230,7 +350,7 @@ class Authenticator:
     def _sign(self, purpose: str, text: str) -> str:
         return hmac.digest(self._signing_key, f"{purpose}:{text}".encode(), "sha256").hex()
 
-    def _now_s(self) -> int:
+    def now_s(self) -> int:
         return self._context.directory.now_ms() // 1000
 
 
@@ -248,16 +368,14 @@ def login_endpoint(authenticator: Authenticator) -> Callable[[Request], Awaitabl
             case "POST":
                 return await _handle_login(authenticator, request)
             case "DELETE":
-                await authenticator.close_session(request)
-                response = Response(status_code=204)
-                response.delete_cookie(SESSION_COOKIE, path="/", httponly=True, samesite="strict")
-                return response
-        return _session_response(*authenticator.get_session(request))
+                return await authenticator.close_session(request)
+        return _session_response(*await authenticator.get_session(request))
 
     return serve
 
 
-async def _handle_login(authenticator: Authenticator, request: Request) -> Response:
+async def read_login_body(request: Request, kind: type[T], form: str) -> T:
+    """Return the JSON body of a request that needs no login. `form` describes a valid body."""
     body = None
     with trio.move_on_after(LOGIN_TIMEOUT_S):
         body = await read_body(request, LOGIN_BYTES_MAX)
@@ -268,12 +386,21 @@ async def _handle_login(authenticator: Authenticator, request: Request) -> Respo
             f"the body of the login request did not arrive within {LOGIN_TIMEOUT_S:g} s",
         )
     try:
-        given = msgspec.json.decode(body, type=_Credentials)
+        return msgspec.json.decode(body, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise bad_request(
-            f'the body of a login request must be {{"username": …, "password": …}}: {error}'
-        ) from None
-    principal = await authenticator.log_in(request, given.username, given.password.encode())
+        raise bad_request(f"the body of a login request must be {form}: {error}") from None
+
+
+async def _handle_login(authenticator: Authenticator, request: Request) -> Response:
+    given = await read_login_body(request, _Credentials, '{"username": …, "password": …}')
+    name, password = given.username, given.password.encode()
+    principal = await authenticator.log_in(request, name, password)
+    if principal.outside_user is not None:
+        outside_session = authenticator.new_outside_session(name, password)
+        try:
+            return await authenticator.open_outside_session(request, outside_session)
+        except LoginRefused:
+            raise HttpError(401, "not_authorized", "Login failed") from None
     session = authenticator.open_session(principal)
     response = _session_response(principal, session)
     response.set_cookie(
@@ -289,9 +416,20 @@ async def _handle_login(authenticator: Authenticator, request: Request) -> Respo
 
 
 def _session_response(principal: Principal, session: Session) -> Response:
-    return json_response(
-        {"name": principal.user, "tags": sorted(principal.tags), "csrf_token": session.token}
-    )
+    fields = {"name": principal.user, "tags": sorted(principal.tags), "csrf_token": session.token}
+    renewal = {} if session.renew_in_s is None else {"renew_in_s": session.renew_in_s}
+    return json_response({**fields, **renewal})
+
+
+def session_ended() -> HttpError:
+    """Return the error for a cookie that is no longer valid."""
+    return HttpError(401, "not_authorized", "The session has ended: log in again")
+
+
+def _make_attempt(request: Request, name: str, password: bytes) -> LoginAttempt:
+    host = request.client.host if request.client is not None else ""
+    is_local = is_local_request(request)
+    return LoginAttempt(name=name, password=password, is_loopback=is_local, address=host)
 
 
 class _LogoutRecord(msgspec.Struct):
@@ -392,8 +530,9 @@ def _mark_authenticated(request: Request) -> None:
         connection.on_authenticated()
 
 
-def _to_principal(user: User) -> Principal:
-    principal = Principal(user.name, frozenset(user.tags))
+def _to_principal(user: Account) -> Principal:
+    outside_user = user if isinstance(user, OutsideUser) else None
+    principal = Principal(user.name, frozenset(user.tags), outside_user=outside_user)
     check_tag(principal, "management")
     return principal
 

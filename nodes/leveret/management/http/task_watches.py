@@ -18,6 +18,7 @@ from typing import Any, Final
 import trio
 
 from leveret.amqp import Properties
+from leveret.broker.outside_users import Rules
 from leveret.broker.stream_keys import STREAM_KEYS_FORMAT
 from leveret.management.operations.direct_channel import DirectChannel, direct_channel
 from leveret.management.operations.http_call import ApiCall, HttpError
@@ -102,7 +103,7 @@ class TaskWatch:
         while trio.current_time() < self._idle_deadline_s:
             if call.context.catalog.model.exchange(vhost, EXCHANGE) is not None:
                 try:
-                    user = call.principal.user
+                    user = call.principal.subject
                     async with direct_channel(
                         call.context, vhost, user, within_s=math.inf
                     ) as channel:
@@ -221,7 +222,7 @@ class TaskWatch:
         if len(self._scans) > SCANS_MAX:
             del self._scans[next(iter(self._scans))]
         try:
-            async with direct_channel(call.context, vhost, call.principal.user) as channel:
+            async with direct_channel(call.context, vhost, call.principal.subject) as channel:
                 await scan.advance(channel)
         except OperationError as error:
             self.results_error = error
@@ -233,7 +234,7 @@ class TaskWatches:
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
-        self._watches: dict[tuple[str, str], TaskWatch] = {}
+        self._watches: dict[tuple[str, str, Rules | None], TaskWatch] = {}
 
     async def get_watch(self, call: ApiCall, vhost: str) -> TaskWatch:
         """Return the caller's up-to-date watch for a virtual host, starting it if necessary.
@@ -241,7 +242,9 @@ class TaskWatches:
         Raises:
             HttpError: the caller lacks permission, or there are too many watches.
         """
-        key = call.principal.user, vhost
+        # Users with the same name may have different permissions.
+        outside_user = call.principal.outside_user
+        key = call.principal.user, vhost, None if outside_user is None else outside_user.rules
         watch = self._watches.get(key)
         if watch is None:
             if len(self._watches) >= WATCHES_MAX:
@@ -259,7 +262,9 @@ class TaskWatches:
         await watch.read_results(call, vhost)
         return watch
 
-    async def _run(self, key: tuple[str, str], watch: TaskWatch, call: ApiCall) -> None:
+    async def _run(
+        self, key: tuple[str, str, Rules | None], watch: TaskWatch, call: ApiCall
+    ) -> None:
         try:
             await watch.run(call, key[1])
         finally:

@@ -14,6 +14,7 @@ import msgspec
 from leveret.amqp import Properties
 from leveret.amqp.errors import AmqpError
 from leveret.broker.access import ResourceRefused
+from leveret.broker.outside_users import settle
 from leveret.management.operations.access_rules import MANAGEMENT, VHOST_CONTENTS_ACCESS
 from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.context import NodeContext
@@ -64,9 +65,8 @@ async def list_chords(context: NodeContext, vhost: str) -> list[JsonObject]:
     """
     model = await read_catalog_requiring(context, vhost=vhost)
     try:
-        context.access.check_resource(
-            current_principal.get().user, vhost, "exchange", EXCHANGE, "read"
-        )
+        user, check = current_principal.get().subject, context.access.check_resource
+        await settle(user, lambda: check(user, vhost, "exchange", EXCHANGE, "read"))
     except ResourceRefused as error:
         raise OperationError("forbidden", str(error)) from None
     queues = model.queues(vhost)

@@ -65,6 +65,19 @@ def check_tag(principal: Principal, tag: Tag) -> None:
         )
 
 
+def is_own_name(context: NodeContext, principal: Principal, name: str | None) -> bool:
+    """Return whether what bears a user's name, such as a connection, belongs to `principal`.
+
+    If an outside user has the name of a user in the catalog, it counts as the latter's.
+    """
+    outside_user = principal.outside_user
+    return name == principal.user and (
+        outside_user is None
+        or outside_user.is_in_catalog
+        or context.catalog.model.user(principal.user) is None
+    )
+
+
 class AccessRule:
     """An access rule that requires a user tag, and doesn't filter the reply."""
 
@@ -125,7 +138,7 @@ class VhostAccess(AccessRule):
     def _is_visible(self, context: NodeContext, principal: Principal, vhost: str) -> bool:
         if has_tag(principal, self._all_vhosts_tag):
             return True
-        return context.catalog.model.permission(principal.user, vhost) is not None
+        return context.access.may_open(principal.subject, vhost)
 
 
 class PolicyAccess(VhostAccess):
@@ -157,7 +170,7 @@ class QueueAccess(VhostAccess):
                 continue
             try:
                 context.access.check_resource(
-                    principal.user, arguments.vhost, "queue", name, permission
+                    principal.subject, arguments.vhost, "queue", name, permission
                 )
             except ResourceRefused as error:
                 raise OperationError("forbidden", str(error)) from None
@@ -204,8 +217,8 @@ class AmqpQueueAccess(AccessRule):
         super().check(context, principal, arguments)
         vhost, name = arguments.vhost, arguments.queue
         try:
-            context.access.check_vhost(principal.user, vhost)
-            context.access.check_resource(principal.user, vhost, "queue", name, self._permission)
+            context.access.check_vhost(principal.subject, vhost)
+            context.access.check_resource(principal.subject, vhost, "queue", name, self._permission)
         except AccessError as error:
             raise OperationError("forbidden", str(error)) from None
         queue = context.catalog.model.queue(vhost, name)
@@ -229,7 +242,9 @@ class ReadableQueueAccess(VhostAccess):
 
         def is_readable(row: Any) -> bool:  # noqa: ANN401 - any row with a queue
             try:
-                context.access.check_resource(principal.user, row.vhost, "queue", row.queue, "read")
+                context.access.check_resource(
+                    principal.subject, row.vhost, "queue", row.queue, "read"
+                )
             except ResourceRefused:
                 return False
             queue = context.catalog.model.queue(row.vhost, row.queue)
@@ -247,13 +262,13 @@ class ConnectionAccess(VhostAccess):
 
     def check(self, context: NodeContext, principal: Principal, arguments: Any) -> None:  # noqa: ANN401
         super().check(context, principal, arguments)
-        if principal.user != getattr(arguments, "user", principal.user):
+        if hasattr(arguments, "user") and not is_own_name(context, principal, arguments.user):
             check_tag(principal, "administrator")
 
     def filter_reply(self, context: NodeContext, principal: Principal, reply: object) -> object:
         if has_tag(principal, "monitoring"):
             return reply
-        return _filter_rows(reply, lambda client: client.connection.user == principal.user)
+        return _filter_rows(reply, lambda one: is_own_name(context, principal, one.connection.user))
 
 
 def _filter_rows(reply: object, is_visible: Callable[[Any], bool]) -> object:

@@ -22,7 +22,7 @@ from leveret.broker.connections.descriptions import (
 )
 from leveret.transport import NodeId
 
-from .access_rules import ConnectionAccess, Tag, check_tag
+from .access_rules import ConnectionAccess, Tag, check_tag, is_own_name
 from .cluster.lookup import find_member
 from .cluster_wide import call_all_nodes
 from .http_call import ApiCall, HttpError, ignore_not_found, not_found
@@ -572,7 +572,8 @@ async def _list_clients(call: ApiCall, *, vhost: str | None = None) -> list[Clie
 
 def _require_tag_for_other_user(call: ApiCall, tag: Tag) -> None:
     """Require `tag` if the path names a user other than the caller."""
-    if call.path_params.get("user", call.principal.user) != call.principal.user:
+    user = call.path_params.get("user")
+    if user is not None and not is_own_name(call.context, call.principal, user):
         check_tag(call.principal, tag)
 
 

@@ -29,6 +29,7 @@ from leveret.broker.clients.exclusive_queues import ExclusiveQueues
 from leveret.broker.clients.flow_control import FlowControl
 from leveret.broker.clients.permissions import ClientPermissions
 from leveret.broker.clients.session import Session
+from leveret.broker.outside_users import Subject, name_of, settle
 from leveret.broker.publishing.batch import BatchReturned, PublishBatch
 from leveret.broker.queues.messages import (
     ConsumerCancelled,
@@ -59,12 +60,12 @@ _METHOD_OVERHEAD_BYTES: Final = 7
 """The size of a declaration or binding in AMQP 0-9-1, without its names and arguments."""
 
 
-def check_vhost_access(context: NodeContext, user: str, vhost: str) -> None:
+async def check_vhost_access(context: NodeContext, user: Subject, vhost: str) -> None:
     """Raise `OperationError` unless the user has permissions in the virtual host."""
     if len(vhost.encode()) > SHORTSTR_MAX:
         raise OperationError("not_found", "Not Found")
     try:
-        context.access.check_vhost(user, vhost)
+        await settle(user, lambda: context.access.check_vhost(user, vhost))
     except AccessError as error:
         raise OperationError("forbidden", str(error)) from None
 
@@ -83,7 +84,7 @@ def publish_refused_error(exchange: str, routing_key: str) -> OperationError:
 async def direct_channel(
     context: NodeContext,
     vhost: str,
-    user: str | None = None,
+    user: Subject | None = None,
     *,
     within_s: float = REQUEST_TIMEOUT_S,
 ) -> AsyncIterator[DirectChannel]:
@@ -94,15 +95,15 @@ async def direct_channel(
     Raises:
         OperationError: the broker has refused a request, or the block took longer than `within_s`.
     """
-    user = current_principal.get().user if user is None else user
-    check_vhost_access(context, user, vhost)
+    user = current_principal.get().subject if user is None else user
+    await check_vhost_access(context, user, vhost)
     channel = DirectChannel(context, user, vhost)
     deadline = (
         min(trio.current_time() + within_s, trio.current_effective_deadline()) - _TIMEOUT_MARGIN_S
     )
     failure: Exception | None = None
     async with supervise() as supervisor:
-        channel.ref = supervisor.spawn(lambda: channel, f"direct channel of {user}")
+        channel.ref = supervisor.spawn(lambda: channel, f"direct channel of {name_of(user)}")
         try:
             with trio.fail_at(deadline):
                 yield channel
@@ -131,16 +132,17 @@ class DirectChannel(Actor[object]):
     connection object.
     """
 
-    def __init__(self, context: NodeContext, user: str, vhost: str) -> None:
+    def __init__(self, context: NodeContext, user: Subject, vhost: str) -> None:
         self.services = context.services
         self.session = Session(
             number=context.listener.next_connection_number(),
             name="HTTP API",
-            user=user,
+            user=name_of(user),
             vhost=vhost,
             heartbeat_s=0,
             protocol="HTTP",
         )
+        self.session.outside_user = None if isinstance(user, str) else user
         self.permissions = ClientPermissions(self.services, self.session)
         self.flow = FlowControl(budget=context.listener.budget)
         self.exclusive_queues = ExclusiveQueues(context.catalog)

@@ -6,12 +6,14 @@ Most of `leveret.links` is imported lazily, only when an operation needs it.
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Annotated, Final
 
 import click
 import msgspec
 
+from leveret.broker.outside_users import settle
 from leveret.broker.routing.exchange_types import FEDERATION_FORMAT
 from leveret.catalog.commands import ClearParameter
 from leveret.links import LINK_COMPONENTS, SHOVEL, SHOVEL_PROGRESS
@@ -91,7 +93,8 @@ async def set_link_parameter(
     for uri in uris_in(plain):
         local = local_vhost(uri, "/" if component == SHOVEL else vhost)
         if local is not None and principal is not SUPERUSER:
-            _CHANGE_ACCESS.check(context, principal, SimpleNamespace(vhost=local))
+            check = partial(_CHANGE_ACCESS.check, context, principal, SimpleNamespace(vhost=local))
+            await settle(principal.subject, check)
     if component == SHOVEL and old is None and model.parameter(vhost, SHOVEL_PROGRESS, name):
         await change_catalog(context, ClearParameter(vhost, SHOVEL_PROGRESS, name))
     done = await change_catalog(context, command)

@@ -82,7 +82,8 @@ async def publish_json(call: ApiCall, vhost: str, exchange: str) -> JsonObject:
     Request fields: `routing_key`, `properties`, `payload`, `payload_encoding`. The encoding is
     `string` or `base64`.
     """
-    check_vhost_access(call.context, call.principal.user, vhost)  # before the body is read
+    # Refuse before the body is read.
+    await check_vhost_access(call.context, call.principal.subject, vhost)
     given = await call.parse_body(dict[str, Any], BODY_BYTES_MAX)
     missing = [
         f"{{key_missing,{name}}}" for name in REQUIRED_PUBLISH_FIELDS if given.get(name) is None

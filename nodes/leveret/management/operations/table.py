@@ -9,12 +9,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 import trio
 
 from leveret.amqp.escaping import escape_invalid_utf8
+from leveret.broker.outside_users import OutsideUser, Subject, settle
 from leveret.catalog.model import Queue
 from leveret.storage import SyncBarrier
 
@@ -70,6 +72,12 @@ class Principal(NamedTuple):
     owns_queue: Callable[[Queue], bool] | None = None
     """A function that returns whether the user's connection owns a given exclusive queue. It is
     None if the request doesn't come from an AMQP connection."""
+    outside_user: OutsideUser | None = None
+
+    @property
+    def subject(self) -> Subject:
+        """Whose permissions apply. `user` is only a name, which an outside user may share."""
+        return self.outside_user or self.user
 
 
 SUPERUSER: Final = Principal("", frozenset())
@@ -214,10 +222,11 @@ class OperationTable:
             raise OperationError(
                 "forbidden", f"only the owner of the node's data folder can use the command {name}"
             )
-        entry.check_access(principal, arguments)
+        await settle(principal.subject, partial(entry.check_access, principal, arguments))
         before = current_principal.set(principal)
         try:
-            return entry.filter_reply(principal, await entry.handler(**given))
+            reply = await entry.handler(**given)
+            return await settle(principal.subject, partial(entry.filter_reply, principal, reply))
         finally:
             current_principal.reset(before)
 

@@ -107,7 +107,7 @@ async def put_vhost(
     done = await call.invoke(add_vhost, **metadata)
     if done.outcome == "exists":
         await call.invoke(update_vhost_metadata, **metadata)
-    else:
+    elif call.principal.outside_user is None or call.principal.outside_user.rules is None:
         everything = dict.fromkeys(("configure", "write", "read"), ".*")
         await call.invoke(set_permissions, user=call.principal.user, vhost=vhost, **everything)
     if tracing is not None:

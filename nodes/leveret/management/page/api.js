@@ -3,6 +3,11 @@
 import { parseJson, toJson, toText } from "./values.js";
 
 let csrfToken = "";
+let renewalTimer = 0;
+
+const CALLBACK_PREFIX = "#oauth2?";
+const RETURN_KEY = "leveret-return";
+const RENEWAL_RETRY_S = 5;
 
 /** The name of the logged-in user. */
 export let userName = "";
@@ -80,18 +85,58 @@ export async function fetchSession() {
   try {
     return startSession(await get("/login"));
   } catch (error) {
-    if (error.status === 401) return null;
-    throw error;
+    if (error.status !== 401) throw error;
   }
+  // The token may have expired while no page was open.
+  return (await fetchLoginMethods()).oauth2 ? renewSession().catch(() => null) : null;
+}
+
+export const fetchLoginMethods = () => get("/login/methods");
+
+/** Leave this page for the OAuth 2 provider, which sends the browser back after the login. */
+export async function goToProvider() {
+  const { url } = await request("POST", "/login/oauth2", { page_url: new URL(".", location.href).href });
+  sessionStorage.setItem(RETURN_KEY, location.hash);
+  location.assign(url);
+}
+
+export const isBackFromProvider = () => location.hash.startsWith(CALLBACK_PREFIX);
+
+/** Exchange the provider's answer for a session, and show the page that was open before. */
+export async function finishProviderLogin() {
+  const answer = Object.fromEntries(new URLSearchParams(location.hash.slice(CALLBACK_PREFIX.length)));
+  history.replaceState(null, "", sessionStorage.getItem(RETURN_KEY) || location.pathname);
+  dispatchEvent(new Event("hashchange"));
+  return startSession(await request("POST", "/login/oauth2/code", answer));
+}
+
+async function renewSession() {
+  const renew = () => request("POST", "/login/oauth2/refresh", {});
+  // Tabs take turns, because a refresh token may work only once.
+  const session = startSession(await (navigator.locks?.request("leveret-renewal", renew) ?? renew()));
+  dispatchEvent(new Event("leveret-renewal"));
+  return session;
+}
+
+function scheduleRenewal(seconds) {
+  clearTimeout(renewalTimer);
+  if (seconds === undefined) return;
+  const retry = (error) => error.status !== 401 && scheduleRenewal(RENEWAL_RETRY_S);
+  renewalTimer = setTimeout(() => renewSession().catch(retry), (Math.min(seconds, 3600) + 1) * 1000);
 }
 
 export const logIn = async (username, password) =>
   startSession(await request("POST", "/login", { username, password }));
 
-export const logOut = () => request("DELETE", "/login");
+export async function logOut() {
+  const provider = await request("DELETE", "/login");
+  scheduleRenewal(undefined);
+  if (provider?.url) location.assign(provider.url);
+}
 
 function startSession(session) {
   csrfToken = session.csrf_token;
   userName = session.name;
+  scheduleRenewal(session.renew_in_s);
   return session;
 }

@@ -1,7 +1,7 @@
 // The layout around all pages: login, menu and notifications.
 
 import { html, render, useEffect, useRef, useState } from "./html.js";
-import { fetchSession, get, logIn, logOut } from "./api.js";
+import { fetchLoginMethods, fetchSession, finishProviderLogin, get, goToProvider, isBackFromProvider, logIn, logOut } from "./api.js";
 import { Channels, Connection, Connections } from "./clients.js";
 import { Cluster } from "./cluster.js";
 import { DeadLetters } from "./dead-letters.js";
@@ -95,20 +95,32 @@ function App() {
   const [user, setUser] = useState(undefined);
   const [route, setRoute] = useState(currentRoute);
   const [error, setError] = useState(null);
-  useEffect(() => void fetchSession().then(setUser, setError), []);
+  const [loginError, setLoginError] = useState(null);
   useEvent("hashchange", () => setRoute(currentRoute()));
+  useEffect(() => {
+    const showLogin = (failure) => {
+      setLoginError(failure);
+      setUser(null);
+    };
+    if (isBackFromProvider()) finishProviderLogin().then(setUser, showLogin);
+    else fetchSession().then(setUser, setError);
+  }, []);
   useEvent("leveret-logout", () => setUser(null));
   if (error) return html`<main class="login"><${ErrorMessage} error=${error} /></main>`;
   if (user === undefined) return null;
-  if (user === null) return html`<${LogIn} onDone=${setUser} />`;
+  if (user === null) return html`<${LogIn} onDone=${setUser} error=${loginError} onError=${setLoginError} />`;
   return html`<${Layout} user=${user} route=${route} />`;
 }
 
-function LogIn({ onDone }) {
+function LogIn({ onDone, error, onError }) {
+  const [methods, setMethods] = useState(null);
+  useEffect(() => void fetchLoginMethods().then(setMethods, () => setMethods({ password: true })), []);
   useEffect(() => {
     document.title = "Log in · Leveret";
-    document.querySelector("input").focus();
-  }, []);
+    document.querySelector("input, button")?.focus();
+  }, [methods]);
+  useEffect(() => () => onError(null), []);
+  if (!methods) return null;
   const fields = [
     { name: "username", label: "User", isRequired: true },
     { name: "password", label: "Password", type: "password" },
@@ -116,8 +128,11 @@ function LogIn({ onDone }) {
   const run = async ({ username, password }) => onDone(await logIn(username, password));
   return html`<main class="login">
     <h1><img src="icon.svg" alt="" /> Leveret</h1>
-    <${Form} fields=${fields} submitLabel="Log in" action=${run} />
-    <p class="quiet">A new broker has the user <b>guest</b> with the password <b>guest</b>, who can log in only from the broker's own machine.</p>
+    ${error && html`<${ErrorMessage} error=${error} />`}
+    ${methods.oauth2 && html`<button type="button" class="main" onClick=${() => goToProvider().catch(onError)}>Log in with single sign-on</button>`}
+    ${methods.password && html`<${Form} fields=${fields} submitLabel="Log in" action=${run} />`}
+    ${methods.is_internal_only && html`<p class="quiet">A new broker has the user <b>guest</b> with the password <b>guest</b>, who can log in only from the broker's own machine.</p>`}
+    ${!methods.password && !methods.oauth2 && html`<p class="quiet">This broker accepts only tokens. To log in here, an operator must set <code>oauth2.client_id</code>.</p>`}
   </main>`;
 }
 

@@ -80,6 +80,8 @@ function watch(paths, onUpdate) {
     if (!document.hidden) open();
   }
 
+  // An open stream keeps using the cookie that it began with.
+  addEventListener("leveret-renewal", connectIfVisible);
   const catchUp = () => hasPendingUpdate && notify();
   const events = ["selectionchange", "leveret-dialog"];
   for (const name of events) document.addEventListener(name, catchUp);
@@ -89,6 +91,7 @@ function watch(paths, onUpdate) {
     close();
     clearInterval(ticker);
     for (const name of events) document.removeEventListener(name, catchUp);
+    removeEventListener("leveret-renewal", connectIfVisible);
     document.removeEventListener("visibilitychange", connectIfVisible);
   };
 }

@@ -16,6 +16,7 @@ from pathlib import Path
 from leveret.processors.allowed_hosts import AllowedHost
 from leveret.transport.identity import Address
 
+from .auth_sections import AuthSection, HttpBackendSection, LdapSection, OAuth2Section
 from .settings import Setting, settings_of
 from .units import (
     ADDRESS,
@@ -496,6 +497,11 @@ class ManagementSection:
         "Here, the node serves only metrics, without a login. RabbitMQ uses port 15692 for metrics."
         " You can also get the metrics at the addresses in `listen`, but only with a login.",
     )
+    password_login: bool = BOOLEAN(
+        True,
+        "If this is false, the HTTP API and the management page accept only OAuth 2 tokens, and no"
+        " HTTP Basic credentials.",
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -785,6 +791,10 @@ class NodeConfig:
     stream: StreamSection = StreamSection()
     processors: ProcessorsSection = ProcessorsSection()
     management: ManagementSection = ManagementSection()
+    auth: AuthSection = AuthSection()
+    oauth2: OAuth2Section = OAuth2Section()
+    auth_http: HttpBackendSection = HttpBackendSection()
+    ldap: LdapSection = LdapSection()
     proxy: ProxySection = ProxySection()
     peers: PeersSection = PeersSection()
     storage: StorageSection = StorageSection()
@@ -816,6 +826,10 @@ SECTIONS: dict[str, type] = {
     "stream": StreamSection,
     "processors": ProcessorsSection,
     "management": ManagementSection,
+    "auth": AuthSection,
+    "oauth2": OAuth2Section,
+    "auth_http": HttpBackendSection,
+    "ldap": LdapSection,
     "proxy": ProxySection,
     "peers": PeersSection,
     "storage": StorageSection,

@@ -139,6 +139,8 @@ class _ConfigBuilder:
             return
         if isinstance(value, Path):
             value = (base_folder / value).absolute()
+        if name == "oauth2.signing_keys" and isinstance(value, tuple):
+            value = tuple((kid, str((base_folder / path).absolute())) for kid, path in value)
         self.values[name] = value
         self.origins[name] = origin
 
@@ -375,6 +377,10 @@ def _find_conflicts(config: NodeConfig) -> list[ConfigProblem]:
     _check_processes(config, report)
     _check_tls(config, report)
     _check_consensus_timing(config, report)
+    if config.auth.backends != NodeConfig().auth.backends:
+        from .auth_checks import check_outside_logins  # noqa: PLC0415 - slow, and rarely needed
+
+        check_outside_logins(config, report)
     if 0 < config.consensus.move_bytes_per_s < MOVE_BYTES_PER_S_MIN:
         advice = (
             "this rate is too low, in bytes per second; add a unit, such as 32MiB, or use 0 for "

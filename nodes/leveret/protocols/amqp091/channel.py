@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, ClassVar, Final, Protocol
@@ -15,6 +16,7 @@ from leveret.broker.channels.confirms import ConfirmTracker
 from leveret.broker.channels.interfaces import Connection
 from leveret.broker.channels.operations import bindings, consumers, exchanges, queues, requests
 from leveret.broker.channels.operations.names import no_queue_error
+from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.direct_reply_to import REPLY_QUEUE
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
 
@@ -82,7 +84,9 @@ class Amqp091Channel(Channel):
         match method:
             # The parser reports a large message before its body has arrived.
             case spec.BasicPublish():
-                self.connection.permissions.authorize_publish(method.exchange, method.routing_key)
+                permissions = self.connection.permissions
+                with suppress(PermissionPending):  # The complete message is checked again.
+                    permissions.authorize_publish(method.exchange, method.routing_key)
             case spec.BasicNack() | spec.BasicReject():
                 multiple = isinstance(method, spec.BasicNack) and method.multiple
                 self.ack_handler.settle(
@@ -315,7 +319,7 @@ class Amqp091Channel(Channel):
         Nothing is settled before all publishes are stored. So a client that forwards messages in
         transactions loses none: if a publish is refused, the original is delivered again.
         """
-        self.publish_handler.commit()
+        await self.connection.permissions.settle(self.publish_handler.commit)
         await self.publish_handler.wait_stored()
         if not self.is_closed:
             self.ack_handler.commit()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from functools import partial
 from itertools import groupby
@@ -17,6 +18,7 @@ from leveret.amqp.events import Ack, ChannelFailed, ConnectionFailed, Event, Met
 from leveret.amqp.frames import HEARTBEAT
 from leveret.amqp.method import Method
 from leveret.amqp.states import ConnectionState
+from leveret.broker.access import AccessError
 from leveret.broker.channels.confirms import Confirm
 from leveret.broker.connections.connection import CLOSE_TIMEOUT_S, ConnectionActor
 from leveret.broker.connections.messages import CallInActor
@@ -25,6 +27,11 @@ from leveret.broker.publishing.publisher_sequence import parse_publisher_sequenc
 
 from .channel import Amqp091Channel, with_cause
 from .handshake import Handshake
+
+log = logging.getLogger(__name__)
+
+PENDING_SECRETS_MAX: Final = 16
+"""The number of connection.update-secret methods that may wait for their replies."""
 
 _destination_of: Final = attrgetter("channel", "route", "mandatory", "immediate")
 _channel_of: Final = attrgetter("channel")
@@ -35,6 +42,7 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
 
     heartbeat_frame = HEARTBEAT
     _protocol: ServerConnection
+    _pending_secrets: tuple[bytes, ...] = ()
 
     # Input
 
@@ -86,8 +94,36 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
                 self.start_background(self._close_when_idle())
             case spec.ConnectionCloseOk():
                 self._terminate()
-            case spec.ConnectionUpdateSecret():
+            case spec.ConnectionUpdateSecret() if self.session.outside_user is None:
                 self.write(0, spec.ConnectionUpdateSecretOk())
+            case spec.ConnectionUpdateSecret():
+                self._pending_secrets += (method.new_secret,)
+                if len(self._pending_secrets) > PENDING_SECRETS_MAX:
+                    self._refuse_secret("too many new secrets were sent at once")
+                elif len(self._pending_secrets) == 1:
+                    self.start_background(self._update_secret())
+
+    async def _update_secret(self) -> None:
+        try:
+            await self.permissions.renew_login(self._pending_secrets[0])
+        except AccessError as error:
+            tell(self.ref, CallInActor(partial(self._refuse_secret, str(error))))
+        else:
+            tell(self.ref, CallInActor(self._confirm_secret))
+
+    def _confirm_secret(self) -> None:
+        if self._is_running:
+            self.write(0, spec.ConnectionUpdateSecretOk())
+            self._pending_secrets = self._pending_secrets[1:]
+            if self._pending_secrets:
+                self.start_background(self._update_secret())
+
+    def _refuse_secret(self, reason: str) -> None:
+        if self._is_running:
+            extra = {"connection": self.session.name, "reason": reason}
+            log.warning("refused a client's new secret", extra=extra)
+            error = errors.not_allowed("New secret was refused by one of the backends")
+            self._fail(with_cause(error, spec.ConnectionUpdateSecret))
 
     def _on_channel_open(self, channel_number: int, method: spec.ChannelOpen) -> None:
         try:

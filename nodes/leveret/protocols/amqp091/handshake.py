@@ -18,7 +18,7 @@ from leveret.amqp import ConnectionFailed, Method, MethodReceived, ServerConnect
 from leveret.amqp.events import Event
 from leveret.amqp.fields import Value
 from leveret.amqp.states import ConnectionState
-from leveret.broker.access import LoginRefused, VirtualHostRefused
+from leveret.broker.access import Account, LoginRefused, VirtualHostRefused
 from leveret.broker.clients.session import Session
 from leveret.broker.connections.login import (
     LOGIN_READ_BYTES,
@@ -28,7 +28,6 @@ from leveret.broker.connections.login import (
     parse_credentials,
 )
 from leveret.broker.connections.sockets import DISCONNECT_ERRORS
-from leveret.catalog.model import User
 
 CLOSE_OK_TIMEOUT_S: Final = 3.0
 """The timeout for connection.close-ok from a refused client. RabbitMQ uses the same value."""
@@ -72,7 +71,7 @@ class Handshake(LoginBase[ServerConnection]):
         open_method = await self._expect(spec.ConnectionOpen)
         vhost = open_method.virtual_host
         try:
-            with self._admit_connection(number, user, vhost):
+            async with self._admit_connection(number, user, vhost):
                 await self._send(spec.ConnectionOpenOk())
         except VirtualHostRefused as error:
             await self._fail(
@@ -139,7 +138,7 @@ class Handshake(LoginBase[ServerConnection]):
             await self._wait_for_close_ok()
         raise HandshakeFailed
 
-    async def _authenticate_response(self, mechanism: str, response: bytes) -> User:
+    async def _authenticate_response(self, mechanism: str, response: bytes) -> Account:
         """Return the user that a SASL response authenticates.
 
         Raises:

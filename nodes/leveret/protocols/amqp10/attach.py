@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from leveret.amqp.errors import AmqpError
@@ -68,8 +69,9 @@ async def _resolve_route(channel: ChannelState, route: Route) -> int:
         AmqpError: 404, there is no such queue or exchange; 403, the user may not publish there.
     """
     permissions = channel.connection.permissions
+    authorize = partial(permissions.authorize_publish, route.exchange, route.key)
     if not route.exchange:
-        permissions.authorize_publish("", route.key)
+        await permissions.settle(authorize)
         if route.key.startswith(REPLY_PREFIX):
             return 0  # If the requester doesn't exist, each reply gets the outcome `released`.
         not_found_error = names.no_queue_error(channel, route.key)
@@ -77,9 +79,9 @@ async def _resolve_route(channel: ChannelState, route: Route) -> int:
             channel, lambda: names.lookup_queue(channel, route.key), not_found_error
         )
         return queue.uid
-    if permissions.authorize_publish(route.exchange, route.key) is None:
+    if await permissions.settle(authorize) is None:
         await ensure_exchange_exists(channel, route.exchange)
-        permissions.authorize_publish(route.exchange, route.key)
+        await permissions.settle(authorize)
     return 0
 
 
@@ -103,7 +105,7 @@ async def attach_outgoing(channel: ChannelState, link: OutgoingLink, attach: Att
         channel, lambda: names.lookup_queue(channel, link.queue), not_found_error
     )
     # Check the permission before compiling the filters.
-    names.check_permission(channel, "queue", link.queue, "read")
+    await names.check_permission(channel, "queue", link.queue, "read")
     link.is_stream = is_stream(queue)
     # Only a stream keeps messages after they are consumed.
     if source.distribution_mode is not None:

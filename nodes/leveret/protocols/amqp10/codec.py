@@ -18,7 +18,7 @@ FRAME_MIN: Final = 512
 """The frame size that every peer must accept."""
 FRAME_MAX: Final = 131_072
 """The largest frame that the broker accepts."""
-FRAME_MAX_BEFORE_OPEN: Final = 8_192
+FRAME_MAX_BEFORE_OPEN: Final = 16_384
 """The largest frame that the broker accepts before `open`."""
 PROTOCOL_HEADER_BYTES: Final = 8
 PARTIAL_MESSAGES_MAX: Final = 256

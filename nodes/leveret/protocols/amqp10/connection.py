@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from leveret.actors import tell
 from leveret.amqp import errors
 from leveret.amqp.errors import ProtocolError
+from leveret.broker.connections.connection import LOGIN_EXPIRED
 from leveret.broker.connections.descriptions import DescribeConnection
 from leveret.broker.connections.messages import ClientDisconnected
 from leveret.broker.connections.one_channel import (
@@ -33,6 +34,7 @@ from .errors import (
     RESOURCE_DELETED,
     RESOURCE_LIMIT,
     UNATTACHED_HANDLE,
+    UNAUTHORIZED,
     Amqp10Error,
     to_amqp10_error,
 )
@@ -618,6 +620,10 @@ class Amqp10Connection(OneChannelConnection[None]):
     def on_connection_error(self, error: errors.AmqpError) -> None:
         """Send `close` with the matching error condition."""
         self._close_with_error(to_amqp10_error(error))
+
+    def on_login_expired(self) -> None:
+        if self._is_running:
+            self._close_with_error(Amqp10Error(UNAUTHORIZED, LOGIN_EXPIRED, scope="connection"))
 
     def _release_resources(self) -> None:
         for link in self._outgoing_links.values():

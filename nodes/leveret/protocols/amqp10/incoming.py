@@ -11,6 +11,7 @@ from leveret.amqp.errors import ProtocolError
 from leveret.amqp.fields import truncate_shortstr
 from leveret.broker.channels.operations.exchanges import ensure_exchange_exists
 from leveret.broker.channels.publish_handler import no_exchange_error
+from leveret.broker.clients.permissions import PermissionPending
 
 from .addresses import Route, parse_target
 from .errors import (
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from leveret.broker.connections.one_channel import WorkCallback
+    from leveret.broker.outside_users import Question
 
     from .codec import MessageReceived
     from .interfaces import ConnectionHost
@@ -90,7 +92,14 @@ class IncomingHandler:
             route = Route(route.exchange, truncate_shortstr(converted.subject or ""))
         publish_handler, encoded_route = self._host.channel.publish_handler, encode_route(*route)
         record = encode_record(encoded_route, converted.header, converted.body)
-        if not publish_handler.publish(encoded_route, [record], mandatory=True):
+        try:
+            is_published = publish_handler.publish(encoded_route, [record], mandatory=True)
+        except PermissionPending as pending:
+            again = partial(self._retry_publish, link, message, is_retry=is_retry)
+            detach = partial(self._host.detach, link)
+            self._host.run_in_background(self._wait_for_answer(pending.question, again), detach)
+            return
+        if not is_published:
             not_found_error = to_amqp10_error(no_exchange_error(self._host.vhost, route.exchange))
             if link.route is not None:
                 if not transfer.settled:
@@ -99,7 +108,7 @@ class IncomingHandler:
             if is_retry:
                 self._reject(link, message, not_found_error)
             else:
-                retry = partial(self._retry_publish, link, message)
+                retry = partial(self._retry_publish, link, message, is_retry=True)
                 self._host.run_in_background(
                     self._wait_for_exchange(route.exchange, retry), lambda _: retry()
                 )
@@ -128,10 +137,16 @@ class IncomingHandler:
         await ensure_exchange_exists(self._host.channel, exchange)
         return on_done
 
-    def _retry_publish(self, link: IncomingLink, message: MessageReceived) -> None:
+    async def _wait_for_answer(self, question: Question, on_done: WorkCallback) -> WorkCallback:
+        await self._host.permissions.fetch_answer(question)
+        return on_done
+
+    def _retry_publish(
+        self, link: IncomingLink, message: MessageReceived, *, is_retry: bool
+    ) -> None:
         if not link.is_detached:
             try:
-                self._publish(link, message, is_retry=True)
+                self._publish(link, message, is_retry=is_retry)
             except ProtocolError as error:
                 self._host.detach(link, to_amqp10_error(error))
 

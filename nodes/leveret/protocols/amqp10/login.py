@@ -36,7 +36,7 @@ from .values import Array, Symbol
 
 if TYPE_CHECKING:
     from leveret.amqp.errors import AmqpError
-    from leveret.catalog.model import User
+    from leveret.broker.access import Account
 
 RABBITMQ_VERSION: Final = "4.2.0"
 """The RabbitMQ version that the broker reports. RabbitMQ's own clients refuse versions before 4.0,
@@ -92,11 +92,11 @@ class Amqp10Login(LoginBase[Amqp10Codec]):
             await self._send(SaslOutcome(1), is_sasl=True)
             raise HandshakeFailed from None
 
-    async def _authenticate_response(self, mechanism: str, response: bytes) -> User:
+    async def _authenticate_response(self, mechanism: str, response: bytes) -> Account:
         if mechanism == "EXTERNAL" and self._certificate_user is not None:
             return await self._authenticate_without_name()
         if mechanism == "ANONYMOUS" and self._server_info.anonymous_user:
-            return self._access.authenticate_without_password(
+            return self._access.log_in_anonymously(
                 self._server_info.anonymous_user, is_loopback=self._is_loopback
             )
         return await self._check_password(*parse_credentials(mechanism, response))
@@ -140,7 +140,7 @@ class Amqp10Login(LoginBase[Amqp10Codec]):
                 Amqp10Error(INVALID_FIELD, f"idle-time-out is below {IDLE_TIMEOUT_MS_MIN} ms")
             )
         try:
-            with self._admit_connection(number, user, vhost):
+            async with self._admit_connection(number, user, vhost):
                 await self._send(reply)
         except VirtualHostRefused as error:
             await self._refuse_without_reply(Amqp10Error(NOT_ALLOWED, str(error)))

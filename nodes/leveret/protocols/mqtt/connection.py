@@ -17,8 +17,11 @@ from leveret.actors import tell
 from leveret.amqp import errors
 from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.broker.channels.operations import names
+from leveret.broker.clients.permissions import PermissionPending
+from leveret.broker.connections.connection import LOGIN_EXPIRED
 from leveret.broker.connections.messages import ClientDisconnected, Shutdown
 from leveret.broker.connections.one_channel import ONLY_CHANNEL, OneChannelConnection
+from leveret.broker.outside_users import Question
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES, PublishBatch
 from leveret.broker.queues.replicated.message_attributes import may_have_attributes
 
@@ -296,6 +299,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             packet = self._resolve_topic_alias(packet)
         topic = packet.topic
         key = topic_to_routing_key(topic)
+        if self.permissions.asks_server and self._waits_for_permission(key, packet):
+            return
         if qos == 2:
             if (
                 packet_id in self._unreleased_packet_ids
@@ -321,6 +326,23 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             return
         if qos:
             self._receipts.add(_make_publish_ack(packet), tags)
+
+    def _waits_for_permission(self, key: str, packet: Publish) -> bool:
+        """If the back end must be asked first, do that, and put the packet into the backlog."""
+        try:
+            self.permissions.authorize_publish(self._exchange, key)
+        except PermissionPending as pending:
+            self._backlog.appendleft(packet)
+            self.flow.charge_queued_input(_packet_size(packet))
+            self.start_work(self._fetch_answer(pending.question))
+            return True
+        except errors.AmqpError:
+            pass  # `_publish_message` will report the error.
+        return False
+
+    async def _fetch_answer(self, question: Question) -> WorkCallback:
+        await self.permissions.fetch_answer(question)
+        return lambda: None
 
     def _resolve_topic_alias(self, packet: Publish) -> Publish:
         """Replace a packet's topic alias with its topic, or record a new alias."""
@@ -481,6 +503,10 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         """Send DISCONNECT or CONNACK with the matching reason code."""
         self._log_failure(error, 0)
         self._disconnect(reason_code_for(error))
+
+    def on_login_expired(self) -> None:
+        if self._is_running:
+            self._on_protocol_error(MqttError(ReasonCode.MAXIMUM_CONNECT_TIME, LOGIN_EXPIRED))
 
     def _on_work_failed(self, error: Exception) -> None:
         self._on_protocol_error(MqttError(reason_code_for(error), str(error)))

@@ -6,6 +6,7 @@ CONNACK, after it has restored the session.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, Final
 
 from leveret.amqp.errors import AmqpError
@@ -13,6 +14,7 @@ from leveret.broker.access import LoginRefused, VirtualHostRefused
 from leveret.broker.clients.session import Session
 from leveret.broker.connections.login import LoginBase
 from leveret.broker.connections.one_channel import OneChannelCodec
+from leveret.broker.outside_users import LoginAttempt
 
 from .codec import DecodeFailed, Decoder, Encoder
 from .fields import Property
@@ -51,11 +53,12 @@ class MqttLogin(LoginBase[MqttCodec]):
             assert isinstance(connect, Connect), "the decoder lets nothing else through"
             _check_connect(connect)
             vhost, name = _split_vhost_and_user(connect.user, self._server_info.mqtt_vhost)
+            self._vhost, self._client_id = vhost, connect.client_id
             try:
                 user = await self._authenticate(name, connect.password)
             except LoginRefused as error:
                 raise MqttError(ReasonCode.BAD_USER_NAME_OR_PASSWORD, str(error)) from None
-            self._admit_to_vhost(number, user, vhost)
+            await self._admit_to_vhost(number, user, vhost)
         except MqttError as error:
             # If the client's version is unknown, the standard asks for a reply in 3.1.1.
             encoder = Encoder(self._protocol.decoder.protocol_level)
@@ -78,10 +81,14 @@ class MqttLogin(LoginBase[MqttCodec]):
         )
         return session, list(self._events)
 
-    def _admit_to_vhost(self, number: int, user: str, vhost: str) -> None:
+    def _make_attempt(self, name: str, password: bytes | None) -> LoginAttempt:
+        attempt = super()._make_attempt(name, password)
+        return replace(attempt, vhost=self._vhost, client_id=self._client_id)
+
+    async def _admit_to_vhost(self, number: int, user: str, vhost: str) -> None:
         """Check access to the virtual host and the connection limits, and count the connection."""
         try:
-            self._access.check_vhost(user, vhost)
+            await self._check_vhost(vhost)
         except VirtualHostRefused as error:
             raise MqttError(ReasonCode.NOT_AUTHORIZED, str(error)) from None
         try:

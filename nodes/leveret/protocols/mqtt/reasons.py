@@ -41,6 +41,7 @@ class ReasonCode(IntEnum):
     QUOTA_EXCEEDED = 0x97
     ADMINISTRATIVE_ACTION = 0x98
     PAYLOAD_FORMAT_INVALID = 0x99
+    MAXIMUM_CONNECT_TIME = 0xA0
 
 
 class MqttError(ProtocolError):

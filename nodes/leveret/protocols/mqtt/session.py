@@ -140,10 +140,10 @@ class MqttSession:
         channel.prefetch = min(window, RECEIVE_MAXIMUM)
         name = session_queue_name(self.client_id)
         # Check permissions before taking over another connection.
-        self._find_session_queue(name, packet)
+        await self._find_session_queue(name, packet)
         register_client()
         await requests.sync_catalog(channel)
-        queue = self._find_session_queue(name, packet)
+        queue = await self._find_session_queue(name, packet)
         is_session_present = queue is not None and not packet.clean
         self.is_persistent = is_session_present or self.expiry_s > 0
         if self.is_persistent:
@@ -168,7 +168,8 @@ class MqttSession:
         """
         channel, key = self._get_channel(), topic_to_routing_key(will.topic)
         try:
-            channel.connection.permissions.authorize_publish(self._exchange, key)
+            permissions = channel.connection.permissions
+            await permissions.settle(lambda: permissions.authorize_publish(self._exchange, key))
         except errors.AmqpError as error:
             log.warning(
                 "ignored a client's will message, because the client has no permission to publish "
@@ -181,7 +182,7 @@ class MqttSession:
             await ensure_retained_queue(channel, key)
         return True
 
-    def _find_session_queue(self, name: str, packet: Connect) -> Queue | None:
+    async def _find_session_queue(self, name: str, packet: Connect) -> Queue | None:
         """Return the queue of the client's session, if there is one.
 
         Raises:
@@ -190,7 +191,7 @@ class MqttSession:
         queue = names.lookup_queue(self._get_channel(), name)
         if queue is not None:
             right: AccessRight = "configure" if packet.clean else "read"
-            names.check_permission(self._get_channel(), "queue", name, right)
+            await names.check_permission(self._get_channel(), "queue", name, right)
         return queue
 
     def set_expiry(self, expiry_s: int) -> None:
@@ -248,7 +249,7 @@ class MqttSession:
             # client's Receive Maximum.
             channel.ack_handler.set_global_prefetch(channel.prefetch)
         # Check this first, so that a 403 below can only mean that the queue is still in use.
-        names.check_permission(channel, "queue", name, "read")
+        await names.check_permission(channel, "queue", name, "read")
         no_ack, exclusive = tag == QOS0_TAG, tag == QOS1_TAG
         deadline_s = trio.current_time() + TAKEOVER_TIMEOUT_S
         while True:

@@ -52,7 +52,8 @@ class StompLogin(LoginBase[StompCodec]):
         headers = connect.headers
         _, heartbeat_s = parse_heartbeats(connect)
         name, vhost = headers.get("login"), headers.get("host", self._server_info.default_vhost)
-        if not (name or self._certificate_user or self._server_info.anonymous_user):
+        has_token = "passcode" in headers and self._accepts_tokens()
+        if not (name or has_token or self._certificate_user or self._server_info.anonymous_user):
             raise StompError("Bad CONNECT", "Missing login or passcode header(s)")
         password = headers.get("passcode", "").encode("utf-8", "surrogateescape")
         try:
@@ -60,7 +61,7 @@ class StompLogin(LoginBase[StompCodec]):
         except LoginRefused:
             raise StompError("Bad CONNECT", f"Access refused for user '{name or ''}'\n") from None
         try:
-            self._access.check_vhost(user, vhost)
+            await self._check_vhost(vhost)
         except VirtualHostRefused:
             detail = f"Virtual host '{vhost}' access denied"
             if "host" in headers:

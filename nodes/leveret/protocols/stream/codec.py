@@ -29,7 +29,7 @@ FRAME_MAX: Final = 1 << 20
 FRAME_BYTES_MAX: Final = 8 << 20
 """The largest frame that the server accepts. RabbitMQ 4.0 doesn't enforce the agreed size, so
 clients may exceed it."""
-LOGIN_FRAME_BYTES_MAX: Final = 8_192
+LOGIN_FRAME_BYTES_MAX: Final = 16_384
 PUBLISHING_ID_BYTES: Final = 8
 """The size of a publishing ID."""
 ITEMS_MAX: Final = 10_000

@@ -12,13 +12,15 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from leveret.actors import tell
 from leveret.amqp import errors
-from leveret.broker.access import LoginRefused
+from leveret.amqp.fields import SHORTSTR_MAX
+from leveret.broker.access import AccessError
 from leveret.broker.channels.descriptions import ConsumerDescription
 from leveret.broker.channels.notifications import send_to_queue
 from leveret.broker.connections.descriptions import DescribeConnection
 from leveret.broker.connections.messages import ClientDisconnected
 from leveret.broker.connections.one_channel import OneChannelConnection
 from leveret.broker.connections.protocol_handler import ProtocolHandler
+from leveret.broker.outside_users import OutsideUser
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 from leveret.broker.queues.messages import (
     Attach,
@@ -203,6 +205,8 @@ class StreamConnection(OneChannelConnection[None]):
             case frames.Request():
                 self._submit_chunks()
                 self._handle_request(event)
+            case frames.StoreOffset() if self.permissions.asks_server:
+                self.start_work(self._store_offset_if_allowed(event))
             case frames.StoreOffset():
                 self._store_offset(event)
             case frames.ConsumerUpdateResponse():
@@ -293,8 +297,12 @@ class StreamConnection(OneChannelConnection[None]):
         if request.mechanism == self.session.mechanism:
             try:
                 user = await self._codec.reauthenticate(request)
-                code = ResponseCode.OK if user == self.user else ResponseCode.CANNOT_CHANGE_USERNAME
-            except LoginRefused:
+                code = ResponseCode.CANNOT_CHANGE_USERNAME
+                is_outside = self.session.outside_user is not None
+                if user.name == self.user and isinstance(user, OutsideUser) == is_outside:
+                    await self.permissions.adopt_login(user)
+                    code = ResponseCode.OK
+            except AccessError:
                 code = ResponseCode.LOGIN_FAILED
 
         def send_response() -> None:
@@ -465,12 +473,22 @@ class StreamConnection(OneChannelConnection[None]):
             # Deliveries were paused while output was waiting for the disk sync.
             self._schedule_poll()
 
+    async def _store_offset_if_allowed(self, frame: frames.StoreOffset) -> WorkCallback:
+        try:
+            await self._request_handler.check_permission(frame.stream, "read")
+        except RequestRefused as error:
+            return partial(self._log_refusal, frame, error)
+        return partial(self._store_offset, frame)
+
     def _store_offset(self, frame: frames.StoreOffset) -> None:
         try:
             _check_reference_length(frame.reference)
-            self._request_handler.check_permission(frame.stream, "read")
         except RequestRefused as error:
             self._log_refusal(frame, error)
+            return
+        if self.permissions.is_revoked(frame.stream[: SHORTSTR_MAX + 1], "read"):
+            reason = f"user '{self.user}' may not read the stream"
+            self._log_refusal(frame, RequestRefused(ResponseCode.ACCESS_REFUSED, reason))
             return
         queue = self._request_handler.topology.lookup(frame.stream)
         if queue is not None:
@@ -547,6 +565,9 @@ class StreamConnection(OneChannelConnection[None]):
     def _schedule_stream_check(self) -> None:
         tell(self.ref, CheckStreams())
 
+    def on_login_renewed(self) -> None:
+        self._check_streams()
+
     def _check_streams(self) -> None:
         """Drop the streams that the client can no longer use, and reload their durability."""
         directory = self.services.directory
@@ -556,11 +577,8 @@ class StreamConnection(OneChannelConnection[None]):
         }
         self._durabilities.clear()
         for queue, right in used:
-            is_usable = self._hub.is_available(queue)
-            try:
-                self._request_handler.check_permission(queue.name, right)
-            except RequestRefused:
-                is_usable = False
+            is_revoked = self.permissions.is_revoked(queue.name, right)
+            is_usable = self._hub.is_available(queue) and not is_revoked
             if is_usable and directory.catalog.model.queue_by_uid(queue.uid) is not None:
                 self._durabilities[queue.uid] = directory.queue_features(queue).durability
             else:

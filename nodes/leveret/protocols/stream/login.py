@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from leveret.amqp.errors import AmqpError
-    from leveret.catalog.model import User
+    from leveret.broker.access import Account
 
     from .hub import StreamHub
 
@@ -47,8 +47,8 @@ class StreamCodec(OneChannelCodec[codec.Decoder]):
 
     def __init__(self, message_size_max: int) -> None:
         super().__init__(codec.Decoder(message_size_max))
-        self.reauthenticate: Callable[[frames.SaslAuthenticate], Awaitable[str]] | None = None
-        """Checks new credentials and returns the user's name, or raises `LoginRefused`."""
+        self.reauthenticate: Callable[[frames.SaslAuthenticate], Awaitable[Account]] | None = None
+        """Checks new credentials and returns the user, or raises `LoginRefused`."""
 
     def fail(self, error: AmqpError) -> bytes:
         """Return the bytes that end the connection after a crash."""
@@ -78,14 +78,14 @@ class StreamLogin(LoginBase[StreamCodec]):
         open_request = await self._expect(frames.Open)
         await self._wait_for_upgrade(open_request)
         try:
-            self._access.check_vhost(user, open_request.vhost)
+            await self._check_vhost(open_request.vhost)
             self._connection_counts.add_connection(number, user, open_request.vhost)
         except VirtualHostRefused as error:
             await self._refuse(
                 str(error), codec.encode_response(open_request, ResponseCode.NO_ACCESS_TO_VHOST)
             )
         self._protocol.frame_max = tune.frame_max
-        self._protocol.reauthenticate = self._log_in
+        self._protocol.reauthenticate = self._log_in_again
         name = peer.properties.get("connection_name", "")
         session = Session(
             number=number,
@@ -128,7 +128,12 @@ class StreamLogin(LoginBase[StreamCodec]):
         name = claimed_user_name(request.mechanism, request.response)
         return await self._log_in_as(name, request.mechanism, self._check_credentials(request))
 
-    async def _check_credentials(self, request: frames.SaslAuthenticate) -> User:
+    async def _log_in_again(self, request: frames.SaslAuthenticate) -> Account:
+        await self._log_in(request)
+        assert self._account is not None
+        return self._account
+
+    async def _check_credentials(self, request: frames.SaslAuthenticate) -> Account:
         return await self._check_password(*parse_credentials(request.mechanism, request.response))
 
     async def _wait_for_upgrade(self, open_request: frames.Open) -> None:

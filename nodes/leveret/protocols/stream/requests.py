@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -52,7 +53,7 @@ class StreamRequestHandler:
         """Return where this client can reach a node."""
         return self._hub.address(node, is_tls=self._is_tls, host=self._host)
 
-    def check_permission(
+    async def check_permission(
         self, name: str, *rights: AccessRight, kind: ResourceKind = "queue"
     ) -> None:
         """Refuse the request unless the user has at least one of the rights."""
@@ -60,7 +61,10 @@ class StreamRequestHandler:
         for right in rights:
             try:
                 # No valid name is longer, so the rest can be cut off.
-                self._permissions.check_resource(kind, name[: SHORTSTR_MAX + 1], right)
+                check = self._permissions.check_resource
+                await self._permissions.settle(
+                    partial(check, kind, name[: SHORTSTR_MAX + 1], right)
+                )
             except AmqpError as error:
                 reason = error.reply_text
             else:
@@ -69,7 +73,7 @@ class StreamRequestHandler:
 
     async def find_stream(self, name: str, *rights: AccessRight) -> Queue:
         """Return a stream that is available, and on which the user has one of the rights."""
-        self.check_permission(name, *rights)
+        await self.check_permission(name, *rights)
         queue = await self.topology.find(name)
         if not self._hub.is_available(queue):
             raise _no_leader_error(queue)
@@ -103,10 +107,10 @@ class StreamRequestHandler:
         topology = self.topology
         match request:
             case frames.Create():
-                self.check_permission(request.stream, "configure")
+                await self.check_permission(request.stream, "configure")
                 await topology.create(request.stream, request.arguments)
             case frames.Delete():
-                self.check_permission(request.stream, "configure")
+                await self.check_permission(request.stream, "configure")
                 await topology.delete(request.stream)
             case frames.QueryPublisherSequence():
                 queue = await self.find_stream(request.stream, "write", "read")
@@ -138,7 +142,7 @@ class StreamRequestHandler:
                 state = self._hub.shard_of(queue).queue_state(queue.uid)
                 return u16(frames.OffsetType.OFFSET) + u64(resolve_offset(state, request.spec) - 1)
             case frames.Route():
-                self.check_permission(request.super_stream, "write", kind="exchange")
+                await self.check_permission(request.super_stream, "write", kind="exchange")
                 return encode_list(
                     map(
                         encode_string,
@@ -146,7 +150,7 @@ class StreamRequestHandler:
                     )
                 )
             case frames.Partitions():
-                self.check_permission(request.super_stream, "write", "read", kind="exchange")
+                await self.check_permission(request.super_stream, "write", "read", kind="exchange")
                 return encode_list(
                     map(encode_string, await topology.partitions(request.super_stream))
                 )
@@ -165,11 +169,11 @@ class StreamRequestHandler:
         return b""
 
     async def _check_super_stream_permissions(self, name: str, partitions: Sequence[str]) -> None:
-        self.check_permission(name, "configure", kind="exchange")
-        self.check_permission(name, "read", kind="exchange")
+        await self.check_permission(name, "configure", kind="exchange")
+        await self.check_permission(name, "read", kind="exchange")
         async for partition in paced(partitions):
-            self.check_permission(partition, "configure")
-            self.check_permission(partition, "write")
+            await self.check_permission(partition, "configure")
+            await self.check_permission(partition, "write")
 
     async def _query_offsets_and_sequence(self, queue: Queue, reference: str) -> QueryResult:
         """Query a stream's offsets and publishing ID for the name `reference`.
@@ -205,7 +209,7 @@ class StreamRequestHandler:
         references: dict[Address, int] = {}
         streams = []
         async for name in paced(names):
-            code, nodes = self._stream_addresses(name, is_catalog_current=is_catalog_current)
+            code, nodes = await self._stream_addresses(name, is_catalog_current=is_catalog_current)
             node_indexes = [references.setdefault(address, len(references)) for address in nodes]
             leader, *replicas = node_indexes or [NO_LEADER]
             streams.append(
@@ -216,12 +220,12 @@ class StreamRequestHandler:
         )
         return encode_list(brokers) + encode_list(streams)
 
-    def _stream_addresses(
+    async def _stream_addresses(
         self, name: str, *, is_catalog_current: bool
     ) -> tuple[ResponseCode, list[Address]]:
         """Return a response code and the addresses of a stream's nodes, the leader first."""
         try:
-            self.check_permission(name, "read", "write", "configure")
+            await self.check_permission(name, "read", "write", "configure")
         except RequestRefused as error:
             return error.code, []
         queue = self.topology.lookup(name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from leveret.amqp import errors
@@ -47,8 +48,8 @@ async def bind_exchange(
     source, destination = strip_newlines(source), strip_newlines(destination)
     check_not_default_exchange(source)
     check_not_default_exchange(destination)
-    check_permission(channel, "exchange", destination, "write")
-    check_permission(channel, "exchange", source, "read")
+    await check_permission(channel, "exchange", destination, "write")
+    await check_permission(channel, "exchange", source, "read")
     await _change_binding(
         channel,
         is_bind=not unbind,
@@ -76,8 +77,8 @@ async def bind_queue(
         # AMQP specifies that the queue's name is then also used as the routing key.
         routing_key = name
     check_not_default_exchange(source)
-    check_permission(channel, "queue", name, "write")
-    check_permission(channel, "exchange", source, "read")
+    await check_permission(channel, "queue", name, "write")
+    await check_permission(channel, "exchange", source, "read")
     queue = lookup_queue(channel, name)
     if queue is None or (queue.exclusive and not owns_queue(channel, queue)):
         await sync_catalog(channel)
@@ -122,7 +123,8 @@ async def _change_binding(
         await sync_catalog(channel)
         exchange = model.exchange(vhost, source)
     if exchange is not None:
-        channel.connection.permissions.check_topic(exchange, routing_key, "read")
+        permissions = channel.connection.permissions
+        await permissions.settle(partial(permissions.check_topic, exchange, routing_key, "read"))
     if is_bind and exchange is not None:
         queue = model.queue(vhost, destination) if kind == "queue" else None
         declared = {} if queue is None else decode_arguments(queue.arguments)

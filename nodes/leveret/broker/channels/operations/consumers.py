@@ -86,7 +86,7 @@ async def consume(
     """
     connection = channel.connection
     name = resolve_queue_name(channel, name)
-    check_permission(channel, "queue", name, "read")
+    await check_permission(channel, "queue", name, "read")
     if tag in channel.consumers:
         raise errors.not_allowed(f"attempt to reuse consumer tag '{tag}'")
     # A look-up by key waits for the stream's own log, so like basic.get it can skip the catalog's.
@@ -259,7 +259,7 @@ async def get_message(
     Returns None if the queue is empty, or if the channel has closed meanwhile.
     """
     name = resolve_queue_name(channel, name)
-    check_permission(channel, "queue", name, "read")
+    await check_permission(channel, "queue", name, "read")
     queue = lookup_queue(channel, name)
     if queue is None:
         queue = await find_or_raise(

@@ -83,11 +83,11 @@ async def declare_exchange(
     if type == FEDERATION_UPSTREAM and not directory.supports_format(FEDERATION_FORMAT):
         raise errors.precondition_failed(f"exchange type '{type}' needs all nodes to be upgraded")
     check_not_default_exchange(name)
-    check_permission(channel, "exchange", name, "configure")
+    await check_permission(channel, "exchange", name, "configure")
     alternate = arguments.get("alternate-exchange")
     if isinstance(alternate, str):
-        check_permission(channel, "exchange", name, "read")
-        check_permission(channel, "exchange", alternate, "write")
+        await check_permission(channel, "exchange", name, "read")
+        await check_permission(channel, "exchange", alternate, "write")
     current = await find_existing(channel, lambda: lookup_exchange(channel, name))
     asked_queue: Queue | None = None
     while current is not None:
@@ -170,7 +170,7 @@ async def delete_exchange(channel: ChannelState, name: str, *, if_unused: bool =
     """Delete an exchange, if it exists."""
     vhost, name = channel.vhost, strip_newlines(name)
     check_not_default_exchange(name)
-    check_permission(channel, "exchange", name, "configure")
+    await check_permission(channel, "exchange", name, "configure")
     if name.startswith(RESERVED_PREFIX):
         raise errors.access_refused(
             f"deletion of system exchange '{name}' in vhost '{vhost}' not allowed"

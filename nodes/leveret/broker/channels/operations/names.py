@@ -54,11 +54,12 @@ def no_queue_error(channel: ChannelState, name: str) -> errors.AmqpError:
     return errors.not_found(f"no queue '{name}' in vhost '{channel.vhost}'")
 
 
-def check_permission(
+async def check_permission(
     channel: ChannelState, kind: ResourceKind, name: str, right: AccessRight
 ) -> None:
     """Raise a 403 error unless the channel's user has this permission."""
-    channel.connection.permissions.check_resource(kind, name, right)
+    permissions = channel.connection.permissions
+    await permissions.settle(lambda: permissions.check_resource(kind, name, right))
 
 
 def check_not_default_exchange(name: str) -> None:

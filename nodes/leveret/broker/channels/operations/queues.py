@@ -60,7 +60,7 @@ async def declare_queue_passively(
         channel, lambda: lookup_queue(channel, name), no_queue_error(channel, name)
     )
     if arguments.get("x-compare") is True:
-        check_permission(channel, "queue", name, "configure")
+        await check_permission(channel, "queue", name, "configure")
         _check_same_arguments(queue, arguments)
     check_queue_owner(channel, queue)
     channel.last_declared_queue = queue.name
@@ -117,11 +117,11 @@ async def declare_queue(
         )
         if not name:
             name = f"amq.gen-{encode_name_suffix(channel.services.random_bytes(16))}"
-        check_permission(channel, "queue", name, "configure")
+        await check_permission(channel, "queue", name, "configure")
         dead_letters = table.get("x-dead-letter-exchange")
         if isinstance(dead_letters, str):
-            check_permission(channel, "queue", name, "read")
-            check_permission(channel, "exchange", dead_letters, "write")
+            await check_permission(channel, "queue", name, "read")
+            await check_permission(channel, "exchange", dead_letters, "write")
         command = DeclareQueue(
             vhost,
             name,
@@ -139,7 +139,7 @@ async def declare_queue(
             channel.last_declared_queue = name
             return current, True
     else:
-        check_permission(channel, "queue", name, "configure")
+        await check_permission(channel, "queue", name, "configure")
     check_queue_owner(channel, current, exclusive=exclusive)
     check_equivalent_properties(
         "queue",
@@ -165,7 +165,7 @@ async def handle_queue_delete(
 ) -> int:
     """Delete a queue, if it exists, and return the number of ready messages that it had."""
     vhost, name = channel.vhost, strip_newlines(resolve_queue_name(channel, name))
-    check_permission(channel, "queue", name, "configure")
+    await check_permission(channel, "queue", name, "configure")
     await sync_catalog(channel)
     queue = lookup_queue(channel, name)
     count = 0
@@ -198,7 +198,7 @@ async def delete_queue(channel: ChannelState, queue: Queue) -> None:
 async def purge_queue(channel: ChannelState, name: str) -> int:
     """Delete a queue's ready messages, and return their number."""
     name = resolve_queue_name(channel, name)
-    check_permission(channel, "queue", name, "read")
+    await check_permission(channel, "queue", name, "read")
     queue = await find_or_raise(
         channel, lambda: lookup_queue(channel, name), no_queue_error(channel, name)
     )

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from itertools import compress
 from typing import Annotated, Final, NamedTuple
 
@@ -17,11 +18,12 @@ import trio
 
 from leveret.actors import paced
 from leveret.broker.access import AccessRight, ResourceKind, ResourceRefused
+from leveret.broker.outside_users import Subject, settle
 from leveret.broker.stream_keys import KEY_ARGUMENT, STREAM_KEYS_FORMAT
 from leveret.broker.tracing.archive import TracePageKey, unpack_event_groups
 from leveret.broker.tracing.fingerprints import parse_fingerprint
 from leveret.histories.records import is_history_queue
-from leveret.management.operations.access_rules import VhostAccess, has_tag
+from leveret.management.operations.access_rules import VhostAccess, has_tag, is_own_name
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.direct_channel import direct_channel
@@ -93,7 +95,9 @@ class _TimelineAccess(VhostAccess):
         if has_tag(principal, "monitoring"):
             return reply
         steps = [
-            step if step.user in {principal.user, ""} else _replace(step, user="", client="")
+            step
+            if not step.user or is_own_name(context, principal, step.user)
+            else _replace(step, user="", client="")
             for step in reply.steps
         ]
         return _replace(reply, steps=steps)
@@ -112,12 +116,20 @@ class _SearchScope(NamedTuple):
     """
 
     context: NodeContext
-    user: str | None
+    user: Subject | None
     vhost: str | None
 
+    @property
+    def user_for_peers(self) -> str | None:
+        """Other nodes don't know an outside user, so they send all steps, to be filtered here."""
+        return self.user if isinstance(self.user, str) else None
+
+    async def readable(self, steps: Sequence[TimelineStep]) -> list[TimelineStep]:
+        """Like `filter_readable`, but waits for the answers of the user's back end."""
+        return await settle(self.user or "", lambda: self.filter_readable(steps))
+
     def can_see_vhost(self, vhost: str) -> bool:
-        model = self.context.catalog.model
-        is_permitted = self.user is None or model.permission(self.user, vhost) is not None
+        is_permitted = self.user is None or self.context.access.may_open(self.user, vhost)
         return is_permitted and self.vhost in {None, vhost}
 
     def can_read_queue(self, vhost: str, queue: str) -> bool:
@@ -186,9 +198,9 @@ async def trace(
         )
     values = _id_variants(value)
     principal = current_principal.get()
-    scope = _SearchScope(context, None if principal is SUPERUSER else principal.user, vhost)
+    scope = _SearchScope(context, None if principal is SUPERUSER else principal.subject, vhost)
     found, silent = await _search_all_nodes(scope, values, since_ms=0, include_children=True)
-    steps = scope.filter_readable([step for one in found for step in one.steps])
+    steps = await scope.readable([step for one in found for step in one.steps])
     # A task's deliveries and results are recorded only under the task's ID, so search again with
     # the IDs that were found.
     tasks = {step.id: step.is_child for step in steps if step.task and step.id not in values}
@@ -207,7 +219,7 @@ async def trace(
         (one.forgotten_ms for one in found if one is oldest or one.forgotten_ms != one.since_ms),
         default=0,
     )
-    steps, errors = await _add_stored_steps(scope, values, scope.filter_readable(steps))
+    steps, errors = await _add_stored_steps(scope, values, await scope.readable(steps))
     if not any(
         step.kind in {"published", "workflow", "unroutable"} or step.state in READY_STATES
         for step in steps
@@ -218,17 +230,17 @@ async def trace(
             timeout_s=SCAN_TIMEOUT_S + 1,
             values=values,
             vhost=vhost,
-            user=scope.user,
+            user=scope.user_for_peers,
         )
         found += waiting.values()
         steps += (step for one in waiting.values() for step in one.steps)
-    steps = with_errors(sort_steps(scope.filter_readable(steps)), errors)
+    steps = with_errors(sort_steps(await scope.readable(steps)), errors)
     return Timeline(
         summary=summarize_timeline(steps),
         steps=steps[-TIMELINE_STEPS_MAX:],
         is_cut=len(steps) > TIMELINE_STEPS_MAX
         or len(tasks) > RELATED_TASKS_MAX
-        or any(one.is_cut for one in found),
+        or (principal.outside_user is None and any(one.is_cut for one in found)),
         forgotten_ms=forgotten_ms,
         since_ms=max(oldest.since_ms, forgotten_ms),
         silent=silent,
@@ -249,7 +261,7 @@ async def _add_stored_steps(
         new = (step for step in stored if (step.vhost, step.id, step.state) not in recorded)
         steps += (step for step in new if step.id in values and not has_ended)
     started = {(one.vhost, one.queue) for one in steps if one.text.endswith(STARTED_TEXT)}
-    runs = find_runs(context, values, scope.can_read_queue)
+    runs = await settle(scope.user or "", lambda: find_runs(context, values, scope.can_read_queue))
     forgotten = [queue for queue in runs if (queue.vhost, queue.name) not in started]
     histories = (context.catalog.model.queue(one.vhost, one.queue) for one in failed)
     with trio.move_on_after(SCAN_TIMEOUT_S):
@@ -287,13 +299,17 @@ async def _stored_states(scope: _SearchScope, ids: list[str], errors: Errors) ->
     if not scope.context.directory.supports_format(STREAM_KEYS_FORMAT):
         return []
     # A channel needs a user. The node's owner may act as any of them.
-    users = [one.name for one in model.users()] if scope.user is None else [scope.user]
+    users: list[Subject] = (
+        [one.name for one in model.users()] if scope.user is None else [scope.user]
+    )
     vhosts = [one.name for one in model.vhosts() if model.queue(one.name, RESULT_STREAM)]
     with trio.move_on_after(SCAN_TIMEOUT_S):
         for vhost in vhosts:
-            scopes = (scope._replace(user=user) for user in users)
-            reader = next((one for one in scopes if one.can_read_queue(vhost, RESULT_STREAM)), None)
-            if reader is None:
+            for reader in (scope._replace(user=user) for user in users):
+                can_read = partial(reader.can_read_queue, vhost, RESULT_STREAM)
+                if await settle(reader.user or "", can_read):
+                    break
+            else:
                 continue
             with suppress(OperationError):
                 async with direct_channel(scope.context, vhost, reader.user) as channel:
@@ -337,7 +353,7 @@ async def _search_all_nodes(
         trace_local_events,
         timeout_s=SCAN_TIMEOUT_S + 1,
         fallback=without_user,
-        user=scope.user,
+        user=scope.user_for_peers,
         **arguments,
     )
     return list(found.values()), silent

@@ -21,6 +21,7 @@ from .files import (
     read_plugins,
     read_text,
 )
+from .outside_logins import read_ldap_queries
 
 IMAGE_DEFAULT: Final = "the default of RabbitMQ's image"
 
@@ -61,6 +62,8 @@ def read_container_settings(environment: Mapping[str, str]) -> Conversion:
     for origin, text in erlang.items():
         if found := _ERLANG_DEFINITIONS.search(text):
             entries.setdefault("management.load_definitions", Entry(found[1], origin))
+        if origin not in variables:
+            entries |= read_ldap_queries(Path(origin))
     entries |= _entries_from_variables(variables, entries)
     plugins = read_plugins(plugins_path(environment))
     if "RABBITMQ_ENABLED_PLUGINS" in variables:
@@ -83,8 +86,8 @@ def read_container_settings(environment: Mapping[str, str]) -> Conversion:
         plugins = list(IMAGE_PLUGINS)
     conversion = convert_settings(entries, plugins, wildcards=_wildcards())
     conversion.notices += [
-        f"no effect, except for load_definitions: {origin}; if it makes RabbitMQ stricter, Leveret "
-        "does NOT enforce that"
+        f"no effect, except for load_definitions and LDAP queries: {origin}; if it makes RabbitMQ "
+        "stricter, Leveret does NOT enforce that"
         for origin in erlang
     ]
     known = {*_KEYS_BY_VARIABLE, *_OTHER_VARIABLES, *erlang}

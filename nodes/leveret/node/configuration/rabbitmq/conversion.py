@@ -14,6 +14,7 @@ from leveret.transport.identity import Address
 
 from . import keys
 from .files import Entry, RabbitmqFileError
+from .outside_logins import LoginConverter
 
 RABBITMQ_DEFAULT: Final = "RabbitMQ's default"
 ALL_IPV4: Final = "0.0.0.0"  # noqa: S104 - RabbitMQ listens on all interfaces
@@ -254,8 +255,10 @@ class _Converter:
             self._set("node.default_vhost", vhost, "default_vhost")
             self.result.settings.setdefault("mqtt.vhost", ("/", RABBITMQ_DEFAULT))
         is_default = (user, password) == (GUEST, GUEST)
-        backends = [self._entries[key].value for key in self._entries if "auth_backends." in key]
-        has_own_users = not backends or any("internal" in one for one in backends)
+        backends = LoginConverter(
+            self._entries, self._take, self._take_all, self._set, self._notify, self._invalid
+        ).convert()
+        has_own_users = any(one.startswith("internal") for one in backends)
         if definitions in {"load_definitions", "definitions.local.path"}:
             self._set("node.default_user", "", definitions)
             if not is_default:
@@ -319,9 +322,7 @@ class _Converter:
 
     def report_unused(self) -> None:
         groups: dict[str, list[str]] = {}
-        for key, entry in self._unused.items():
-            if key.startswith("auth_backends.") and entry.value.endswith("internal"):
-                continue
+        for key in self._unused:
             reason = _look_up(keys.REASONS, key)
             if reason is None and re.fullmatch(keys.TUNING, key):
                 reason = "Leveret doesn't need this tuning"

@@ -41,8 +41,7 @@ LIMITS: Final = {
 LOG_LEVELS: Final = {"notice": "info", "critical": "error", "none": "error"}
 
 REASONS: Final = {
-    r"auth_(backends|ldap|http|oauth2|cache)\..*|management\.oauth.*": "Leveret has no outside"
-    " logins, so only its own users can log in, and only their permissions count",
+    r"management\.oauth_disable_basic_auth": "to turn passwords off, set management.password_login",
     r"cluster_formation\..*": "this node does NOT join a cluster; set node.join and node.token",
     r"cluster_name": "run `leveret ctl set_cluster_name`",
     r"default_queue_type": "every durable queue is replicated anyway, but see `leveret ctl"
@@ -61,6 +60,8 @@ TUNING: Final = (
     r"|cluster_(partition_handling.*|keepalive_interval)|net_ticktime|queue_(master|leader)_locator"
     r"|management\.(rates_mode|http_log_dir|enable_queue_totals|disable_stats|cors\..*)"
     r"|prometheus\.return_per_object_metrics|reverse_dns_lookups|definitions\.skip_if_unchanged"
+    r"|auth_ldap\.(log|idle_timeout|connection_pool_size)|auth_http\.connection_timeout"
+    r"|auth_cache\.(cache_module|cache_refusals)"
     r"|definitions\.hashing\..*|(management\.ssl|ssl_options)\.honor_\w+"
 )
 """The pattern of keys that only tune RabbitMQ's internals. Any other key may restrict clients."""
@@ -76,6 +77,7 @@ BUILT_IN_PLUGINS: Final = frozenset(
                 *("management", "management_agent", "web_dispatch", "prometheus", "amqp1_0"),
                 *("mqtt", "web_mqtt", "stomp", "web_stomp", "stream", "stream_management"),
                 *("auth_mechanism_ssl", "consistent_hash_exchange", "delayed_message_exchange"),
+                *(f"auth_backend_{name}" for name in ("oauth2", "http", "ldap", "cache")),
                 *("event_exchange", "shovel", "shovel_management", "shovel_prometheus"),
                 *("federation", "federation_management", "federation_prometheus"),
                 *("federation_common", "exchange_federation", "queue_federation"),
@@ -85,7 +87,6 @@ BUILT_IN_PLUGINS: Final = frozenset(
 )
 
 PLUGIN_REASONS: Final = {
-    r"rabbitmq_auth_backend_\w+": "Leveret has no outside logins, so only its own users can log in",
     r"rabbitmq_peer_discovery_\w+": "this node does NOT join a cluster; set node.join and"
     " node.token",
 }

@@ -1,0 +1,47 @@
+"""Builds the chain of back ends that `auth.backends` lists."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import trio
+
+from leveret.broker.outside_users import AuthBackend, ChainLink
+from leveret.node.configuration.sections import NodeConfig
+
+if TYPE_CHECKING:
+    from .oauth2 import OAuth2Backend
+
+
+class AuthChain:
+    """A node's back ends, in the order in which a login tries them."""
+
+    def __init__(self, config: NodeConfig, *, now_ms: Callable[[], int], cache_key: bytes) -> None:
+        """Create the back ends. Each is imported only if it is used, because it needs an extra.
+
+        cache_key: a random key, new at each start, for the digests of cached passwords.
+        """
+        backends: dict[str, AuthBackend | None] = {"internal": None}
+        self._oauth2: OAuth2Backend | None = None
+        if config.auth.uses("oauth2"):
+            from . import oauth2  # noqa: PLC0415
+
+            backends["oauth2"] = self._oauth2 = oauth2.OAuth2Backend(config.oauth2, now_ms)
+        if config.auth.uses("http"):
+            from .http_backend import HttpBackend  # noqa: PLC0415
+
+            backends["http"] = HttpBackend(config.auth_http, config.auth, cache_key)
+        if config.auth.uses("ldap"):
+            from .ldap import LdapBackend  # noqa: PLC0415
+
+            backends["ldap"] = LdapBackend(config.ldap, config.auth, cache_key)
+        self.links = [
+            ChainLink(backends[one.authenticator], backends[one.authorizer])
+            for one in config.auth.backends
+        ]
+
+    def start(self, nursery: trio.Nursery) -> None:
+        """Start the background work of the back ends."""
+        if self._oauth2 is not None:
+            nursery.start_soon(self._oauth2.provider.run)

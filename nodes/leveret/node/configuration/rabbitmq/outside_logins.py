@@ -1,0 +1,279 @@
+"""Converts RabbitMQ's settings for OAuth 2, LDAP and the HTTP back end.
+
+Keys that aren't taken here are reported as not enforced, like all others.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlencode
+
+from leveret.node.auth_rules.erlang_terms import format_term, parse_term
+from leveret.node.configuration.units import BOOLEAN, INTEGER
+
+from .files import Entry, RabbitmqFileError, read_text
+
+_BACKENDS: Final = {"internal": "internal", "http": "http", "ldap": "ldap"} | dict.fromkeys(
+    ("oauth2", "oauth"), "oauth2"
+)
+_OAUTH2: Final = {
+    "resource_server_id": "resource_server_id",
+    "issuer": "issuer",
+    "jwks_url": "jwks_url",
+    "jwks_uri": "jwks_url",
+    "default_key": "default_key",
+    "verify_aud": "verify_audience",
+    "require_exp": "require_expiry",
+    "additional_scopes_key": "scope_claims",
+    "https.cacertfile": "tls_ca",
+}
+_HTTP: Final = {f"{kind}_path": f"{kind}_url" for kind in ("user", "vhost", "resource", "topic")}
+_LDAP: Final = {
+    "use_starttls": "start_tls",
+    "user_dn_pattern": "user_dn_pattern",
+    "user_bind_pattern": "user_bind_pattern",
+    "dn_lookup_attribute": "user_attribute",
+    "dn_lookup_base": "user_base",
+    "group_lookup_base": "nested_groups_base",
+}
+_TLS: Final = {"cacertfile": "tls_ca", "certfile": "tls_certificate", "keyfile": "tls_key"}
+_QUERIES: Final = {
+    "vhost_access_query": "auth_ldap.queries.vhost_access",
+    "resource_access_query": "auth_ldap.queries.resource_access",
+    "topic_access_query": "auth_ldap.queries.topic_access",
+    "tag_queries": "auth_ldap.queries.tags",
+}
+"""The queries' names in `advanced.config` and in `ldap`, with their keys in `rabbitmq.conf`."""
+_ALL_PERMISSIONS: Final = ("configure:*/*", "write:*/*/*", "read:*/*/*")
+_TIMEOUT_MAX_S: Final = 300
+
+
+def read_ldap_queries(file: Path) -> dict[str, Entry]:
+    """Return the LDAP queries in an `advanced.config`, if it exists, as entries.
+
+    Raises:
+        RabbitmqFileError: the file has queries that can't be read.
+    """
+    text, origin = read_text(file) if file.is_file() else "", str(file)
+    plain = re.sub(r"(?m)^\s*%.*", "", text)
+    if not any(name in plain for name in _QUERIES):
+        return {}
+    entries = {}
+    try:
+        applications = parse_term(text)
+    except ValueError as error:
+        raise RabbitmqFileError("the LDAP queries", origin, str(error)) from None
+    for application in applications if isinstance(applications, list) else ():
+        match application:
+            case ("rabbitmq_auth_backend_ldap", list(settings)):
+                for setting in settings:
+                    match setting:
+                        case (str(name), query) if name in _QUERIES:
+                            entries[_QUERIES[name]] = Entry(format_term(query), origin)
+    return entries
+
+
+@dataclass(frozen=True)
+class LoginConverter:
+    """Converts the keys for outside logins, by means of the main converter's functions."""
+
+    entries: Mapping[str, Entry]
+    take: Callable[[str], str]
+    take_all: Callable[[str], dict[str, str]]
+    set: Callable[[str, object, str], None]
+    notify: Callable[[str, str], None]
+    invalid: Callable[[str, str], RabbitmqFileError]
+
+    def convert(self) -> list[str]:
+        """Convert the keys, and return the value of `auth.backends`."""
+        chain = self._convert_chain()
+        used = {name for pair in chain for name in pair.split("+")}
+        for backend, convert in (
+            ("oauth2", self._convert_oauth2),
+            ("http", self._convert_http),
+            ("ldap", self._convert_ldap),
+        ):
+            if backend in used:
+                convert()
+            elif self.take_all(f"auth_{backend}"):
+                self.notify(f"auth_{backend}", "has no effect, because auth_backends omits it")
+        if self._flag("management.disable_basic_auth"):
+            self.set("management.password_login", False, "management.disable_basic_auth")
+        return chain
+
+    def _flag(self, key: str) -> bool:
+        try:
+            return BOOLEAN.parse(self.take(key) or "false")
+        except ValueError as error:
+            raise self.invalid(key, str(error)) from None
+
+    def _seconds(self, key: str, minimum: float, maximum: float) -> float:
+        text = self.take(key)
+        try:
+            wanted = maximum if text == "infinity" else INTEGER.parse(text) / 1000
+        except ValueError as error:
+            raise self.invalid(key, str(error)) from None
+        seconds = min(max(wanted, minimum), maximum)
+        if seconds != wanted:
+            self.notify(key, f"was adjusted to {seconds:g} s")
+        return seconds
+
+    def _copy(self, prefix: str, section: str, names: Mapping[str, str]) -> None:
+        for key, name in names.items():
+            if f"{prefix}.{key}" in self.entries:
+                self.set(f"{section}.{name}", self.take(f"{prefix}.{key}"), f"{prefix}.{key}")
+
+    def _in_order(self, prefix: str) -> list[str]:
+        listed = self.take_all(prefix)
+        return [listed[key] for key in sorted(listed, key=lambda key: (len(key), key))]
+
+    def _by_name(self, prefix: str) -> dict[str, str]:
+        listed = self.take_all(prefix).items()
+        return {key[len(prefix) + 1 :].replace("\\.", "."): value for key, value in listed}
+
+    def _convert_chain(self) -> list[str]:
+        links: dict[str, dict[str, str]] = {}
+        for key in self.take_all("auth_backends"):
+            number, _, role = key.removeprefix("auth_backends.").partition(".")
+            if role not in {"", "authn", "authz"}:
+                raise self.invalid(key, "expected auth_backends.N, .N.authn or .N.authz")
+            links.setdefault(number, {})[role] = self._backend_name(key)
+        chain = []
+        for number in sorted(links, key=lambda number: (len(number), number)):
+            roles = links[number]
+            first = roles.get("authn") or roles.get("") or roles["authz"]
+            chain.append("+".join(dict.fromkeys((first, roles.get("authz", first)))))
+        if chain and chain != ["internal"]:
+            self.set("auth.backends", chain, "auth_backends")
+        if "auth_cache.cache_ttl" in self.entries:
+            seconds = self._seconds("auth_cache.cache_ttl", 1, 86400)
+            self.set("auth.cache_ttl_s", seconds, "auth_cache.cache_ttl")
+        return chain or ["internal"]
+
+    def _backend_name(self, key: str) -> str:
+        name = self.take(key).lower().removeprefix("rabbit_auth_backend_")
+        if name == "cache" and key != "auth_cache.cached_backend":
+            cached = "auth_cache.cached_backend"
+            roles = [f"{cached}.{role}" for role in ("authn", "authz")]
+            if any(one in self.entries for one in roles) and key.count(".") == 1:
+                return "+".join(map(self._backend_name, roles))
+            return self._backend_name(cached) if cached in self.entries else "internal"
+        if name not in _BACKENDS:
+            raise self.invalid(key, "Leveret has the back ends internal, oauth2, http and ldap")
+        return _BACKENDS[name]
+
+    def _convert_tls_check(self, section: str, key: str) -> None:
+        if self.take(key).lower() == "verify_none":
+            self.set(f"{section}.tls_verify", False, key)
+            self.notify(key, "lets anybody on the network pose as the server")
+
+    def _convert_oauth2(self) -> None:
+        prefixes = ["auth_oauth2"]
+        for table in ("oauth_providers", "resource_servers"):
+            start = f"auth_oauth2.{table}."
+            names = {key.split(".")[2] for key in self.entries if key.startswith(start)}
+            if len(names) > 1:
+                self.notify(start[:-1], "has no effect, because Leveret supports only one of them")
+            elif names:
+                prefixes.append(start + (name := names.pop()))
+                if table == "resource_servers":
+                    self.set(
+                        "oauth2.resource_server_id",
+                        self.take(f"{start}{name}.id") or name,
+                        start[:-1],
+                    )
+                    self.take(f"{start}{name}.oauth_provider_id")
+                else:
+                    self.take("auth_oauth2.default_oauth_provider")
+        for prefix in prefixes:
+            self._convert_token_checks(prefix)
+        if self._flag("management.oauth_enabled"):
+            self._convert_page_login(
+                has_issuer=any(f"{x}.issuer" in self.entries for x in prefixes)
+            )
+
+    def _convert_token_checks(self, prefix: str) -> None:
+        self._copy(prefix, "oauth2", _OAUTH2)
+        self._convert_tls_check("oauth2", f"{prefix}.https.peer_verification")
+        self._convert_tls_check("oauth2", f"{prefix}.https.verify")
+        key = f"{prefix}.scope_prefix"
+        if key in self.entries:
+            self.set("oauth2.scope_prefix", self.take(key).strip("'"), key)
+        for old, new in (
+            ("algorithms", "algorithms"),
+            ("preferred_username_claims", "username_claims"),
+        ):
+            if values := self._in_order(f"{prefix}.{old}"):
+                self.set(f"oauth2.{new}", values, f"{prefix}.{old}")
+        self._set_pairs("oauth2.signing_keys", f"{prefix}.signing_keys")
+        self._set_pairs("oauth2.scope_aliases", f"{prefix}.scope_aliases")
+        path = self.take(f"{prefix}.discovery_endpoint_path")
+        query = urlencode(self._by_name(f"{prefix}.discovery_endpoint_params"))
+        if path or query:
+            issuer, path = self.take(f"{prefix}.issuer"), path or ".well-known/openid-configuration"
+            url = f"{issuer.rstrip('/')}/{path.lstrip('/')}?{query}".rstrip("?")
+            self.set("oauth2.discovery_url", url, f"{prefix}.issuer")
+
+    def _set_pairs(self, name: str, prefix: str) -> None:
+        pairs = self._by_name(prefix)
+        # An alias with dots in its name is given as N.alias and N.scope.
+        for key in [key for key in pairs if key.endswith(".alias")]:
+            alias = pairs.pop(key)
+            pairs[alias] = pairs.pop(f"{key.removesuffix('.alias')}.scope", "")
+        if pairs:
+            self.set(name, [f"{key} -> {value}" for key, value in pairs.items()], prefix)
+
+    def _convert_page_login(self, *, has_issuer: bool) -> None:
+        if not has_issuer:
+            key = "management.oauth_provider_url"
+            if key not in self.entries:
+                self.notify("management.oauth_enabled", "has no effect without oauth2.issuer")
+                return
+            self.set("oauth2.issuer", self.take(key), key)
+        names = {f"oauth_{name}": name for name in ("client_id", "client_secret")}
+        self._copy("management", "oauth2", names | {"oauth_scopes": "client_scopes"})
+        self._set_pairs(
+            "oauth2.client_parameters", "management.oauth_authorization_endpoint_params"
+        )
+
+    def _convert_http(self) -> None:
+        self._copy("auth_http", "auth_http", _HTTP)
+        method = self.take("auth_http.http_method") or "get"
+        self.set("auth_http.method", method, "auth_http.http_method")
+        self._convert_connection("auth_http", "auth_http", "request_timeout")
+
+    def _convert_connection(self, prefix: str, section: str, timeout: str) -> None:
+        self._copy(f"{prefix}.ssl_options", section, _TLS)
+        self._convert_tls_check(section, f"{prefix}.ssl_options.verify")
+        if (key := f"{prefix}.{timeout}") in self.entries:
+            self.set(f"{section}.timeout_s", self._seconds(key, 0.1, _TIMEOUT_MAX_S), key)
+
+    def _convert_ldap(self) -> None:
+        self._copy("auth_ldap", "ldap", _LDAP)
+        self._convert_connection("auth_ldap", "ldap", "timeout")
+        scheme = "ldaps" if self._flag("auth_ldap.use_ssl") else "ldap"
+        port = self.take("auth_ldap.port") or "389"
+        hosts = (f"[{one}]" if ":" in one else one for one in self._in_order("auth_ldap.servers"))
+        self.set("ldap.servers", [f"{scheme}://{one}:{port}" for one in hosts], "auth_ldap.servers")
+        # Leveret has one account for all searches. An account that isn't taken is reported.
+        for prefix in ("auth_ldap.dn_lookup_bind", "auth_ldap.other_bind"):
+            if f"{prefix}.user_dn" in self.entries:
+                self._copy(prefix, "ldap", {"user_dn": "bind_dn", "password": "bind_password"})
+                break
+        for key in ("auth_ldap.dn_lookup_bind", "auth_ldap.other_bind"):
+            if key in self.entries and self.entries[key].value == "as_user":
+                self.take(key)
+        queries = {name: key for name, key in _QUERIES.items() if key in self.entries}
+        for name, key in queries.items():
+            self.set(f"ldap.{name}", self.take(key), key)
+        if not queries:
+            self.set("ldap.user_scopes", list(_ALL_PERMISSIONS), "auth_ldap")
+            self.notify(
+                "auth_ldap",
+                "has no queries, so, as in RabbitMQ, a user whose permissions come from LDAP may "
+                "use everything; to restrict this, see ldap.group_scopes",
+            )
