@@ -20,13 +20,15 @@ import trio
 
 from leveret.actors import current_turn
 
-from .sockets import ClientStream, TcpStream
+from .sockets import ClientStream, TcpStream, TlsStream
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
 SOCKETS_PER_TURN_MAX: Final = 128
 """The maximum number of sockets that share a turn. The others are first in the next turn."""
+
+_Socket: TypeAlias = TcpStream | TlsStream
 
 
 class PolledReader(Protocol):
@@ -45,10 +47,6 @@ class PolledReader(Protocol):
         """Finish a read after the actors have run. Return whether the next may follow at once."""
 
 
-_Watched: TypeAlias = "tuple[PolledReader, Callable[[int], bytes], trio.lowlevel.Task]"
-"""A reader, the function that reads its socket without waiting, and its sleeping task."""
-
-
 class SocketPoller:
     """Waits for all client sockets of a node in one task, which runs while there are clients."""
 
@@ -56,7 +54,7 @@ class SocketPoller:
         self._epoll: select.epoll | None = None
         self._scope = trio.CancelScope()
         self._client_count = 0
-        self._readers: dict[int, _Watched] = {}
+        self._readers: dict[int, tuple[PolledReader, _Socket, trio.lowlevel.Task]] = {}
         """The readers whose tasks sleep, by descriptor."""
 
     @contextmanager
@@ -70,12 +68,12 @@ class SocketPoller:
 
         Yield None instead if the stream can't be polled.
         """
-        if not isinstance(stream, TcpStream) or stream.descriptor is None or not self._start():
+        if not isinstance(stream, _Socket) or stream.descriptor is None or not self._start():
             yield None
             return
         self._client_count += 1
         try:
-            yield partial(self._serve, stream.descriptor, stream.receive_now, reader)
+            yield partial(self._serve, stream.descriptor, stream, reader)
         finally:
             self._client_count -= 1
             if not self._client_count:
@@ -92,12 +90,12 @@ class SocketPoller:
                 )
         return self._epoll is not None
 
-    async def _serve(
-        self, descriptor: int, receive_now: Callable[[int], bytes], reader: PolledReader
-    ) -> bytes | None:
+    async def _serve(self, descriptor: int, stream: _Socket, reader: PolledReader) -> bytes | None:
+        if stream.has_buffered_input:
+            return await stream.receive(reader.read_bytes)
         assert self._epoll is not None, "the poller is running"
         self._epoll.register(descriptor, select.EPOLLIN)
-        self._readers[descriptor] = reader, receive_now, trio.lowlevel.current_task()
+        self._readers[descriptor] = reader, stream, trio.lowlevel.current_task()
 
         def abort(_: object) -> trio.lowlevel.Abort:
             self._remove(descriptor)
@@ -121,11 +119,10 @@ class SocketPoller:
                                 size_bytes += read_bytes
                     s_per_byte = (clock.current_time() - started_s) / (size_bytes or 1)
                     for descriptor in read:
-                        # The turn may have closed the connection.
-                        if descriptor in readers and not readers[descriptor][0].after_turn(
-                            s_per_byte
-                        ):
-                            self._wake(descriptor, outcome.Value(None))
+                        if descriptor in readers:  # The turn may have closed the connection.
+                            reader, stream, _ = readers[descriptor]
+                            if not reader.after_turn(s_per_byte) or stream.has_buffered_input:
+                                self._wake(descriptor, outcome.Value(None))
                 except Exception as error:  # noqa: BLE001 - it ends these connections, not the node
                     for descriptor in read:
                         self._wake(descriptor, outcome.Error(error))
@@ -133,8 +130,8 @@ class SocketPoller:
     def _read(self, descriptor: int) -> int:
         """Read a ready socket. Return the number of bytes that were forwarded to its actor."""
         try:
-            reader, receive_now, _ = self._readers[descriptor]
-            data = receive_now(reader.read_bytes)
+            reader, stream, _ = self._readers[descriptor]
+            data = stream.receive_now(reader.read_bytes)
             if data and reader.is_cheap(data):
                 reader.forward(data)
                 return len(data)

@@ -1,7 +1,7 @@
 """A common interface for plain and TLS client sockets.
 
-A plain socket is used without `SocketStream`: its locks and checkpoints make small messages much
-slower (19 µs instead of 11 µs for an echo).
+Both are used without trio's streams, which can't read or write without waiting. Their locks and
+checkpoints also make small messages much slower (19 µs instead of 11 µs for a plain echo).
 """
 
 from __future__ import annotations
@@ -20,6 +20,14 @@ from leveret.transport import receive, send_now
 LINGER_S: Final = 2.0
 """How long a closing connection waits for the client to read the last bytes."""
 
+TLS_RECORD_BYTES: Final = 16 * 1024
+"""The maximum amount of plain text in one TLS record."""
+ENCRYPTED_AT_ONCE_BYTES: Final = 4 * TLS_RECORD_BYTES
+DECRYPTED_AT_ONCE_RECORDS: Final = 256
+"""Limits how long a client that sends tiny records holds up the others: about 0.5 ms."""
+UNSENT_TLS_REPLIES_BYTES_MAX: Final = 2 * ENCRYPTED_AT_ONCE_BYTES
+"""A client that makes TLS itself reply, but doesn't read, is disconnected at this size."""
+
 DISCONNECT_ERRORS: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
 """The exceptions that a stream raises when the peer has disconnected."""
 
@@ -32,6 +40,9 @@ KEEP_ALIVE_OPTIONS: Final = {
 """TCP keep-alive settings that detect a dead client after two minutes.
 
 TCP_KEEPALIVE is macOS's name for TCP_KEEPIDLE."""
+
+_NOTHING: Final = memoryview(b"")
+"""Replaces an empty slice of a view, which would keep all of the data in memory."""
 
 
 def enable_keep_alive(client: socket.socket | trio.socket.SocketType) -> None:
@@ -47,6 +58,8 @@ class ByteStream(Protocol):
 
     def send_now(self, data: bytes) -> int:
         """Send as much as possible without waiting, and return the number of bytes sent.
+
+        The next data to be sent must begin with the rest.
 
         Raises:
             OSError, trio.BrokenResourceError, trio.ClosedResourceError: the connection is lost.
@@ -72,6 +85,8 @@ class ClientStream(ByteStream, Protocol):
 
 class TcpStream:
     """A plain socket."""
+
+    has_buffered_input = False
 
     def __init__(self, client: trio.socket.SocketType) -> None:
         self._socket = client
@@ -118,48 +133,136 @@ class TcpStream:
 
 
 class TlsStream:
-    """A socket with TLS around it."""
+    """A socket with TLS around it. Errors of TLS are raised as `ssl.SSLError`, an `OSError`."""
 
     def __init__(self, client: trio.socket.SocketType, context: ssl.SSLContext) -> None:
-        self._client = client
-        enable_keep_alive(client)
-        self._stream = trio.SSLStream(
-            trio.SocketStream(client), context, server_side=True, https_compatible=True
-        )
+        self._socket = client
+        self._tcp = TcpStream(client)
+        self.descriptor = self._tcp.descriptor
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self._unread = b""
+        """Plain text that exceeded the size of the last `receive`."""
+        self._has_input_ended = False
+        self._input_error: ssl.SSLError | None = None
+        self._unsent = _NOTHING
+        """Encrypted data that the socket hasn't accepted yet."""
+        self._encrypted_bytes = 0
+        """The size of the plain text in `_unsent`. The caller still counts it as not sent."""
 
     async def do_handshake(self) -> None:
         """Perform the TLS handshake. May raise one of `DISCONNECT_ERRORS`."""
-        try:
-            await self._stream.do_handshake()
-        except trio.BrokenResourceError:
-            # OpenSSL's alert tells the client what went wrong, but trio doesn't send it.
-            last = self._stream._outgoing.read()  # noqa: SLF001 - trio has no public access to this buffer
-            if last:
-                with suppress(*DISCONNECT_ERRORS):
-                    await self._stream.transport_stream.send_all(last)
-                    await TcpStream(self._client).close()
-            raise
+        while True:
+            try:
+                self._tls.do_handshake()
+                break
+            except ssl.SSLWantReadError:
+                await self._flush()
+                if data := await self._tcp.receive(TLS_RECORD_BYTES):
+                    self._incoming.write(data)
+                else:
+                    self._incoming.write_eof()
+            except ssl.SSLError:
+                if self._outgoing.pending:  # OpenSSL's alert tells the client what went wrong.
+                    with suppress(*DISCONNECT_ERRORS):
+                        await self._flush()
+                        await self._tcp.close()
+                raise
+        await self._flush()
 
     @property
     def certificate(self) -> bytes | None:
         """The client's verified certificate in DER form, or None if it presented none."""
-        found: bytes | None = self._stream.getpeercert(binary_form=True)
-        return found
+        return self._tls.getpeercert(binary_form=True)
 
-    def send_now(self, data: bytes) -> int:
-        """Send nothing and return 0, because a TLS write may have to wait."""
-        del data
-        return 0
+    def send_now(self, data: bytes | memoryview) -> int:
+        """Send as much as possible without waiting, and return the number of bytes sent."""
+        view, sent = memoryview(data), 0
+        while sent < len(view):
+            if not self._encrypted_bytes:
+                self._encrypted_bytes = self._tls.write(view[sent : sent + ENCRYPTED_AT_ONCE_BYTES])
+            if not self._flush_now():
+                break
+            sent, self._encrypted_bytes = sent + self._encrypted_bytes, 0
+        return sent
 
     async def send_all(self, data: bytes | memoryview) -> None:
-        """Send all of `data`."""
-        await self._stream.send_all(data)
+        """Send all of `data`; a checkpoint only if it waits."""
+        rest = memoryview(data)
+        while rest := rest[self.send_now(rest) :]:
+            await self._flush()
+
+    def _flush_now(self) -> bool:
+        """Write encrypted data without waiting. Return whether all of it was written."""
+        while self._unsent or self._outgoing.pending:
+            unsent = self._unsent or memoryview(self._outgoing.read())
+            self._unsent = unsent[self._tcp.send_now(unsent) :] or _NOTHING
+            if self._unsent:
+                return False
+        return True
+
+    async def _flush(self) -> None:
+        while not self._flush_now():
+            sent = await self._socket.send(self._unsent)
+            self._unsent = self._unsent[sent:]
+
+    @property
+    def has_buffered_input(self) -> bool:
+        """Whether input has left the socket but hasn't been returned. `receive` must be next."""
+        return bool(self._unread or self._has_input_ended or self._incoming.pending)
+
+    def receive_now(self, size_max: int) -> bytes:
+        """Return the available input, or b"" at its end. May raise `BlockingIOError`.
+
+        The result can exceed `size_max` by one TLS record.
+        """
+        self._store(self._tcp.receive_now(size_max))
+        self._decrypt()
+        if not (self._unread or self._has_input_ended):
+            raise BlockingIOError
+        return self._take(len(self._unread))
 
     async def receive(self, size_max: int) -> bytes:
         """Return some bytes, or b"" at the end of the stream."""
-        return bytes(await self._stream.receive_some(size_max))
+        if self.has_buffered_input:
+            await trio.lowlevel.checkpoint()
+        while not (self._unread or self._has_input_ended):
+            if not self._incoming.pending:
+                self._store(await self._tcp.receive(size_max))
+            self._decrypt()
+        return self._take(size_max)
+
+    def _store(self, data: bytes) -> None:
+        self._has_input_ended = not data
+        self._incoming.write(data)
+
+    def _decrypt(self) -> None:
+        """Decrypt complete records. An error is kept until the text before it has been read."""
+        parts: list[bytes] = []
+        try:
+            while self._incoming.pending and len(parts) < DECRYPTED_AT_ONCE_RECORDS:
+                if not (part := self._tls.read(TLS_RECORD_BYTES)):
+                    self._has_input_ended = True
+                    break
+                parts.append(part)
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLError as error:
+            self._has_input_ended, self._input_error = True, error
+        self._unread = b"".join(parts)
+        if self._outgoing.pending:
+            # TLS itself has replied. If something is unsent, its sender also sends the reply.
+            if not self._unsent:
+                self._flush_now()
+            elif self._outgoing.pending > UNSENT_TLS_REPLIES_BYTES_MAX:
+                raise trio.BrokenResourceError
+
+    def _take(self, size_max: int) -> bytes:
+        if not self._unread and self._input_error is not None:
+            raise self._input_error
+        data, self._unread = self._unread[:size_max], self._unread[size_max:]
+        return data
 
     async def close(self) -> None:
-        """Shut down TLS and close the socket, within `LINGER_S`."""
-        with trio.move_on_after(LINGER_S, shield=True):
-            await self._stream.aclose()
+        """Close the socket, allowing up to `LINGER_S` for the last bytes to arrive."""
+        await self._tcp.close()

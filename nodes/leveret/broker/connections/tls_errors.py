@@ -1,7 +1,6 @@
 """Explains failed TLS handshakes in plain words, for the log.
 
-Trio hides OpenSSL's error in the `__cause__` of its own exception. The client's counterpart is
-`leveret.client.transport_errors`.
+The client's counterpart is `leveret.client.transport_errors`.
 """
 
 from __future__ import annotations
