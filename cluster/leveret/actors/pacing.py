@@ -26,6 +26,8 @@ T = TypeVar("T")
 SLICE_S: Final = 0.02
 CHEAP_WORK_S: Final = 0.001
 """Work never has to wait if it is expected to take less than this time."""
+SHARED_WORK_S: Final = SLICE_S / 4
+"""Work that is expected to take longer runs alone, so that its time is known exactly."""
 LOOP_ITERATIONS_BETWEEN_SLICES: Final = 12
 """The number of event loop iterations between two slices. It is enough to read, store and confirm a
 message."""
@@ -92,6 +94,7 @@ class Pacer:
 
     __slots__ = (
         "_estimated_s_per_byte",
+        "_expected_s",
         "_is_admitted",
         "_scheduler",
         "_slice_bytes",
@@ -102,7 +105,7 @@ class Pacer:
         self._scheduler = _scheduler()
         self._estimated_s_per_byte = INITIAL_S_PER_BYTE
         self._is_admitted = False
-        self._started_s = 0.0
+        self._started_s = self._expected_s = 0.0
         self._slice_bytes = 1
 
     @property
@@ -115,11 +118,22 @@ class Pacer:
         if self._is_admitted:
             self._is_admitted = False
             return False
-        return self._scheduler.spent_s > SLICE_S and not self.is_cheap(size_bytes)
+        return (
+            self._scheduler.spent_s > SLICE_S
+            and size_bytes * self._estimated_s_per_byte > CHEAP_WORK_S
+        )
 
-    def is_cheap(self, size_bytes: int) -> bool:
-        """Return whether processing `size_bytes` is expected to be so quick that it never waits."""
-        return size_bytes * self._estimated_s_per_byte <= CHEAP_WORK_S
+    def try_share(self, size_bytes: int) -> bool:
+        """Return whether `size_bytes` may be processed now, together with other clients' work.
+
+        If so, the expected time counts as spent until `record` corrects it.
+        """
+        expected_s = size_bytes * self._estimated_s_per_byte
+        if expected_s > SHARED_WORK_S or self.must_wait(size_bytes):
+            return False
+        self._scheduler.spent_s += expected_s
+        self._expected_s = expected_s
+        return True
 
     def defer(
         self, size_bytes: int, resume: Callable[[], object], since_s: float | None = None
@@ -167,7 +181,8 @@ class Pacer:
 
     def record(self, took_s: float, size_bytes: int) -> None:
         """Count a slice that the caller has timed itself."""
-        self._scheduler.spent_s += took_s
+        self._scheduler.spent_s += took_s - self._expected_s
+        self._expected_s = 0.0
         # The estimate falls slowly, so that one cheap slice doesn't hide the expensive ones.
         self._estimated_s_per_byte = max(
             took_s / size_bytes, self._estimated_s_per_byte / 2, S_PER_BYTE_MIN

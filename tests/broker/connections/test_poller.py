@@ -163,6 +163,25 @@ async def test_expensive_input_gets_a_turn_of_its_own(mock_clock: MockClock) -> 
     assert [{large, b"b"}, {b"c"}, {large}] == queue.batches[-3:]
 
 
+async def test_a_turn_takes_no_more_costly_input_than_fits_a_slice(mock_clock: MockClock) -> None:
+    cost_s = 0.9 * pacing.SHARED_WORK_S
+
+    def decode_slowly(data: bytes) -> list[bytes]:
+        mock_clock.jump(cost_s)
+        return [data]
+
+    async with connected(20) as (queue, connections):
+        for connection in connections:
+            connection.receive_data = decode_slowly
+        inputs = [bytes([number]) * PACED_BYTES_MIN for number in range(20)]
+        await send(connections, *inputs)
+        queue.batches.clear()
+        await send(connections, *inputs)
+
+    assert set(inputs) == set().union(*queue.batches)
+    assert max(map(len, queue.batches)) <= 1 + pacing.SLICE_S / cost_s
+
+
 async def test_without_a_poller_each_task_reads_its_socket(monkeypatch: pytest.MonkeyPatch) -> None:
     def out_of_descriptors() -> None:
         raise OSError

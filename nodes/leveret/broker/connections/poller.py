@@ -37,8 +37,8 @@ class PolledReader(Protocol):
     read_bytes: int
     """The size of the next read."""
 
-    def is_cheap(self, data: bytes) -> bool:
-        """Return whether `data` may be handled without being paced."""
+    def try_admit(self, data: bytes) -> bool:
+        """Return whether `data` may be handled now, in a turn with other clients' input."""
 
     def forward(self, data: bytes) -> None:
         """Decode `data`, and send the events to the connection's actor."""
@@ -132,7 +132,7 @@ class SocketPoller:
         try:
             reader, stream, _ = self._readers[descriptor]
             data = stream.receive_now(reader.read_bytes)
-            if data and reader.is_cheap(data):
+            if data and reader.try_admit(data):
                 reader.forward(data)
                 return len(data)
             self._wake(descriptor, outcome.Value(data))

@@ -141,7 +141,7 @@ async def read_socket(
         with nullcontext() if poller is None else poller.watch(stream, reader) as poll:
             while (data := await (poll() if poll else stream.receive(reader.read_bytes))) != b"":
                 if data is not None:
-                    if not reader.is_cheap(data):
+                    if not reader.try_admit(data):
                         await reader.wait_for_slice()
                     started_s = trio.current_time()
                     with turn:
@@ -187,7 +187,7 @@ class _Reader:
         self._is_actor_busy = False
 
     async def wait_for_slice(self) -> None:
-        """Wait until the input that `is_cheap` has refused may be handled."""
+        """Wait until the input that `try_admit` has refused may be handled."""
         await self._pacer.admit(self._paced_bytes)
 
     async def wait_until_readable(self) -> None:
@@ -196,12 +196,12 @@ class _Reader:
             await self._ref.wait_for_room()
         await self._flow.wait_until_readable()
 
-    def is_cheap(self, data: bytes) -> bool:
-        """Return whether `data` may be handled without being paced."""
+    def try_admit(self, data: bytes) -> bool:
+        """Return whether `data` may be handled now, in a turn with other clients' input."""
         self._paced_bytes = size_bytes = len(data)
         if self._flow.unfinished_bytes:
             self._paced_bytes = size_bytes + min(self._flow.unfinished_bytes, PACED_BYTES_MAX)
-        return self._paced_bytes < PACED_BYTES_MIN or self._pacer.is_cheap(self._paced_bytes)
+        return self._paced_bytes < PACED_BYTES_MIN or self._pacer.try_share(self._paced_bytes)
 
     def forward(self, data: bytes) -> None:
         """Decode `data`, and send the events to the connection's actor."""
