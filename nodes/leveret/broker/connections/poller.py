@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 import outcome
 import trio
 
-from leveret.actors import current_turn
+from leveret.actors import Turn, current_turn
 
 from .sockets import ClientStream, TcpStream, TlsStream
 
@@ -105,27 +105,31 @@ class SocketPoller:
         return data
 
     async def _run(self, epoll: select.epoll, scope: trio.CancelScope) -> None:
-        turn, readers, clock = current_turn(), self._readers, trio.lowlevel.current_clock()
+        turn, now_s = current_turn(), trio.lowlevel.current_clock().current_time
         with epoll, scope:
             while True:
                 await trio.lowlevel.wait_readable(epoll.fileno())
-                ready = epoll.poll(0, SOCKETS_PER_TURN_MAX)
-                started_s, read, size_bytes = clock.current_time(), [], 0
-                try:
-                    with turn:
-                        for descriptor, _ in ready:
-                            if read_bytes := self._read(descriptor):
-                                read.append(descriptor)
-                                size_bytes += read_bytes
-                    s_per_byte = (clock.current_time() - started_s) / (size_bytes or 1)
-                    for descriptor in read:
-                        if descriptor in readers:  # The turn may have closed the connection.
-                            reader, stream, _ = readers[descriptor]
-                            if not reader.after_turn(s_per_byte) or stream.has_buffered_input:
-                                self._wake(descriptor, outcome.Value(None))
-                except Exception as error:  # noqa: BLE001 - it ends these connections, not the node
-                    for descriptor in read:
-                        self._wake(descriptor, outcome.Error(error))
+                self._serve_ready(epoll.poll(0, SOCKETS_PER_TURN_MAX), turn, now_s)
+
+    def _serve_ready(
+        self, ready: list[tuple[int, int]], turn: Turn, now_s: Callable[[], float]
+    ) -> None:
+        started_s, forwarded, size_bytes = now_s(), [], 0
+        try:
+            with turn:
+                for descriptor, _ in ready:
+                    if read_bytes := self._read(descriptor):
+                        forwarded.append(descriptor)
+                        size_bytes += read_bytes
+            s_per_byte = (now_s() - started_s) / (size_bytes or 1)
+            for descriptor in forwarded:
+                if descriptor in self._readers:  # The turn may have closed the connection.
+                    reader, stream, _task = self._readers[descriptor]
+                    if not reader.after_turn(s_per_byte) or stream.has_buffered_input:
+                        self._wake(descriptor, outcome.Value(None))
+        except Exception as error:  # noqa: BLE001 - it ends these connections, not the node
+            for descriptor in forwarded:
+                self._wake(descriptor, outcome.Error(error))
 
     def _read(self, descriptor: int) -> int:
         """Read a ready socket. Return the number of bytes that were forwarded to its actor."""
