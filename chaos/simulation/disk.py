@@ -17,7 +17,7 @@ from __future__ import annotations
 import errno
 import math
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import trio
@@ -422,6 +422,10 @@ class _SimulatedAppendFile:
         self._folder.check_space(max(0, self._size + len(data) - len(self._file.content)))
         self._file.apply_change(_Write(self._size, data))
         self._size += len(data)
+
+    async def write_in_thread(self, make_buffers: Callable[[], Sequence[bytes]]) -> None:
+        await trio.lowlevel.checkpoint()
+        self.write(make_buffers())
 
     async def sync(self) -> None:
         await self._folder.sync(self._handle, self._name, self._file)

@@ -285,13 +285,13 @@ async def test_groups_get_only_a_few_megabytes_ahead_of_the_disk(autojump_clock:
         await settle(journal)
         await trio.sleep(0.1)
 
-        for index in range(2, 14):
+        for index in range(2, 42):
             with current_turn():
-                log.append(bytes(1 << 20), index, 1)
+                log.append(bytes(256 << 10), index, 1)
 
-        assert 1 + 8 == log.durable_index
+        assert 1 + 32 == log.durable_index
         await settle(journal)
-        assert 13 == log.durable_index
+        assert 41 == log.durable_index
 
 
 @pytest.mark.parametrize("then", ["write", "wait", "nothing"])

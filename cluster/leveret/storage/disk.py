@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from time import monotonic  # noqa: TID251 - only the real disk uses it
@@ -45,6 +45,12 @@ class AppendFile(Protocol):
 
         Raises:
             OSError: the write failed. `size` is unchanged, and the same write may be retried.
+        """
+
+    async def write_in_thread(self, make_buffers: Callable[[], Sequence[bytes]]) -> None:
+        """Call `make_buffers` and `write` its result, both without blocking the event loop.
+
+        Only syncs may run meanwhile. If this is cancelled, nothing was written.
         """
 
     async def sync(self) -> None:
@@ -310,6 +316,14 @@ class _RealAppendFile:
         size = _write_all(self._fd, buffers, self._size)
         self._size += size
         self._blocked_time.add(started_s, size)
+
+    async def write_in_thread(self, make_buffers: Callable[[], Sequence[bytes]]) -> None:
+        # With its own limiter, the write never queues behind other work for threads.
+        size = await trio.to_thread.run_sync(
+            lambda: _write_all(self._fd, make_buffers(), self._size),
+            limiter=trio.CapacityLimiter(1),
+        )
+        self._size += size
 
     async def sync(self) -> None:
         await _sync(self._syncer, self._fd, self._path)

@@ -6,6 +6,9 @@ next flush accumulates during the sync, so batches grow with the load and no tim
 `run` is the writer task. While that task is idle, records are written and their sync is started as
 soon as the ready actors have run, which saves waking the task.
 
+A long write runs in a thread, so that other clients don't wait for it. There is only one write at a
+time, whichever way it runs.
+
 On a node without peers, the groups apply a flush as soon as its sync starts. The `sync_barrier`
 holds back their output until the sync ends, so a crash loses nothing that anyone has seen.
 
@@ -55,6 +58,8 @@ _CHECKPOINT_SPACING_FACTOR = 16
 _SECOND_WRITE_TIMEOUT_S = 0.005  # This is how long a sync may wait for an expected write.
 # This limits how much data a power loss can destroy in queues with `x-durability: written`.
 _UNSYNCED_BYTES_MAX = 8 << 20
+LONG_WRITE_BYTES = 512 << 10
+"""A write of this size runs in a thread. It takes about 0.5 ms, and the hand-over about 0.1 ms."""
 
 
 @dataclass(frozen=True)
@@ -115,6 +120,9 @@ class Journal:
         self._unsynced_logs: dict[GroupLog, None] = {}
         # The changes to write, in order. Each is a list of records that is written atomically.
         self._buffered_changes: deque[Sequence[JournalRecord]] = deque()
+        self._buffered_bytes = 0
+        self._is_writing_in_thread = False
+        self._long_write_requested = trio.Event()
         self._active_segment: ActiveSegment | None = None
         self._last_segment_number = 0
         self._written_count = 0  # This counts the records that were passed to the kernel.
@@ -193,9 +201,12 @@ class Journal:
     def available_bytes(self) -> int:
         """The space left for new records after the buffered ones, without the reserve."""
         tail_bytes = 0 if self._active_segment is None else self._active_segment.free_bytes
-        return (
-            tail_bytes + self._disk.free_bytes() - sum(map(_encoded_size, self._buffered_changes))
-        )
+        return tail_bytes + self._disk.free_bytes() - self._buffered_bytes
+
+    @property
+    def is_syncing(self) -> bool:
+        """Whether a sync is running. The `on_durable` listeners are called when it ends."""
+        return self._syncing_count > self.durable_count
 
     @property
     def disk_blocked_s(self) -> float:
@@ -237,11 +248,14 @@ class Journal:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._run_end_marker_updates)
                 nursery.start_soon(self._run_reserve_refill)
+                nursery.start_soon(self._run_long_writes)
                 await self._write_and_sync()
         except BaseExceptionGroup:
             if self._error is not None:
                 raise self._error from None
             raise
+        finally:
+            self._is_writing_in_thread, self._long_write_requested = False, trio.Event()
 
     def close(self) -> None:
         """Close all files, and discard any buffered records."""
@@ -257,6 +271,7 @@ class Journal:
     def buffer(self, records: Sequence[JournalRecord]) -> None:
         """Queue the records of one change, to be written atomically."""
         self._buffered_changes.append(records)
+        self._buffered_bytes += _encoded_size(records)
         self.appended_count += len(records)
         if self._idle_scope is None or (
             self._syncing_count > self.durable_count and not self.sync_barrier.applies_before_sync
@@ -337,7 +352,7 @@ class Journal:
                 assert self._active_segment is not None
                 self._syncing_count = self._written_count
                 await self._sync(self._active_segment.sync)
-            elif self._buffered_changes:
+            elif self._buffered_changes and not self._is_writing_in_thread:
                 await self._write_next_flush()
             else:
                 await self._wait_idle()
@@ -374,6 +389,7 @@ class Journal:
         if is_syncing and (
             active is None
             or not self._buffered_changes
+            or self._is_writing_in_thread
             or not self.sync_barrier.applies_before_sync
             or active.unsynced_bytes >= _UNSYNCED_BYTES_MAX
             or not self._next_change_fits(active)
@@ -391,15 +407,22 @@ class Journal:
 
         Return False if the writer task has to do the work instead.
         """
-        if self._buffered_changes:
+        barrier = self.sync_barrier
+        if self._buffered_changes and not self._is_writing_in_thread:
             if not self._next_change_fits(active):
                 return False
-            try:
-                flush = self._write_flush(active, ())
-            except OSError:
-                return False  # nothing was written; the writer retries and handles the error
-            self._on_written(active, (), *flush)
-        barrier = self.sync_barrier
+            if self._buffered_bytes < LONG_WRITE_BYTES:
+                changes, records = self._next_flush(active, ())
+                try:
+                    offsets = active.write(records)
+                except OSError:
+                    return False  # nothing was written; the writer retries and handles the error
+                self._on_written(active, (), changes, records, offsets)
+            elif barrier.applies_before_sync or self._written_count == self.durable_count:
+                self._is_writing_in_thread = True
+                self._long_write_requested.set()
+        if self._written_count == self.durable_count:
+            return True
         if barrier.expects_second_write and barrier.applies_before_sync and not is_syncing:
             self._postpone_sync()
         elif not is_syncing:
@@ -414,6 +437,35 @@ class Journal:
             self._notify_durable()
         return True
 
+    async def _run_long_writes(self) -> None:
+        """Do the writes that are too long for `_try_inline_flush`. Syncs continue meanwhile."""
+        while True:
+            await self._long_write_requested.wait()
+            self._long_write_requested = trio.Event()
+            active = self._active_segment
+            assert active is not None
+            changes, records = self._next_flush(active, ())
+            try:
+                offsets = await self._write_in_thread(active, records)
+            except OSError:
+                self._wake_writer()  # nothing was written; the writer retries and handles the error
+                continue
+            self._on_written(active, (), changes, records, offsets)
+            with self._turn:
+                self._write_now()
+                if self._unsynced_logs and self.sync_barrier.applies_before_sync:
+                    self.sync_barrier.close(self._written_count)
+                    self._notify_durable()
+
+    async def _write_in_thread(
+        self, active: ActiveSegment, records: Sequence[JournalRecord]
+    ) -> list[int]:
+        self._is_writing_in_thread = True
+        try:
+            return await active.write_in_thread(records)
+        finally:
+            self._is_writing_in_thread = False
+
     def _postpone_sync(self) -> None:
         """Leave the sync to the next write or waiter, or after a timeout to the writer task."""
         if not self.sync_barrier.is_sync_postponed and self._idle_scope is not None:
@@ -425,7 +477,11 @@ class Journal:
         active = None
         try:
             active, opening_records = self._segment_with_room()
-            flush = self._write_flush(active, opening_records)
+            changes, records = self._next_flush(active, opening_records)
+            if self._buffered_bytes < LONG_WRITE_BYTES:
+                offsets = active.write(records)
+            else:
+                offsets = await self._write_in_thread(active, records)
         except OSError as error:
             if not is_disk_full(error):
                 raise
@@ -443,17 +499,7 @@ class Journal:
             return
         self._is_out_of_space = False
         self._update_blocked()
-        self._on_written(active, opening_records, *flush)
-
-    def _write_flush(
-        self, active: ActiveSegment, opening_records: Sequence[JournalRecord]
-    ) -> tuple[int, list[JournalRecord], list[int]]:
-        """Write the next batch of buffered changes to the segment.
-
-        Return the number of changes, their records, and the records' offsets.
-        """
-        changes, records = self._next_flush(active, opening_records)
-        return changes, records, active.write(records)
+        self._on_written(active, opening_records, changes, records, offsets)
 
     def _on_written(
         self,
@@ -464,7 +510,9 @@ class Journal:
         offsets: list[int],
     ) -> None:
         for _ in range(changes):
-            self._written_count += len(self._buffered_changes.popleft())
+            change = self._buffered_changes.popleft()
+            self._written_count += len(change)
+            self._buffered_bytes -= _encoded_size(change)
         first = len(opening_records)
         for record, offset in zip(records[first:], offsets[first:], strict=True):
             if record.kind == RecordKind.DROP:
@@ -523,8 +571,10 @@ class Journal:
 
     def _next_change_fits(self, active: ActiveSegment) -> bool:
         """Return whether the next change fits into a segment that is already in use."""
-        size = _encoded_size(self._buffered_changes[0]) + len(self._logs) * HEADER_BYTES
-        return active.durable_bytes > 0 and size <= active.free_bytes
+        room = active.free_bytes - len(self._logs) * HEADER_BYTES
+        return active.durable_bytes > 0 and (
+            self._buffered_bytes <= room or _encoded_size(self._buffered_changes[0]) <= room
+        )
 
     def _opening_records(self) -> list[JournalRecord]:
         """Return the checkpoint with which a new segment starts."""
@@ -634,9 +684,11 @@ class Journal:
 
     def _notify_durable(self) -> None:
         """Tell the logs and listeners that the written records may be applied."""
-        for group_log in self._unsynced_logs:
-            group_log.on_synced()
-        self._unsynced_logs.clear()
+        # A long write may have ended during the sync. Its records then need the next sync.
+        if self._written_count in {self.durable_count, self.sync_barrier.written_count}:
+            for group_log in self._unsynced_logs:
+                group_log.on_synced()
+            self._unsynced_logs.clear()
         for listener in self._durable_listeners:
             listener()
 
@@ -659,6 +711,7 @@ class Journal:
             if (
                 active is not None
                 and not active.is_durable_offset_recorded
+                and not self._is_writing_in_thread
                 and self._written_count == self.durable_count
             ):
                 self._write_unsynced(active, ())
@@ -675,7 +728,8 @@ class Journal:
         if active is None or not active.durable_bytes:
             return
         size = len(self._logs) * 4 * HEADER_BYTES
-        if active.size - active.checkpoint_offset > spacing_factor * size:
+        is_due = active.size - active.checkpoint_offset > spacing_factor * size
+        if is_due and not self._is_writing_in_thread:
             self._write_unsynced(active, self._checkpoint_records(self.sealed_segment_sizes))
             active.checkpoint_offset = active.size
         self._update_end_marker()

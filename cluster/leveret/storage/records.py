@@ -25,11 +25,13 @@ from enum import IntEnum
 from functools import partial
 from typing import Final, NamedTuple
 
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64, xxh3_64_intdigest
 
 HEADER_BYTES = 32
 PAYLOAD_BYTES_MAX = (1 << 32) - 1 - HEADER_BYTES
 FLUSH_MAGIC = b"\xf1\x8bLvrt\x91\xe6"
+_STREAMED_CHECKSUM_BYTES = 2 << 20
+"""From this size on, a checksum is computed with `update`, which releases the GIL."""
 
 _CHECKSUM = struct.Struct("<Q")
 _HEADER_FIELDS = struct.Struct("<IBxHQQ")
@@ -93,7 +95,12 @@ def encode_header(record: JournalRecord, segment: int) -> bytes:
     """Return the header that goes before `record.payload` in segment number `segment`."""
     kind, group, number, term, payload = record
     rest = _HEADER_FIELDS.pack(HEADER_BYTES + len(payload), kind, group, number, term)
-    return _CHECKSUM.pack(xxh3_64_intdigest(payload, xxh3_64_intdigest(rest, segment))) + rest
+    seed = xxh3_64_intdigest(rest, segment)
+    if len(payload) < _STREAMED_CHECKSUM_BYTES:
+        return _CHECKSUM.pack(xxh3_64_intdigest(payload, seed)) + rest
+    checksum = xxh3_64(seed=seed)
+    checksum.update(payload)
+    return _CHECKSUM.pack(checksum.intdigest()) + rest
 
 
 def parse_record(data: memoryview, offset: int, segment: int) -> ParsedRecord | None:

@@ -10,6 +10,7 @@ header records how far the segment was durable, which lets `reader` tell torn wr
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from leveret.storage.disk import AppendFile, Disk
 from leveret.storage.records import (
@@ -101,10 +102,31 @@ class ActiveSegment:
         Raises:
             OSError: nothing was written; the same flush may be tried again.
         """
+        start, durable_bytes = self._file.size, self.durable_bytes
+        offsets: list[int] = []
+        self._file.write(self._encode_flush(records, start, durable_bytes, offsets))
+        self._recorded_durable_bytes = durable_bytes
+        if self._file.size > self._prefilled_bytes:
+            self._prefill(self._file.size - start)
+        return offsets
+
+    async def write_in_thread(self, records: Sequence[JournalRecord]) -> list[int]:
+        """Do what `write` does without blocking the event loop. Nobody else may write meanwhile."""
+        start, durable_bytes = self._file.size, self.durable_bytes
+        offsets: list[int] = []
+        await self._file.write_in_thread(
+            partial(self._encode_flush, records, start, durable_bytes, offsets)
+        )
+        self._recorded_durable_bytes = durable_bytes
+        return offsets
+
+    def _encode_flush(
+        self, records: Sequence[JournalRecord], start: int, durable_bytes: int, offsets: list[int]
+    ) -> list[bytes]:
+        """Return the buffers of a flush at `start`, and add its records' offsets to `offsets`."""
         number = self.number
         buffers = [b""]
-        offsets = []
-        start = offset = self._file.size + FLUSH_HEADER_BYTES
+        first = offset = start + FLUSH_HEADER_BYTES
         for record in records:
             offsets.append(offset)
             offset += HEADER_BYTES + len(record.payload)
@@ -112,13 +134,9 @@ class ActiveSegment:
             if record.payload:
                 buffers.append(record.payload)
         buffers[0] = encode_flush_header(
-            number, durable_offset=self.durable_bytes, length=offset - start
+            number, durable_offset=durable_bytes, length=offset - first
         )
-        self._file.write(buffers)
-        self._recorded_durable_bytes = self.durable_bytes
-        if self._file.size > self._prefilled_bytes:
-            self._prefill(offset - start)
-        return offsets
+        return buffers
 
     def _prefill(self, flush_bytes: int) -> None:
         """Write zeros where the next small flushes go, so that their syncs are faster.

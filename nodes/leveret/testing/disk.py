@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from leveret.storage import AppendFile, ReadFile
 
@@ -91,6 +91,10 @@ class _MemoryAppendFile:
     def write(self, buffers: Sequence[bytes]) -> None:
         for buffer in buffers:
             self._file += buffer
+
+    async def write_in_thread(self, make_buffers: Callable[[], Sequence[bytes]]) -> None:
+        await trio.lowlevel.checkpoint()
+        self.write(make_buffers())
 
     async def sync(self) -> None:
         await self._disk.sync()
