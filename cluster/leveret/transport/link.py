@@ -72,6 +72,31 @@ class _FragmentQueue:
         self.stream_id = 0
 
 
+class _ResendBuffer:
+    """What a link has sent and its peer hasn't acknowledged. The batches aren't copied.
+
+    sent_bytes, acked_bytes: offsets in the link's byte stream.
+    """
+
+    __slots__ = ("_batches", "_start", "acked_bytes", "sent_bytes")
+
+    def __init__(self) -> None:
+        self._batches: deque[bytearray] = deque()
+        self._start = self.acked_bytes = self.sent_bytes = 0
+
+    def add(self, batch: bytearray) -> None:
+        self._batches.append(batch)
+        self.sent_bytes += len(batch)
+
+    def acknowledge(self, offset: int) -> None:
+        self.acked_bytes = offset
+        while self._batches and self._start + len(self._batches[0]) <= offset:
+            self._start += len(self._batches.popleft())
+
+    def unacked_data(self) -> bytes:
+        return b"".join(self._batches)[self.acked_bytes - self._start :]
+
+
 def tick_interval_s(config: TransportConfig) -> float:
     """Return the seconds between two calls of `Link.tick`."""
     return config.ping_idle_s / 2
@@ -130,8 +155,7 @@ class Link:
             frame_max_bytes=config.frame_max_bytes, unfinished_max_bytes=config.queue_limit_bytes
         )
 
-        self._unacked_data = bytearray()
-        self._acked_bytes = 0
+        self._resend_buffer = _ResendBuffer()
         self._received_bytes = 0
         self._ack_at_bytes = _ACK_INTERVAL_BYTES if can_resume else math.inf
         self._has_stale_ack = False
@@ -215,7 +239,7 @@ class Link:
         """Fail the link, which makes `run` return. Only the first reason is kept."""
         if self.failure_reason is None:
             self.failure_reason = reason
-            self._send_buffer, self._unacked_data = bytearray(), bytearray()
+            self._send_buffer, self._resend_buffer = bytearray(), _ResendBuffer()
             self._fragment_queues.clear()
             self._fragment_bytes = 0
             self._scope.cancel()
@@ -250,8 +274,9 @@ class Link:
             if self._next_connection is not None:
                 self._previous_wires.append(self._wire)
                 (self._wire, welcome_frame), self._next_connection = self._next_connection, None
+                resend = self._resend_buffer
                 self._unsent_remainder = memoryview(
-                    welcome_frame + _RESUME_OFFSET.pack(self._acked_bytes) + self._unacked_data
+                    welcome_frame + _RESUME_OFFSET.pack(resend.acked_bytes) + resend.unacked_data()
                 )
                 self._sending_bytes = len(self._unsent_remainder)
             with trio.CancelScope() as self._scope:
@@ -282,15 +307,14 @@ class Link:
         self.enqueue(_ACK_CHANNEL, self._received_bytes)
 
     def _receive_ack(self, offset: object) -> None:
-        if not isinstance(offset, int) or not 0 <= offset - self._acked_bytes <= len(
-            self._unacked_data
-        ):
+        resend = self._resend_buffer
+        if not isinstance(offset, int) or not resend.acked_bytes <= offset <= resend.sent_bytes:
             self.fail("the other node acknowledged data that this node has not sent")
             return
-        self._has_stale_ack = offset == self._acked_bytes
+        self._has_stale_ack = offset == resend.acked_bytes
         if not self._has_stale_ack:
-            del self._unacked_data[: offset - self._acked_bytes]
-            self._acked_bytes, self._ticks_without_new_ack = offset, 0
+            resend.acknowledge(offset)
+            self._ticks_without_new_ack = 0
 
     def _write_now(self) -> None:
         """Write as much of the send buffer as the socket takes without blocking.
@@ -303,7 +327,7 @@ class Link:
         if self._send_buffer and not self._fragment_queues:
             batch, self._send_buffer = self._send_buffer, bytearray()
             if self.session_id:
-                self._unacked_data += batch
+                self._resend_buffer.add(batch)
             try:
                 sent = self._wire.send_now(batch)
             except WIRE_ERRORS as error:
@@ -332,7 +356,7 @@ class Link:
                 if self._fragment_queues:
                     self._append_next_fragment(batch)
                 if self.session_id:
-                    self._unacked_data += batch
+                    self._resend_buffer.add(batch)
                 self._sending_bytes = len(batch)
                 await wire.send_all(batch)
                 self._sending_bytes = 0
