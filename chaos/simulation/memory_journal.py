@@ -52,6 +52,10 @@ class MemoryJournal:
             found.finish_replay("memory", len(self._payloads))
             self.log(group).restore(found.written_state, found.table, found.fetched_entries)
 
+    @property
+    def is_syncing(self) -> bool:
+        return self._sync_in_progress is not None
+
     def log(self, group: int) -> GroupLog:
         if group not in self._logs:
             self._logs[group] = GroupLog(group, self)

@@ -166,3 +166,23 @@ async def test_submitted_waits_for_what_has_been_submitted_alone(
         node.node_set.submit(b"late", lambda _: passed.append("late"), Durability.SYNCED_DEFERRED)
         node.node_set.call_after_pending_applied(lambda: passed.append("written"))
         await until(lambda: passed == ["nothing", "late", "written"])
+
+
+async def test_commands_that_arrive_during_the_leader_s_sync_share_one_entry(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    async with world() as it:
+        leader = await it.leader()
+        await quiet(it)
+        group, journal = leader.node_set, leader.node_set.member._sync_progress
+        first, replies = group.status().last_index, []
+        group.submit(b"first", replies.append)
+        await trio.testing.wait_all_tasks_blocked()
+
+        for _ in range(3):
+            group.submit(b"x" * 70_000, replies.append)
+            await trio.testing.wait_all_tasks_blocked()
+            assert journal.is_syncing
+
+        await until(lambda: len(replies) == 4)
+        assert first + 2 == group.status().last_index

@@ -15,6 +15,7 @@ All of them share the modules `membership`, `entries`, `messages`, `formats` and
 
 from leveret.consensus.config import EngineConfig, GroupConfig, ReplicasConfig
 from leveret.consensus.durability import Durability
+from leveret.consensus.entries import Command, join_lazily
 from leveret.consensus.errors import (
     BadEntry,
     BadMessage,
@@ -40,6 +41,7 @@ __all__ = [
     "BadEntry",
     "BadMessage",
     "BadSnapshot",
+    "Command",
     "Configuration",
     "ConsensusError",
     "Durability",
@@ -63,4 +65,5 @@ __all__ = [
     "StateMachine",
     "UnknownReply",
     "force_single_member",
+    "join_lazily",
 ]

@@ -52,6 +52,31 @@ _BATCH_HEADER = struct.Struct("<HQQII")
 BATCHES_PER_ENTRY_MAX = 0xFFFF
 BATCH_HEADER_SIZE = _BATCH_HEADER.size
 COMMAND_HEADER_SIZE = _LENGTH_FIELD.size
+JOIN_BYTES_MAX = 16 * 1024
+"""Up to this size, copying a command is cheaper than keeping its parts."""
+
+
+class BufferList:
+    """A large command or batch body in several parts, which only `frame_entry` copies together."""
+
+    __slots__ = ("_size", "parts")
+
+    def __init__(self, parts: Sequence[bytes], size: int) -> None:
+        self.parts, self._size = parts, size
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __bytes__(self) -> bytes:
+        return b"".join(self.parts)
+
+
+Command = bytes | BufferList
+
+
+def join_lazily(parts: Sequence[bytes], size: int) -> Command:
+    """Return the concatenation of `parts`, which have `size` bytes in all."""
+    return b"".join(parts) if size <= JOIN_BYTES_MAX else BufferList(parts, size)
 
 
 class Batch(NamedTuple):
@@ -68,7 +93,7 @@ class Batch(NamedTuple):
     boot: int
     sequence: int
     command_count: int
-    body: bytes | memoryview
+    body: Command | memoryview
     required_format: int = 1
     apply_before_commit: bool = False
 
@@ -140,13 +165,16 @@ def parse_configuration_entry(command: bytes) -> Configuration:
     return decode_configuration(unframe_entry(command)[1:])
 
 
-def encode_commands(commands: Iterable[bytes]) -> bytes:
+def encode_commands(commands: Iterable[Command]) -> Command:
     """Encode commands as the body of a batch."""
     parts: list[bytes] = []
+    total = 0
     for command in commands:
-        parts.append(_LENGTH_FIELD.pack(len(command)))
-        parts.append(command)
-    return b"".join(parts)
+        size = len(command)
+        total += COMMAND_HEADER_SIZE + size
+        parts.append(_LENGTH_FIELD.pack(size))
+        parts += command.parts if isinstance(command, BufferList) else (command,)
+    return join_lazily(parts, total)
 
 
 def encode_entry(timestamp_ms: int, batches: Sequence[Batch]) -> list[bytes | memoryview]:
@@ -156,7 +184,7 @@ def encode_entry(timestamp_ms: int, batches: Sequence[Batch]) -> list[bytes | me
     parts: list[bytes | memoryview] = [_ENTRY_HEADER.pack(version, timestamp_ms, len(batches))]
     for node, boot, sequence, commands, body, _, _ in batches:
         parts.append(_BATCH_HEADER.pack(node, boot, sequence, commands, len(body)))
-        parts.append(body)
+        parts += body.parts if isinstance(body, BufferList) else (body,)
     return parts
 
 
@@ -216,6 +244,7 @@ def split_commands(batch: Batch) -> list[tuple[bytes | memoryview, int]]:
         BadEntry: the lengths or the count do not add up.
     """
     body = batch.body
+    assert not isinstance(body, BufferList), "the batch doesn't come from an entry"
     commands: list[tuple[bytes | memoryview, int]] = []
     offset = 0
     for _ in range(batch.command_count):
@@ -238,6 +267,7 @@ def split_commands(batch: Batch) -> list[tuple[bytes | memoryview, int]]:
 def is_valid_batch(batch: Batch) -> bool:
     """Return whether a batch's body matches its command count and lengths."""
     body, size = batch.body, len(batch.body)
+    assert not isinstance(body, BufferList), "the batch doesn't come from a peer"
     offset = 0
     for _ in range(batch.command_count):
         start = offset + COMMAND_HEADER_SIZE

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from leveret.actors import Actor
 from leveret.consensus.config import COMMAND_BYTES_MAX
 from leveret.consensus.durability import Durability
-from leveret.consensus.entries import unframe_entry
+from leveret.consensus.entries import Command, unframe_entry
 from leveret.consensus.group.member import RaftMember
 from leveret.consensus.group.reconciler import is_configuration_committed, is_reconciled
 from leveret.consensus.group.status import GroupStatus, PeerStatus
@@ -129,7 +129,7 @@ class Group(Actor[GroupMessage]):
 
     def submit(
         self,
-        command: bytes,
+        command: Command,
         on_done: ReplyCallback,
         durability: Durability = Durability.SYNCED,
         *,
@@ -273,11 +273,15 @@ class Group(Actor[GroupMessage]):
         The work runs immediately, unless the actor is busy.
         """
         member = self.member
-        if not (member.engine.waits_for_disk or member.snapshot_installer.is_active):
+        if not (
+            member.holds_proposals
+            or member.engine.waits_for_disk
+            or member.snapshot_installer.is_active
+        ):
             member.may_need_sync = False
         elif self._is_busy:
             self.wake()
-        elif member.engine.has_work_after_sync():
+        elif member.holds_proposals or member.engine.has_work_after_sync():
             member.process_pending_work()
         else:
             member.send_outgoing()
@@ -301,6 +305,7 @@ class Group(Actor[GroupMessage]):
             self._is_busy
             or not engine.is_idle
             or not member.outbox.is_empty
+            or member.holds_proposals
             or not member.reads.is_idle
             or member.snapshot_sender.is_sending
             or member.non_members.needs_announcement

@@ -119,7 +119,10 @@ class RaftMember:
         self._now_s = now_s
         self.config = config or GroupConfig()
         self.formats = formats or FormatVersions()
+        self._sync_progress = sync_progress
         self._is_waiting_for_sync = False
+        self.holds_proposals = False
+        """Whether this leader has batches that it will propose when the running sync ends."""
         self.needs_processing = True
         """Whether the next flush must call `process_pending_work`, even if the engine is idle."""
         self.may_need_sync = True
@@ -341,8 +344,17 @@ class RaftMember:
                 self.needs_processing = not submissions.send_to_leader(
                     engine, self._reachable_leader()
                 )
-        if submissions.proposals.size_bytes and submissions.propose(engine, self.connected_nodes):
-            has_more = engine.advance()
+        self.holds_proposals = False
+        if submissions.proposals.size_bytes:
+            # A new entry couldn't commit before the next sync anyway. So the commands of all groups
+            # wait for it, and then share one write and one packet to each peer.
+            self.holds_proposals = (
+                not engine.is_only_voter
+                and self._sync_progress.is_syncing
+                and submissions.proposals.waits_for_sync
+            )
+            if not self.holds_proposals and submissions.propose(engine, self.connected_nodes):
+                has_more = engine.advance()
         if self.reads.has_work:
             leader, now_s = self._reachable_leader(), self._now_s()
             if self.reads.process_requests(engine, leader, now_s):
@@ -443,7 +455,8 @@ class RaftMember:
         self.clock.advance_to(self.applier.timestamp_ms)
         # If a ready leader has entries in flight, then the entry just applied is one of those
         # entries.
-        self.submissions.entries_in_flight = max(self.submissions.entries_in_flight - 1, 0)
+        if self.submissions.entries_in_flight:
+            self.submissions.entries_in_flight -= 1
 
     def _notify_applied(self) -> None:
         """Deliver replies, and notify the listeners and readers of newly applied entries."""
@@ -468,7 +481,8 @@ class RaftMember:
         ):
             self.blocked_submitters.unpark_all()
         if has_new_entries and (
-            self.outbox.can_make_batch or self.submissions.proposals.size_bytes
+            self.outbox.can_make_batch
+            or (self.submissions.proposals.size_bytes and not self.holds_proposals)
         ):
             # Commands that were held back by the limit on entries in flight can be sent now.
             self.wake()

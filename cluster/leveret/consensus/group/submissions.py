@@ -117,7 +117,8 @@ class SubmissionPipeline:
             if leader == self._node:
                 self._enqueue(batch)
             else:
-                self._send(leader, SubmitBatch._make(batch[1:]))
+                _, boot, sequence, count, body, *flags = batch
+                self._send(leader, SubmitBatch._make((boot, sequence, count, bytes(body), *flags)))
         return True
 
     def receive_batch(self, batch: Batch) -> None:
@@ -219,11 +220,12 @@ class GroupClock:
 
     def now_ms(self) -> int:
         """Return the group's time."""
-        clock_ms = self._clock_ms()
-        ahead_ms = (
-            self._ahead_ms - max(clock_ms - self._ahead_measured_at_ms, 0) // CLOCK_SLEW_DIVISOR
-        )
-        self._now_ms = max(self._now_ms, clock_ms + max(ahead_ms, 0))
+        now_ms = self._clock_ms()
+        if self._ahead_ms:
+            slewed_ms = max(now_ms - self._ahead_measured_at_ms, 0) // CLOCK_SLEW_DIVISOR
+            now_ms += max(self._ahead_ms - slewed_ms, 0)
+        if now_ms > self._now_ms:  # noqa: PLR1730 - `max` is slow, and this runs for each message
+            self._now_ms = now_ms
         return self._now_ms
 
     def advance_to(self, timestamp_ms: int) -> None:

@@ -130,33 +130,34 @@ class EntryApplier:
                 continue
             replies: list[object] = []
             for command, offset in split_commands(batch):
-                to_apply = _CommandToApply(index, timestamp_ms, command, batch_offset + offset)
-                replies.append(self._apply_command(to_apply) if command else None)
+                arguments = index, timestamp_ms, command, batch_offset + offset
+                try:
+                    replies.append(self._machine.apply(*arguments) if command else None)
+                except (MemoryError, RecursionError):
+                    raise  # These errors aren't caused by the command, so a restart may succeed.
+                except Exception as error:  # noqa: BLE001 - it is logged
+                    self._skip_poison_command(_CommandToApply(*arguments), error)
+                    replies.append(self._machine.poison_reply)
             if batch.node != self._node:
                 self.recent_replies[batch.node].append((batch.boot, batch.sequence, replies))
             elif batch.boot == self._boot:
                 self.completed_batches.append((batch.sequence, replies))
 
-    def _apply_command(self, to_apply: _CommandToApply) -> object:
-        try:
-            return self._machine.apply(*to_apply)
-        except (MemoryError, RecursionError):
-            raise  # These errors aren't caused by the command, so a restart may succeed.
-        except Exception as error:
-            log.exception(
-                "skipped a command in the Raft log, because it causes an error on every node; "
-                "please report the stack trace",
-                extra={"group": self._group, "entry": to_apply.entry, "offset": to_apply.offset},
+    def _skip_poison_command(self, to_apply: _CommandToApply, error: Exception) -> None:
+        log.error(
+            "skipped a command in the Raft log, because it causes an error on every node; "
+            "please report the stack trace",
+            exc_info=error,
+            extra={"group": self._group, "entry": to_apply.entry, "offset": to_apply.offset},
+        )
+        reason = f"{type(error).__name__}: {error}"
+        self._poison_commands.add((to_apply.entry, to_apply.offset))
+        self._replay_until(to_apply)
+        self._quarantine(
+            PoisonCommand(
+                self._group, to_apply.entry, to_apply.offset, bytes(to_apply.command), reason
             )
-            reason = f"{type(error).__name__}: {error}"
-            self._poison_commands.add((to_apply.entry, to_apply.offset))
-            self._replay_until(to_apply)
-            self._quarantine(
-                PoisonCommand(
-                    self._group, to_apply.entry, to_apply.offset, bytes(to_apply.command), reason
-                )
-            )
-            return self._machine.poison_reply
+        )
 
     def _replay_until(self, until: _CommandToApply) -> None:
         """Rebuild the state machine's state as it was just before the command `until`."""

@@ -21,6 +21,7 @@ from leveret.consensus.entries import (
     BATCHES_PER_ENTRY_MAX,
     COMMAND_HEADER_SIZE,
     Batch,
+    Command,
     batch_from_tuple,
     encode_commands,
 )
@@ -172,6 +173,11 @@ class ProposalQueue:
         self.size_bytes += len(batch.body) + BATCH_HEADER_SIZE
         return BatchAdmission.ACCEPTED
 
+    @property
+    def waits_for_sync(self) -> bool:
+        """Whether the next batch can be applied only after a sync. The queue must not be empty."""
+        return not self._batches[0].apply_before_commit
+
     def should_propose(self, in_flight: int) -> bool:
         """Return whether enough data is queued to propose an entry now.
 
@@ -214,7 +220,7 @@ class CommandOutbox:
         self._node = node
         self.boot = boot
         self._required_format = 1
-        self._unbatched_commands: deque[tuple[bytes, ReplyCallback, bool]] = deque()
+        self._unbatched_commands: deque[tuple[Command, ReplyCallback, bool]] = deque()
         self._unbatched_bytes = 0
         self._has_urgent_command = False
         # The batches have consecutive sequence numbers. Those up to `_sent_sequence` were sent to
@@ -232,7 +238,7 @@ class CommandOutbox:
 
     def add(
         self,
-        command: bytes,
+        command: Command,
         on_done: ReplyCallback,
         durability: Durability = Durability.SYNCED,
         required_format: int = 1,
@@ -244,7 +250,8 @@ class CommandOutbox:
         required_format: the format version that the command needs. It also applies to all later
             commands, because the version never decreases.
         """
-        self._required_format = max(self._required_format, required_format)
+        if required_format > self._required_format:  # noqa: PLR1730 - no call for what is rare
+            self._required_format = required_format
         self._has_urgent_command |= not durability.waits_for_batch
         self.waits_for_idle_disk &= durability.waits_for_idle_disk
         apply_before_commit = (
@@ -337,7 +344,7 @@ class CommandOutbox:
             self._make_batch()
 
     def _make_batch(self) -> None:
-        commands: list[bytes] = []
+        commands: list[Command] = []
         callbacks: list[ReplyCallback] = []
         size, apply_before_commit = 0, True
         while self._unbatched_commands:
