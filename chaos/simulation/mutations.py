@@ -427,7 +427,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "yield Delivery(sequence, location, redelivered=False)\ncontinue",
         ),
         SourceEdit(
-            _MESSAGE_TRACKER_TARGET + "assign_fresh_batch",
+            _MESSAGE_TRACKER_TARGET + "take_fresh_batch",
             "state.next_sequence, state.delivery_watermark)",
             "state.next_sequence)",
         ),

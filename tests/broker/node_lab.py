@@ -74,7 +74,7 @@ class Group:
         *,
         required_format: int = 1,
     ) -> None:
-        self._pending.append((command, on_done))
+        self._pending.append((bytes(command), on_done))
         self._work.set()
 
     @property

@@ -127,7 +127,7 @@ class Node:
         return self.view[0]
 
     def submit(self, command: bytes, done: Callable[[object], None], *_: object) -> None:
-        self.outbox.append((command, done))
+        self.outbox.append((bytes(command), done))
 
     def queue_state(self, uid: int) -> QueueState | None:
         return self.machine.queues.get(uid)

@@ -543,16 +543,19 @@ def test_a_consumer_that_leaves_passes_its_turn_on() -> None:
     mark=st.sampled_from([1, 5, 1_100, 10_000]),
     prefetch=st.sampled_from([0, 1, 200]),
     no_ack=st.booleans(),
+    others=st.lists(st.tuples(st.sampled_from([0, 1, 7]), st.integers(-1, 0)), max_size=3),
 )
 def test_new_messages_are_handed_out_at_once_as_they_would_be_one_by_one(
-    batches, gone, mark, prefetch, no_ack
+    batches, gone, mark, prefetch, no_ack, others
 ) -> None:
     def rounds(*, is_one_by_one: bool) -> list[object]:
         state = queue_with(0)
         dispatcher, only = new_dispatcher(state), consumer(1, prefetch=prefetch, no_ack=no_ack)
         if is_one_by_one:
-            dispatcher.messages.assign_fresh_batch = lambda *_: None
+            dispatcher.messages.take_fresh_batch = lambda *_: []
         dispatcher.add_consumer(only)
+        for number, (limit, priority) in enumerate(others, 2):
+            dispatcher.add_consumer(consumer(number, prefetch=limit, priority=priority))
         for entry, (count, size) in enumerate(batches, 1):
             state.append(entry, 0, array("I", [size] * count))
         state.delivery_watermark = mark
@@ -560,7 +563,7 @@ def test_new_messages_are_handed_out_at_once_as_they_would_be_one_by_one(
             state.settle([(sequence, sequence)])
         seen: list[object] = []
         for _ in range(4):
-            seen += [deliveries for _, deliveries in dispatcher.dispatch()]
+            seen += [(one.key, deliveries) for one, deliveries in dispatcher.dispatch()]
             seen += [
                 dispatcher.messages.ready_count,
                 dispatcher.messages.unacked,

@@ -40,6 +40,7 @@ class GroupLab(Lab):
         return self.format
 
     def submit(self, command, done, *durability) -> None:
+        command = bytes(command)
         self.durabilities += durability
         super().submit(command, done)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
-from leveret.consensus import Durability
+from leveret.consensus import Command, Durability
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -68,7 +68,7 @@ class QueueLog(Protocol):
 
     def submit(
         self,
-        command: bytes,
+        command: Command,
         done: Callable[[object], None],
         durability: Durability = Durability.SYNCED,
     ) -> None:

@@ -195,7 +195,12 @@ class QueueActor(Actor[QueueMessage]):
         kind = type(message)
         if kind is not PublishBatch and kind is not Settle:
             self._needs_leader_flush = True
-        match message:
+        match message:  # The most frequent messages come first.
+            case CommandsApplied():
+                if self._leader is not None:
+                    self._leader.on_applied(message.effects)
+            case PeerMessage():
+                self._on_peer_message(message.node, message.body)
             case DeadLetter() if message.is_completion_for(self.uid):
                 self._on_dead_letter_complete(message)
                 self._completed_dead_letters += 1
@@ -235,9 +240,6 @@ class QueueActor(Actor[QueueMessage]):
             case Reject():
                 self._reject(message)
                 self._proxy.deliver_buffered(message.consumer.number, message.sequences)
-            case CommandsApplied():
-                if self._leader is not None:
-                    self._leader.on_applied(message.effects)
             case FeaturesChanged():
                 self._features = self._batcher.features = message.features
                 self._proxy.durability = message.features.durability
@@ -292,8 +294,6 @@ class QueueActor(Actor[QueueMessage]):
                 for part in () if message.held is None else split_for_peer_message(message.held):
                     self._send_to_leader(protocol.SeenByClient(message.consumer.number, part))
                 self._send_to_leader(protocol.Detach(message.consumer.number))
-            case PeerMessage():
-                self._on_peer_message(message.node, message.body)
             case RoleChanged():
                 self._update_role()
                 self._proxy.reattach_all()

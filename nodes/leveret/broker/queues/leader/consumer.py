@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from functools import partial
-from itertools import accumulate, repeat
-from operator import attrgetter
 from typing import Final, NamedTuple
 
 from leveret.broker.queues.replicated.state import Location
@@ -31,9 +28,8 @@ class Delivery(NamedTuple):
     redelivered: bool
 
 
-_new_delivery: Final = partial(tuple.__new__, Delivery)
+new_delivery: Final = partial(tuple.__new__, Delivery)
 """Creates a `Delivery` without a Python-level call."""
-_size_of: Final = attrgetter("size")
 
 
 class Consumer:
@@ -126,20 +122,3 @@ class Consumer:
         if self.prefetch and not self.no_ack:
             room = min(room, self.prefetch + self.read_ahead_limit - len(self.held_messages))
         return max(room, 0)
-
-    def assign_new_messages(
-        self, first: int, locations: list[Location], now_ms: int
-    ) -> list[Delivery]:
-        """Record first-time deliveries from sequence number `first` on, and return them.
-
-        Fewer messages are assigned if they would exceed `WINDOW_BYTES`.
-        """
-        totals = list(accumulate(map(_size_of, locations), initial=self.unwritten_bytes))
-        count = min(bisect_left(totals, WINDOW_BYTES), len(locations))
-        sequences = range(first, first + count)
-        self.newest_delivered = max(self.newest_delivered, sequences[-1])
-        self.unwritten_count += count
-        self.unwritten_bytes = totals[count]
-        if not self.no_ack:
-            self.held_messages.update(dict.fromkeys(sequences, now_ms))
-        return list(map(_new_delivery, zip(sequences, locations, repeat(False))))

@@ -7,7 +7,8 @@ messages comes from `tracker`. A new leader starts without consumers, so they ha
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
+from operator import attrgetter
 from typing import Final
 
 from leveret.broker.queues.features import DEFAULT_FEATURES, QueueFeatures
@@ -26,6 +27,8 @@ MESSAGE_COST_BYTES: Final = 1024
 """The fixed cost of each message, which counts toward `DISPATCH_ROUND_BYTES` along with its
 size."""
 
+_unwritten_bytes_of: Final = attrgetter("unwritten_bytes")
+
 
 class Dispatcher:
     """Keeps the consumers of one queue, and assigns the ready messages to them."""
@@ -36,6 +39,10 @@ class Dispatcher:
         """The subscribed consumers, in the order in which they are served.
 
         This is an ordered dict, because there may be thousands."""
+        self._has_priorities = False
+        """Whether any subscribed consumer may have a priority."""
+        self._left_bytes = 0
+        """How much the current round may still dispatch."""
         self.has_more_to_dispatch = False
         """Whether the last `dispatch` stopped early, so that more messages may be deliverable."""
         self.single_active = SingleActiveConsumer()
@@ -55,6 +62,9 @@ class Dispatcher:
                 # If a consumer replaces the queue's only one, it inherits that one's delivery
                 # position.
                 consumer.newest_delivered = left.newest_delivered
+            self._has_priorities = bool(
+                consumer.priority or (self._has_priorities and self._round_robin)
+            )
             self._round_robin[consumer] = None
 
     def unsubscribe(self, consumer: Consumer) -> None:
@@ -113,56 +123,30 @@ class Dispatcher:
         """
         messages = self.messages
         self.has_more_to_dispatch = False
-        if messages.selections or messages.groups is not None:
+        is_in_order = not messages.selections and messages.groups is None
+        ready_max = messages.state.next_sequence - messages.cursor + len(messages.returned_heap)
+        if not is_in_order:
             messages.prepare_selections()
         # The single active consumer must be chosen even while the queue is empty.
-        elif not messages.features.single_active_consumer:
-            if messages.cursor >= messages.state.next_sequence and not messages.returned_heap:
-                return []
-            if len(self._round_robin) == 1:
-                (only,) = self._round_robin
-                if (fresh := messages.assign_fresh_batch(only, can_send_to)) is not None:
-                    return fresh
-        credits_left = {
-            consumer: room
-            for consumer in self._eligible_consumers()
-            if (room := consumer.available_credit()) > 0 and can_send_to(consumer.key[0])
-        }
+        elif ready_max <= 0 and not messages.features.single_active_consumer:
+            return []
+        credits_left: dict[Consumer, int] = {}
+        for consumer in self._eligible_consumers():
+            if (room := consumer.available_credit()) and can_send_to(consumer.key[0]):
+                credits_left[consumer] = room
+                if is_in_order and len(credits_left) >= ready_max and not self._has_priorities:
+                    break  # the others wouldn't get a message
         assigned: dict[Consumer, list[Delivery]] = {}
-        deliverable = messages.iter_deliverable()
-        last: Consumer | None = None
-        left_bytes = DISPATCH_ROUND_BYTES
-        while credits_left:
-            rotation = deque(credits_left)
-            if len(rotation) > 1:
-                top = max(consumer.priority for consumer in credits_left)
-                rotation = deque(consumer for consumer in credits_left if consumer.priority == top)
-            while rotation:
-                selection = rotation[0].selection
-                delivery = (
-                    messages.next_selector_match(selection)
-                    if selection
-                    else next(deliverable, None)
-                )
-                if delivery is None:
-                    if messages.selections:  # other consumers may still have matches
-                        del credits_left[rotation.popleft()]
-                        continue
-                    credits_left.clear()
-                    break
-                last = rotation[0]
-                assigned.setdefault(last, []).append(messages.assign(last, delivery))
-                credits_left[last] -= 1
-                if credits_left[last] and last.unwritten_bytes < WINDOW_BYTES:
-                    rotation.rotate(-1)
-                else:
-                    rotation.popleft()
-                    del credits_left[last]
-                left_bytes -= delivery.location.size + MESSAGE_COST_BYTES
-                if left_bytes <= 0:
-                    credits_left.clear()
-                    break
-        self.has_more_to_dispatch = left_bytes <= 0
+        self._left_bytes = DISPATCH_ROUND_BYTES
+        rotation = self._next_rotation(credits_left)
+        last = self._deal_batches(rotation, credits_left, assigned) if is_in_order else None
+        if credits_left and (
+            not is_in_order
+            or messages.returned_heap
+            or messages.cursor < messages.state.next_sequence
+        ):
+            last = self._deal_singly(rotation, credits_left, assigned) or last
+        self.has_more_to_dispatch = self._left_bytes <= 0
         if messages.selections:
             self.has_more_to_dispatch |= any(
                 one.is_searching for one in messages.selections.values()
@@ -170,6 +154,79 @@ class Dispatcher:
         if last is not None and len(self._round_robin) > 1:
             self._rotate_past(last)
         return list(assigned.items())
+
+    def _next_rotation(self, consumers: Collection[Consumer]) -> deque[Consumer]:
+        """Return those of `consumers` that have the highest priority."""
+        if not self._has_priorities:
+            return deque(consumers)
+        top = max((consumer.priority for consumer in consumers), default=0)
+        return deque(consumer for consumer in consumers if consumer.priority == top)
+
+    def _deal_batches(
+        self,
+        rotation: deque[Consumer],
+        credits_left: dict[Consumer, int],
+        assigned: dict[Consumer, list[Delivery]],
+    ) -> Consumer | None:
+        """Deal out fresh messages like cards, many rounds at once. Return who got the last one."""
+        messages, last = self.messages, None
+        while rotation and self._left_bytes > 0 and messages.cursor < messages.state.next_sequence:
+            # The batch is so small that nobody can exceed a limit before its last message.
+            step, half_bytes = len(rotation), self._left_bytes // 2
+            count_max = step * min(map(credits_left.__getitem__, rotation))
+            room_bytes = WINDOW_BYTES - max(map(_unwritten_bytes_of, rotation))
+            batch = messages.take_fresh_batch(
+                min(count_max, half_bytes // MESSAGE_COST_BYTES or 1), min(room_bytes, half_bytes)
+            )
+            if not batch:
+                break
+            is_anybody_full = False
+            for start, consumer in zip(range(len(batch)), rotation):  # noqa: B905
+                share = batch[start::step]
+                assigned.setdefault(consumer, []).extend(share)
+                self._left_bytes -= messages.assign_fresh_batch(consumer, share, step)
+                credits_left[consumer] -= len(share)
+                if not credits_left[consumer] or consumer.unwritten_bytes >= WINDOW_BYTES:
+                    del credits_left[consumer]
+                    is_anybody_full = True
+            self._left_bytes -= len(batch) * MESSAGE_COST_BYTES
+            rotation.rotate(-len(batch))
+            last = rotation[-1]
+            if is_anybody_full:
+                remaining = list(filter(credits_left.__contains__, rotation))
+                rotation.clear()
+                rotation += remaining
+        return last
+
+    def _deal_singly(
+        self,
+        rotation: deque[Consumer],
+        credits_left: dict[Consumer, int],
+        assigned: dict[Consumer, list[Delivery]],
+    ) -> Consumer | None:
+        """Deal out messages that have to be chosen one by one. Return who got the last one."""
+        messages, last = self.messages, None
+        deliverable = messages.iter_deliverable()
+        while credits_left and self._left_bytes > 0:
+            rotation = rotation or self._next_rotation(credits_left)
+            selection = rotation[0].selection
+            delivery = (
+                messages.next_selector_match(selection) if selection else next(deliverable, None)
+            )
+            if delivery is None:
+                if not messages.selections:
+                    break
+                del credits_left[rotation.popleft()]  # other consumers may still have matches
+                continue
+            last = rotation[0]
+            assigned.setdefault(last, []).append(messages.assign(last, delivery))
+            credits_left[last] -= 1
+            if credits_left[last] and last.unwritten_bytes < WINDOW_BYTES:
+                rotation.rotate(-1)
+            else:
+                del credits_left[rotation.popleft()]
+            self._left_bytes -= delivery.location.size + MESSAGE_COST_BYTES
+        return last
 
     def _eligible_consumers(self) -> Iterable[Consumer]:
         """Return the consumers that may get messages: all, or the single active one."""
@@ -181,7 +238,7 @@ class Dispatcher:
 
     def _rotate_past(self, last: Consumer) -> None:
         """Rotate the round-robin order so that the consumer after `last` is next."""
-        for consumer in list(self._round_robin):
+        consumer = None
+        while consumer is not last:
+            consumer = next(iter(self._round_robin))
             self._round_robin.move_to_end(consumer)
-            if consumer is last:
-                break

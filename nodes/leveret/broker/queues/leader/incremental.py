@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -117,25 +118,25 @@ class WakeTimer:
         self._context = context
         self._ref = ref
         self._timer: TimerHandle | None = None
-        self._time_ms = 0
+        self.due_ms = math.inf
+        """When the timer fires, or infinity if it isn't set."""
 
     def wake_no_later_than(self, time_ms: int, now_ms: int) -> None:
         """Make sure that the leader is woken by `time_ms`."""
-        if self._timer is not None:
-            if self._time_ms <= time_ms:
-                return
-            self._timer.cancel()
-        self._time_ms = time_ms
+        if self.due_ms <= time_ms:
+            return
+        self.cancel()
+        self.due_ms = time_ms
         self._timer = self._context.after(
             max(time_ms - now_ms, 1) / 1000, self._ref, LeaderTimerFired()
         )
 
     def on_fired(self) -> None:
         """Record that the timer has fired."""
-        self._timer = None
+        self._timer, self.due_ms = None, math.inf
 
     def cancel(self) -> None:
         """Cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
-            self._timer = None
+            self._timer, self.due_ms = None, math.inf

@@ -11,6 +11,7 @@ settler     drops, dead-letters and purges messages
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -175,7 +176,7 @@ class QueueLeader:
             # is.
             self.settler.dead_letter_or_drop(messages.fire_timers(now_ms), "expired")
             messages.scan_new_messages(now_ms)
-        if self._timeouts.next_check_ms is not None:
+        if (self._timeouts.next_check_ms or math.inf) <= now_ms:
             self._expire_consumers(now_ms)
         if self._may_read_ahead:
             self._read_ahead.update(
@@ -184,9 +185,10 @@ class QueueLeader:
         if self._gets_awaiting_acks:
             self._resume_gets()
         if not self.is_busy:
-            gets, self._deliverer.deferred_requests = self._deliverer.deferred_requests, []
-            for get in gets:
-                get()
+            if gets := self._deliverer.deferred_requests:
+                self._deliverer.deferred_requests = []
+                for get in gets:
+                    get()
             self._deliverer.dispatch()
             if has_attributes:
                 self.settler.dead_letter_or_drop(messages.fire_timers(now_ms), "expired")
@@ -213,7 +215,7 @@ class QueueLeader:
             or self.auto_deleter.grace_ends_ms is not None
             or self.dead_letterer.needs_poll
             or dispatcher.single_active.grace_until_ms > now_ms
-            or self._timeouts.next_check_ms is not None
+            or (self._timeouts.next_check_ms or math.inf) < self._timer.due_ms
             or (self._may_read_ahead and self._read_ahead.next_update_ms is not None)
         ):
             self._run_timers()

@@ -20,13 +20,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from heapq import heappop, heappush, nsmallest
+from itertools import repeat
+from operator import attrgetter
 from typing import Final
 
 from leveret.broker.queues.features import GroupSettings, QueueFeatures
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import QueueState, Range
 
-from .consumer import Consumer, Delivery
+from .consumer import Consumer, Delivery, new_delivery
 from .groups import GroupScheduler
 from .incremental import STEP_MESSAGES_MAX
 from .selection import SelectorMatches, SelectorRegistry
@@ -46,6 +48,8 @@ It is small, because workers pause before each redelivery, and a limited group's
 
 SETTLED_BY_LEADER: Final = 0
 """The placeholder node ID for a message whose removal the leader submits itself."""
+
+_size_of: Final = attrgetter("location.size")
 
 
 class MessageTracker:
@@ -447,35 +451,39 @@ class MessageTracker:
             delivery = self._out_of_order_delivery(self.groups.next_sequence())
         return None if delivery is None else self.assign(holder, delivery)
 
-    def assign_fresh_batch(
-        self, consumer: Consumer, can_send_to: Callable[[int], bool]
-    ) -> list[tuple[Consumer, list[Delivery]]] | None:
-        """Assign a run of never-delivered messages to the queue's only consumer in one step.
+    def take_fresh_batch(self, count_max: int, bytes_max: int) -> list[Delivery]:
+        """Take the next messages, if they are consecutive and were never delivered.
 
-        Return None if this fast path doesn't apply.
+        The caller must pass them all to `assign_fresh_batch`. If the result is empty, the next
+        message has to come from `iter_deliverable`. The last message may exceed `bytes_max`.
         """
         first, state = self.cursor, self.state
-        is_mixed = (
+        if (
             self.returned_heap
             or self._taken_after_cursor
             or self._redelivered_after_cursor
             or self._returned_undelivered
-        )
-        if is_mixed or first < self._maybe_delivered_below:
-            return None
-        room = consumer.available_credit()
-        if not room or not can_send_to(consumer.key[0]):
+            or first < self._maybe_delivered_below
+        ):
             return []
-        locations = state.locations(
-            first, min(first + room, state.next_sequence, state.delivery_watermark)
-        )
-        if not locations:
-            return None
-        deliveries = consumer.assign_new_messages(first, locations, self.now_ms)
-        self.cursor += len(deliveries)
+        stop = min(first + count_max, state.next_sequence, state.delivery_watermark)
+        locations = state.consecutive_locations(first, stop, bytes_max)
+        self.cursor += len(locations)
+        return list(map(new_delivery, zip(range(first, stop), locations, repeat(False))))
+
+    def assign_fresh_batch(self, consumer: Consumer, deliveries: list[Delivery], step: int) -> int:
+        """Assign a consumer's share of a fresh batch: every `step`th message. Return its size."""
+        size_bytes: int = sum(map(_size_of, deliveries))
+        newest = deliveries[-1].sequence
+        consumer.newest_delivered = max(consumer.newest_delivered, newest)
+        consumer.unwritten_count += len(deliveries)
+        consumer.unwritten_bytes += size_bytes
         if not consumer.no_ack:
-            self._holders.update(dict.fromkeys(range(first, self.cursor), consumer))
-        return [(consumer, deliveries)]
+            holders, held, now_ms = self._holders, consumer.held_messages, self.now_ms
+            for sequence in range(deliveries[0].sequence, newest + 1, step):
+                holders[sequence] = consumer
+                held[sequence] = now_ms
+        return size_bytes
 
     def assign(self, consumer: Consumer, delivery: Delivery) -> Delivery:
         sequence = delivery.sequence
@@ -639,7 +647,8 @@ class MessageTracker:
             removed = range(low, high + 1)
             # Use a set intersection instead of a loop, because `mark_acked` has usually handled
             # them all.
-            self.mark_acked(self._holders.keys() & removed)
+            if self._holders and (held := self._holders.keys() & removed):
+                self.mark_acked(held)
             for sequence in self._settling.keys() & removed:
                 del self._settling[sequence]
             for sequence in (

@@ -8,7 +8,7 @@ from typing import Protocol
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.model import CatalogModel
-from leveret.consensus import Configuration, Durability
+from leveret.consensus import Command, Configuration, Durability
 
 
 class ReplicatedGroup(Protocol):
@@ -40,7 +40,7 @@ class ReplicatedGroup(Protocol):
 
     def submit(
         self,
-        command: bytes,
+        command: Command,
         on_done: Callable[[object], None],
         durability: Durability = Durability.SYNCED,
     ) -> None:

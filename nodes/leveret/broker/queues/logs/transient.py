@@ -21,7 +21,7 @@ from leveret.broker.queues.replicated.machine import (
     advance_watermark,
 )
 from leveret.broker.queues.replicated.state import QueueState
-from leveret.consensus import Durability
+from leveret.consensus import Command, Durability
 
 SWEEP_SLACK_ENTRIES: Final = 256
 """Entries without live messages are freed once the log has twice its live entries plus this
@@ -77,14 +77,14 @@ class LocalTransientLog:
 
     def submit(
         self,
-        command: bytes,
+        command: Command,
         done: Callable[[object], None],
         durability: Durability = Durability.SYNCED,
     ) -> None:
         """Apply `command` now, because there is no disk to wait for."""
         del durability
         self._index += 1
-        self._entries[self._index] = command
+        self._entries[self._index] = command = bytes(command)
         self.entry_bytes += len(command)
         reply = self._machine.apply(self._index, self.now_ms(), command, 0)
         if len(self._entries) >= self._sweep_at_entries or self._is_sweep_worth_it():
@@ -184,19 +184,21 @@ class RemoteTransientLog:
 
     def submit(
         self,
-        command: bytes,
+        command: Command,
         done: Callable[[object], None],
         durability: Durability = Durability.SYNCED,
     ) -> None:
         """Send `command` to the home node. A command with deferred durability may be sent twice."""
-        self._submit(_PendingCommand(command, done, is_urgent=not durability.waits_for_batch))
+        self._submit(
+            _PendingCommand(bytes(command), done, is_urgent=not durability.waits_for_batch)
+        )
 
-    def submit_fan_out(self, command: bytes, done: Callable[[object], None]) -> None:
+    def submit_fan_out(self, command: Command, done: Callable[[object], None]) -> None:
         """Submit messages that also go to other queues.
 
         If the home node has been silent for too long, `done` is called without waiting for it.
         """
-        pending = _PendingCommand(command, done, is_urgent=True, may_confirm_early=True)
+        pending = _PendingCommand(bytes(command), done, is_urgent=True, may_confirm_early=True)
         self._submit(pending)
         if self._is_overdue():
             self._confirm_early(pending)

@@ -63,6 +63,7 @@ from typing import Any, Final
 import msgpack
 
 from leveret.broker.queues.features import DelayedRetry, LengthLimit
+from leveret.consensus import Command, join_lazily
 from leveret.storage import NewerFormat
 
 from . import stream_commands
@@ -214,34 +215,28 @@ def full_reply(accepted_count: int) -> tuple[str, int]:
     return "full", accepted_count
 
 
-def enqueue(uid: int, records: Sequence[bytes]) -> bytes:
+def enqueue(uid: int, records: Sequence[bytes]) -> Command:
     """Return the command that appends `records` to queue `uid`."""
-    head = _pack((ENQUEUE, uid, _pack_sizes(records)))
-    return b"".join((_HEAD_LENGTH.pack(len(head)), head, *records))
+    return _encode_enqueue(ENQUEUE, uid, records)
 
 
 def enqueue_deduplicated(
     uid: int, records: Sequence[bytes], publisher_ranges: Iterable[PublisherRange]
-) -> bytes:
+) -> Command:
     """Return the command that appends `records` to queue `uid`, skipping duplicates.
 
     publisher_ranges: the records' publishers and sequence numbers, in order. Records without a
         publisher are always appended.
     """
-    head = _pack(
-        (ENQUEUE_DEDUPLICATED, uid, _pack_sizes(records), *_pack_publisher_ranges(publisher_ranges))
-    )
-    return b"".join((_HEAD_LENGTH.pack(len(head)), head, *records))
+    origins = _pack_publisher_ranges(publisher_ranges)
+    return _encode_enqueue(ENQUEUE_DEDUPLICATED, uid, records, *origins)
 
 
 def enqueue_stream(
     uid: int, records: Sequence[bytes], publisher_ranges: Iterable[PublisherRange]
-) -> bytes:
+) -> Command:
     """Return the command that appends `records` to stream `uid`, skipping duplicates."""
-    head = _pack(
-        (ENQUEUE_STREAM, uid, _pack_sizes(records), *_pack_publisher_ranges(publisher_ranges))
-    )
-    return b"".join((_HEAD_LENGTH.pack(len(head)), head, *records))
+    return _encode_enqueue(ENQUEUE_STREAM, uid, records, *_pack_publisher_ranges(publisher_ranges))
 
 
 def enqueue_with_attributes(
@@ -250,22 +245,20 @@ def enqueue_with_attributes(
     publisher_ranges: Iterable[PublisherRange],
     attributes: MessageAttributes,
     limit: LengthLimit | None = None,
-) -> bytes:
+) -> Command:
     """Return the command that appends new `records` with attributes, up to a limit.
 
     limit: None if the queue accepts any number of messages.
     """
-    head = _pack(
-        (
-            ENQUEUE_ATTRIBUTES,
-            uid,
-            _pack_sizes(records),
-            *_pack_publisher_ranges(publisher_ranges),
-            attributes.to_wire(),
-            limit,
-        )
-    )
-    return b"".join((_HEAD_LENGTH.pack(len(head)), head, *records))
+    origins = _pack_publisher_ranges(publisher_ranges)
+    return _encode_enqueue(ENQUEUE_ATTRIBUTES, uid, records, *origins, attributes.to_wire(), limit)
+
+
+def _encode_enqueue(operation: int, uid: int, records: Sequence[bytes], *fields: object) -> Command:
+    sizes = array("I", map(len, records))
+    size = sum(sizes)
+    head = _pack((operation, uid, _to_little_endian(sizes), *fields))
+    return join_lazily((_HEAD_LENGTH.pack(len(head)), head, *records), 4 + len(head) + size)
 
 
 def _pack_publisher_ranges(
@@ -276,11 +269,6 @@ def _pack_publisher_ranges(
     for publisher, first, stop in publisher_ranges:
         flat += indexes.setdefault(publisher, len(indexes)), first, stop - first
     return list(indexes), flat
-
-
-def _pack_sizes(records: Sequence[bytes]) -> bytes:
-    sizes = array("I", map(len, records))
-    return sizes.tobytes() if sys.byteorder == "little" else _to_little_endian(sizes)
 
 
 def _to_little_endian(sizes: array[int]) -> bytes:
@@ -299,7 +287,7 @@ def _unpack_sizes(packed: bytes) -> array[int]:
 
 def settle(uid: int, ranges: Iterable[Range]) -> bytes:
     """Return the command that removes the messages in `ranges`."""
-    return _encode_command((SETTLE, uid, [bound for pair in ranges for bound in pair]))
+    return _encode_command((SETTLE, uid, list(chain.from_iterable(ranges))))
 
 
 def settle_and_report(uid: int, ranges: Iterable[Range]) -> bytes:
@@ -450,6 +438,17 @@ class ShardMachine:
             first = self._get_or_create_queue(uid).append(index, offset + 4 + length, sizes)
             self._effects.append(Enqueued(uid, first, len(sizes)))
             return OK
+        if operation in {SETTLE, SETTLE_AND_REPORT}:
+            queue = self.queues.get(uid)
+            if queue is None:
+                return GONE
+            bounds = head[2]
+            removed = queue.settle(
+                (bounds,) if len(bounds) == 2 else zip(bounds[::2], bounds[1::2], strict=True)
+            )
+            if removed:
+                self._effects.append(Settled(uid, removed))
+            return OK if operation == SETTLE else ("taken", tuple(chain.from_iterable(removed)))
         if operation in {ENQUEUE_DEDUPLICATED, ENQUEUE_ATTRIBUTES, ENQUEUE_STREAM}:
             if uid in self.tombstones:
                 return GONE
@@ -528,15 +527,6 @@ class ShardMachine:
             return self._apply_operator_command(
                 self._get_or_create_queue(uid), operation, head[2:], timestamp_ms
             )
-        if operation in {SETTLE, SETTLE_AND_REPORT}:
-            queue = self.queues.get(uid)
-            if queue is None:
-                return GONE
-            bounds = head[2]
-            removed = queue.settle(zip(bounds[::2], bounds[1::2], strict=True))
-            if removed:
-                self._effects.append(Settled(uid, removed))
-            return OK if operation == SETTLE else ("taken", tuple(chain.from_iterable(removed)))
         if operation == ADVANCE_WATERMARK:
             if uid in self.tombstones:
                 return GONE

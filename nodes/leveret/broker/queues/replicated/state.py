@@ -15,7 +15,7 @@ Messages that were published with the stream protocol aren't in these arrays; se
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from functools import partial
 from heapq import merge
 from itertools import accumulate, islice
@@ -126,21 +126,23 @@ class MessageBlock:
         return len(self.sizes)
 
     def append(
-        self, entry: int, offsets: Iterable[int], sizes: array[int], attributes: AttributeColumns
+        self, entry: int, offsets: list[int], sizes: array[int], attributes: AttributeColumns
     ) -> None:
         """Add messages from one log entry. The other arguments have one element per message."""
-        for name in attributes.keys() | self.attributes.keys():
-            column = self.attributes.get(name)
-            if column is None:
-                column = self.attributes[name] = array(ATTRIBUTE_TYPECODES[name])
-                column.extend((0,) * len(self.sizes))
-            column.extend(attributes[name] if name in attributes else (0,) * len(sizes))
-        self.entries.extend((entry,) * len(sizes))
-        self.offsets.extend(offsets)
-        self.sizes.extend(sizes)
+        count = len(sizes)
+        if attributes or self.attributes:
+            for name in attributes.keys() | self.attributes.keys():
+                column = self.attributes.get(name)
+                if column is None:
+                    column = self.attributes[name] = array(ATTRIBUTE_TYPECODES[name])
+                    column.extend((0,) * len(self.sizes))
+                column.extend(attributes[name] if name in attributes else (0,) * count)
+        self.entries.fromlist([entry] * count)
+        self.offsets.fromlist(offsets)
+        self.sizes += sizes
         if self.removed_flags is not None:
-            self.removed_flags.extend(bytes(len(sizes)))
-        self.live_count += len(sizes)
+            self.removed_flags += bytes(count)
+        self.live_count += count
 
     def remove(self, start: int, stop: int) -> tuple[list[Range], int]:
         """Remove the messages at positions `start` up to `stop`.
@@ -266,10 +268,11 @@ class QueueState:
 
         `sizes` has the size of each. Return the first one's sequence number.
         """
-        attributes = attributes or {}
-        self.attribute_names |= attributes.keys()
-        if "body" in attributes:
-            self.body_bytes += sum(attributes["body"])
+        if attributes:
+            self.attribute_names |= attributes.keys()
+            self.body_bytes += sum(attributes.get("body", ()))
+        else:
+            attributes = {}
         first = self.next_sequence
         total = len(sizes)
         offsets = list(accumulate(sizes, initial=offset))
@@ -277,7 +280,7 @@ class QueueState:
         done = 0
         while done < total:
             block = self._blocks[-1] if self._blocks else None
-            count = 0 if block is None else len(block)
+            count = 0 if block is None else len(block.sizes)
             if (
                 block is None
                 or count >= MESSAGES_PER_BLOCK
@@ -286,10 +289,11 @@ class QueueState:
                 block, count = MessageBlock(self.next_sequence), 0
                 self._blocks.append(block)
                 self._block_first_sequences.append(self.next_sequence)
-            take = min(total - done, MESSAGES_PER_BLOCK - count)
-            if take == total:
+            if count + total <= MESSAGES_PER_BLOCK and not done:
+                take = total
                 block.append(entry, offsets, sizes, attributes)
             else:
+                take = min(total - done, MESSAGES_PER_BLOCK - count)
                 part = slice(done, done + take)
                 block.append(
                     entry,
@@ -356,13 +360,14 @@ class QueueState:
                         (stored.first_sequence, stored.first_sequence + stored.message_count - 1)
                     )
                     self.size_bytes -= stored.size
-            position = max(bisect_right(self._block_first_sequences, low) - 1, 0)
+            position = (bisect_right(self._block_first_sequences, low) or 1) - 1
             while position < len(self._blocks):
                 block = self._blocks[position]
-                if block.first_sequence > high:
+                first, length = block.first_sequence, len(block.sizes)
+                if first > high:
                     break
-                start = max(low - block.first_sequence, 0)
-                stop = min(high - block.first_sequence + 1, len(block))
+                start = low - first if low > first else 0
+                stop = high - first + 1 if high - first < length else length
                 if start < stop:
                     gone, freed = block.remove(start, stop)
                     removed += gone
@@ -471,7 +476,9 @@ class QueueState:
             return False
         block = self._blocks[position]
         at = sequence - block.first_sequence
-        return at < len(block) and (block.removed_flags is None or not block.removed_flags[at])
+        return at < len(block.sizes) and (
+            block.removed_flags is None or not block.removed_flags[at]
+        )
 
     def locate(self, sequence: int) -> Location | None:
         """Return the location of message `sequence`, or None if it isn't live."""
@@ -480,27 +487,28 @@ class QueueState:
             return None
         block = self._blocks[position]
         at = sequence - block.first_sequence
-        if at >= len(block) or (block.removed_flags is not None and block.removed_flags[at]):
+        if at >= len(block.sizes) or (block.removed_flags is not None and block.removed_flags[at]):
             return None
         return _new_location((block.entries[at], block.offsets[at], block.sizes[at]))
 
-    def locations(self, start: int, stop: int) -> list[Location]:
-        """Return the locations of messages `start` up to `stop`, or [] unless all are live."""
-        found: list[Location] = []
-        for block_index in range(
-            max(bisect_right(self._block_first_sequences, start) - 1, 0), len(self._blocks)
-        ):
-            block = self._blocks[block_index]
-            low, high = start + len(found) - block.first_sequence, stop - block.first_sequence
-            if (
-                low < 0
-                or low >= high
-                or (block.removed_flags and block.removed_flags.find(1, low, high) >= 0)
-            ):
-                break
-            columns = block.entries[low:high], block.offsets[low:high], block.sizes[low:high]
-            found += map(_new_location, zip(*columns, strict=True))
-        return found if len(found) == stop - start else []
+    def consecutive_locations(self, start: int, stop: int, bytes_max: int) -> list[Location]:
+        """Return the locations of the messages from `start` on, up to `stop` at most.
+
+        The list ends before a removed message, at the end of a block, and with the message that
+        reaches `bytes_max`.
+        """
+        position = bisect_right(self._block_first_sequences, start)
+        if not position or stop <= start:
+            return []
+        block = self._blocks[position - 1]
+        low, high = start - block.first_sequence, stop - block.first_sequence
+        if block.removed_flags and (removed := block.removed_flags.find(1, low, high)) >= 0:
+            high = removed
+        sizes = block.sizes[low:high]
+        if sum(sizes) >= bytes_max:
+            del sizes[bisect_left(list(accumulate(sizes)), bytes_max) + 1 :]
+        columns = zip(block.entries[low:high], block.offsets[low:high], sizes)  # noqa: B905
+        return list(map(_new_location, columns))
 
     def live_from(self, sequence: int) -> Iterator[tuple[int, Location]]:
         """Yield the live messages from `sequence` on, in order, with their locations.
