@@ -227,11 +227,16 @@ class EnqueueBatcher:
         # No client waits for this. If it is lost with this node, the messages are redelivered.
         on_removed = (lambda _: None) if leader is None else leader.settler.track_removal(sequences)
         command = machine.settle(self._uid, to_ranges(sequences))
-        state = self._log.queue_state(self._uid) if leader is None else leader.messages.state
-        has_groups = self.features.groups or (state is not None and state.paused_groups is not None)
         # The next message of a group may be waiting for this removal.
+        if leader is not None and leader.messages.groups is not None:
+            is_awaited = leader.messages.groups.awaits_removal(sequences)
+        else:
+            state = self._log.queue_state(self._uid) if leader is None else leader.messages.state
+            is_awaited = self.features.groups is not None or (
+                state is not None and state.paused_groups is not None
+            )
         durability = self.features.durability
-        self._log.submit(command, on_removed, durability if has_groups else durability.deferred)
+        self._log.submit(command, on_removed, durability if is_awaited else durability.deferred)
 
     def submit_confirmed_ack(self, settle: ConfirmedSettle, leader: QueueLeader | None) -> None:
         """Submit the removal of messages at once, and report the outcome when it is durable."""

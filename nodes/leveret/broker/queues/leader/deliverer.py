@@ -81,9 +81,7 @@ class Deliverer:
             tell(self._ref, ResumeWork())
         if dropped:
             # A limited group's next message waits for the removal, so that can't be deferred.
-            is_awaited = messages.groups is not None and any(
-                map(messages.groups.has_limit, dropped)
-            )
+            is_awaited = messages.groups is not None and messages.groups.awaits_removal(dropped)
             durability = messages.features.durability
             self._settler.drop(dropped, durability if is_awaited else durability.deferred)
         for consumer in (

@@ -139,7 +139,7 @@ class Dispatcher:
         assigned: dict[Consumer, list[Delivery]] = {}
         self._left_bytes = DISPATCH_ROUND_BYTES
         rotation = self._next_rotation(credits_left)
-        last = self._deal_batches(rotation, credits_left, assigned) if is_in_order else None
+        last = None if messages.selections else self._deal_batches(rotation, credits_left, assigned)
         if credits_left and (
             not is_in_order
             or messages.returned_heap
@@ -184,7 +184,7 @@ class Dispatcher:
             for start, consumer in zip(range(len(batch)), rotation):  # noqa: B905
                 share = batch[start::step]
                 assigned.setdefault(consumer, []).extend(share)
-                self._left_bytes -= messages.assign_fresh_batch(consumer, share, step)
+                self._left_bytes -= messages.assign_fresh_batch(consumer, share)
                 credits_left[consumer] -= len(share)
                 if not credits_left[consumer] or consumer.unwritten_bytes >= WINDOW_BYTES:
                     del credits_left[consumer]

@@ -17,9 +17,12 @@ from heapq import heapify, heappop, heappush
 from itertools import islice
 from typing import TYPE_CHECKING, Final, Protocol
 
+import msgspec
+
 from leveret.amqp.delivery import record_offsets
 from leveret.broker.queues.group_headers import (
     NO_OPTIONS,
+    GroupOptions,
     encode_group_name,
     read_group,
     read_options,
@@ -32,7 +35,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from leveret.broker.queues.features import GroupSettings, QueueFeatures
-    from leveret.broker.queues.group_headers import GroupOptions
     from leveret.broker.queues.replicated.state import QueueState
 
     from .selection import SelectorRegistry
@@ -69,41 +71,25 @@ class TrackedMessages(Protocol):
         """Return whether a live message is delayed and not yet due."""
 
 
-class MessageGroup:
+class MessageGroup(msgspec.Struct, eq=False):
     """The messages of a queue that have the same group name."""
 
-    __slots__ = (
-        "count",
-        "has_timer",
-        "heap",
-        "interval_ms",
-        "is_new",
-        "limit",
-        "line",
-        "name",
-        "next_start_ms",
-        "occupied",
-        "options",
-        "served_in_turn",
-    )
-
-    def __init__(self, name: bytes, limit: int = 0, interval_ms: float = 0.0) -> None:
-        self.name = name
-        self.options: GroupOptions = NO_OPTIONS
-        """The options of the group's newest message."""
-        self.limit = limit
-        self.interval_ms = interval_ms
-        self.count = 0
-        """The number of live messages."""
-        self.occupied = 0
-        self.heap: list[int] = []
-        """The ready messages, as sequence numbers minus their shifted rank. Some may be stale."""
-        self.line: OrderedDict[MessageGroup, None] | None = None
-        """The line in which the group waits for its turn, or None if it may not be served now."""
-        self.is_new = True
-        self.served_in_turn = 0
-        self.next_start_ms = 0.0
-        self.has_timer = False
+    name: bytes
+    limit: int = 0
+    interval_ms: float = 0.0
+    options: GroupOptions = NO_OPTIONS
+    """The options of the group's newest message."""
+    count: int = 0
+    """The number of live messages."""
+    occupied: int = 0
+    heap: list[int] = msgspec.field(default_factory=list)
+    """The ready messages, as sequence numbers minus their shifted rank. Some may be stale."""
+    line: OrderedDict[MessageGroup, None] | None = None
+    """The line in which the group waits for its turn, or None if it may not be served now."""
+    is_new: bool = True
+    served_in_turn: int = 0
+    next_start_ms: float = 0.0
+    has_timer: bool = False
 
 
 class _Turns:
@@ -159,7 +145,7 @@ class GroupScheduler:
         limit, rate = self._settings.limit, self._settings.rate
         interval_ms = 1000 / rate if rate else 0.0
         changed: dict[MessageGroup, None] = {}
-        position = stop
+        position, has_ranks = stop, messages.features.max_priority > 0
         self._arrivals.record(self.scanned_until, messages.now_ms)
         self._arrivals.forget_before(messages.state.first_sequence)
         live = messages.state.live_from(self.scanned_until)
@@ -187,7 +173,8 @@ class GroupScheduler:
             if options.is_first:
                 self._first_in_group.add(sequence)
             if messages.is_ready(sequence):
-                heappush(group.heap, self._heap_key(group, sequence))
+                is_ranked = has_ranks or options.is_first
+                heappush(group.heap, self._heap_key(group, sequence) if is_ranked else sequence)
             elif not messages.is_delayed(sequence) or self._blocks_while_delayed(group, sequence):
                 self._occupy(group, sequence)
             changed[group] = None
@@ -272,7 +259,8 @@ class GroupScheduler:
         groups = list(self._skipped)
         for turns in self._turns_by_priority.values():
             if len(groups) < count:
-                groups += (*islice(turns.new, count // 2), *islice(turns.old, count // 2))
+                share = count // 2 if groups or (turns.new and turns.old) else count
+                groups += (*islice(turns.new, share), *islice(turns.old, share))
         ungrouped = self.by_name.get(b"")
         if ungrouped is not None and ungrouped.line is not None and ungrouped not in groups:
             groups.append(ungrouped)
@@ -316,11 +304,15 @@ class GroupScheduler:
         elif not group.count:
             if not group.has_timer:
                 del self.by_name[group.name]
-        elif heap and not (0 < group.limit <= group.occupied or self.is_paused(group.name)):
-            while heap and not self._is_waiting(heap[0] & _SEQUENCE_MASK):
+        elif heap and not (
+            0 < group.limit <= group.occupied or group.name in (messages.state.paused_groups or ())
+        ):
+            while heap:
+                sequence = heap[0] & _SEQUENCE_MASK
+                if sequence in self._group_of and messages.is_ready(sequence):
+                    line = self._line_for(group, sequence)
+                    break
                 heappop(heap)
-            if heap:
-                line = self._line_for(group, heap[0] & _SEQUENCE_MASK)
         if line is not group.line and (line is None or group.line is not self._skipped):
             self._move(group, line)
 
@@ -351,10 +343,10 @@ class GroupScheduler:
         messages = self._messages
         return messages.features.max_priority and messages.state.attribute("priority", sequence)
 
-    def has_limit(self, sequence: int) -> bool:
-        """Return whether a message's group has a limit."""
-        group = self._group_of.get(sequence)
-        return group is not None and group.limit > 0
+    def awaits_removal(self, sequences: Iterable[int]) -> bool:
+        """Return whether the removal of one of these messages may let its group continue."""
+        groups = set(map(self._group_of.get, sequences))
+        return any(group and (group.limit or group.options.rate_threshold) for group in groups)
 
     def is_paused(self, name: bytes) -> bool:
         """Return whether an operator has paused a group."""
@@ -372,7 +364,8 @@ class GroupScheduler:
             now_ms = self._messages.now_ms
             start_ms = min(max(group.next_start_ms, now_ms - slack_ms), now_ms)
             group.next_start_ms = start_ms + interval_ms
-        turns = self._turns_by_priority[self._priority_of(sequence)]
+        priority = self._messages.features.max_priority and self._priority_of(sequence)
+        turns = self._turns_by_priority[priority]
         turns.is_ungrouped_due = bool(group.name)
         if group.name or group.line is self._skipped or group is turns.next_group():
             group.served_in_turn += 1
@@ -418,19 +411,22 @@ class GroupScheduler:
             self._vacate(group, sequence)
             self._schedule(group)
 
-    def on_settled(self, removed: Iterable[int]) -> None:
+    def on_settled(self, removed: range) -> None:
         """Forget messages that the log has removed."""
         changed: dict[MessageGroup, None] = {}
         for sequence in removed:
             if (group := self._group_of.pop(sequence, None)) is not None:
                 group.count -= 1
-                self._vacate(group, sequence)
-                self._first_in_group.discard(sequence)
+                if sequence in self._occupying:
+                    self._occupying.remove(sequence)
+                    group.occupied -= 1
                 if group.count or group.heap or group.interval_ms or group.has_timer:
                     changed[group] = None
                 else:  # a shortcut for the last message, which was delivered
                     changed.pop(group, None)
                     del self.by_name[group.name]
+        if self._first_in_group:
+            self._first_in_group.difference_update(removed)
         for group in changed:
             if len(group.heap) > 2 * group.count:
                 group.heap = [key for key in group.heap if self._is_waiting(key & _SEQUENCE_MASK)]

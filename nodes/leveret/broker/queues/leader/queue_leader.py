@@ -569,7 +569,7 @@ class QueueLeader:
             self._sender.send_reply(key[0], request, got)
         elif self._waits_for_watermark():
             self._deliverer.advance_watermark(partial(self._handle_get, holder, request))
-        elif self.messages.groups and awaits_acks and (acked := self.messages.settling_on(key[0])):
+        elif awaits_acks and (acked := self.messages.awaited_removals(key[0])):
             # A client that has acknowledged a message expects the next one of its group.
             get = partial(self._handle_get, holder, request, awaits_acks=False)
             self._gets_awaiting_acks.append((acked, get))

@@ -21,7 +21,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from heapq import heappop, heappush, nsmallest
 from itertools import repeat
-from operator import attrgetter
 from typing import Final
 
 from leveret.broker.queues.features import GroupSettings, QueueFeatures
@@ -48,8 +47,6 @@ It is small, because workers pause before each redelivery, and a limited group's
 
 SETTLED_BY_LEADER: Final = 0
 """The placeholder node ID for a message whose removal the leader submits itself."""
-
-_size_of: Final = attrgetter("location.size")
 
 
 class MessageTracker:
@@ -161,9 +158,12 @@ class MessageTracker:
         """Return whether a message's removal or requeue is pending in the log."""
         return sequence in self._settling
 
-    def settling_on(self, node: int) -> list[int]:
-        """Return the messages that were acknowledged on `node`, and that the log still has."""
-        return [sequence for sequence, owner in self._settling.items() if owner == node]
+    def awaited_removals(self, node: int) -> list[int]:
+        """Return the messages that were acknowledged on `node`, and still hold up their groups."""
+        if (groups := self.groups) is None:
+            return []
+        acked = (sequence for sequence, owner in self._settling.items() if owner == node)
+        return [sequence for sequence in acked if groups.awaits_removal((sequence,))]
 
     def is_redelivered(self, sequence: int) -> bool:
         """Return whether a ready message will be delivered with the redelivered flag."""
@@ -217,17 +217,14 @@ class MessageTracker:
         if self._scanned_until < state.next_sequence and (
             state.attribute_names or features.max_priority
         ):
-            has_due, has_deadline = (
-                "due" in state.attribute_names,
-                "deadline" in state.attribute_names and not features.ignores_deadlines,
-            )
-            for count, (sequence, _) in enumerate(state.live_from(self._scanned_until)):
+            rows = state.times_from(self._scanned_until)
+            for count, (sequence, deadline, due) in enumerate(rows):
                 if count == STEP_MESSAGES_MAX:
                     scan_end = sequence
                     break
-                if has_deadline and (deadline := state.attribute("deadline", sequence)):
+                if deadline and not features.ignores_deadlines:
                     heappush(self._timers, (deadline, sequence, True))
-                if has_due and (due := state.attribute("due", sequence)) > now_ms:
+                if due > now_ms:
                     heappush(self._timers, (due, sequence, False))
                     self._delayed.add(sequence)
                     self._taken_after_cursor.add(sequence)
@@ -354,7 +351,9 @@ class MessageTracker:
         """Return the messages beyond the watermark that should be cleared for delivery."""
         if self.groups is None or not self._clears_messages():
             return []
-        return [s for s in self.groups.upcoming(WATERMARK_STEP) if not self.may_deliver(s)]
+        watermark, cleared = self.state.delivery_watermark, self.state.cleared
+        upcoming = self.groups.upcoming(WATERMARK_STEP)
+        return [one for one in upcoming if one >= watermark and one not in cleared]
 
     def may_deliver(self, sequence: int) -> bool:
         """Return whether a later leader would know that this message may have been delivered."""
@@ -412,8 +411,14 @@ class MessageTracker:
         while (sequence := groups.next_sequence()) is not None:
             if (delivery := self._out_of_order_delivery(sequence)) is not None:
                 yield delivery
-            elif not (may_skip and groups.skip(sequence)):
+            elif not (may_skip and self._may_deliver_any() and groups.skip(sequence)):
                 return
+
+    def _may_deliver_any(self) -> bool:
+        """Return False if it is certain that all ready messages have to wait for the log."""
+        state = self.state
+        is_any_covered = bool(self._returned) or self.cursor < state.delivery_watermark
+        return is_any_covered or not state.cleared <= self._taken_after_cursor
 
     def prepare_selections(self) -> None:
         """Start a round of selector searches, and clean up after out-of-order deliveries."""
@@ -452,12 +457,14 @@ class MessageTracker:
         return None if delivery is None else self.assign(holder, delivery)
 
     def take_fresh_batch(self, count_max: int, bytes_max: int) -> list[Delivery]:
-        """Take the next messages, if they are consecutive and were never delivered.
+        """Take the next messages, as long as they were never delivered.
 
         The caller must pass them all to `assign_fresh_batch`. If the result is empty, the next
         message has to come from `iter_deliverable`. The last message may exceed `bytes_max`.
         """
         first, state = self.cursor, self.state
+        if self.groups is not None:
+            return self._take_group_turns(self.groups, count_max, bytes_max)
         if (
             self.returned_heap
             or self._taken_after_cursor
@@ -471,18 +478,46 @@ class MessageTracker:
         self.cursor += len(locations)
         return list(map(new_delivery, zip(range(first, stop), locations, repeat(False))))
 
-    def assign_fresh_batch(self, consumer: Consumer, deliveries: list[Delivery], step: int) -> int:
-        """Assign a consumer's share of a fresh batch: every `step`th message. Return its size."""
-        size_bytes: int = sum(map(_size_of, deliveries))
-        newest = deliveries[-1].sequence
-        consumer.newest_delivered = max(consumer.newest_delivered, newest)
-        consumer.unwritten_count += len(deliveries)
-        consumer.unwritten_bytes += size_bytes
-        if not consumer.no_ack:
-            holders, held, now_ms = self._holders, consumer.held_messages, self.now_ms
-            for sequence in range(deliveries[0].sequence, newest + 1, step):
+    def _take_group_turns(
+        self, groups: GroupScheduler, count_max: int, bytes_max: int
+    ) -> list[Delivery]:
+        batch: list[Delivery] = []
+        state, first_fresh = self.state, max(self.cursor, self._maybe_delivered_below)
+        for _ in range(0 if self._returned_undelivered else count_max):
+            sequence = groups.next_sequence()
+            if (
+                sequence is None
+                or sequence < first_fresh
+                or sequence in self._redelivered_after_cursor
+                or not self.may_deliver(sequence)
+            ):
+                break
+            location = state.locate(sequence)
+            assert location is not None, "the scheduler chooses live messages"
+            self._taken_after_cursor.add(sequence)
+            groups.on_assigned(sequence)
+            batch.append(new_delivery((sequence, location, False)))
+            if (bytes_max := bytes_max - location.size) <= 0:
+                break
+        if batch:
+            self._selectors_reached = max(self._selectors_reached, max(batch).sequence + 1)
+        return batch
+
+    def assign_fresh_batch(self, consumer: Consumer, deliveries: list[Delivery]) -> int:
+        """Assign a consumer its share of a fresh batch. Return the share's size in bytes."""
+        size_bytes, newest = 0, consumer.newest_delivered
+        holders, held, now_ms = self._holders, consumer.held_messages, self.now_ms
+        needs_acks = not consumer.no_ack
+        for sequence, location, _ in deliveries:
+            size_bytes += location[2]
+            if sequence > newest:  # noqa: PLR1730 - `max` would double the time of this loop
+                newest = sequence
+            if needs_acks:
                 holders[sequence] = consumer
                 held[sequence] = now_ms
+        consumer.newest_delivered = newest
+        consumer.unwritten_count += len(deliveries)
+        consumer.unwritten_bytes += size_bytes
         return size_bytes
 
     def assign(self, consumer: Consumer, delivery: Delivery) -> Delivery:

@@ -12,9 +12,10 @@ import re
 from array import array
 from collections.abc import Callable, Iterable
 from decimal import Decimal
+from functools import lru_cache
 from typing import Final, TypeVar
 
-from leveret.amqp.delivery import Record
+from leveret.amqp.delivery import Record, record_offsets
 from leveret.amqp.editing import HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import EXPIRATION, HEADERS, PRIORITY, Properties, flags
@@ -100,25 +101,30 @@ def read_attributes(records: Iterable[bytes], features: QueueFeatures) -> Messag
     """Extract the attributes of messages that arrive at a queue with `features`."""
     attributes = MessageAttributes()
     for data in records:
-        record = Record(data)
-        header = record.header
+        header_at, body_at = record_offsets(data)
+        header = data[header_at:body_at]
         present = flags(header)
         ttl, delay, priority = features.message_ttl_ms, None, 0
-        if present & HEADERS:
+        if DELAY_HEADER_ENCODED in header:
             delay = read_delay_or_none(header)
         if present & EXPIRATION or (present & PRIORITY and features.max_priority):
             properties = Properties.decode(header)
-            if properties.expiration is not None:
-                ttl = stricter_limit(ttl, _none_if_invalid(parse_expiration, properties.expiration))
+            if (expiration := properties.expiration) is not None:
+                ttl = _effective_ttl(expiration, ttl)
             if features.max_priority and properties.priority:
                 priority = min(properties.priority, features.max_priority)
         attributes.ttls.append(_NO_DURATION if ttl is None else ttl + 1)
         attributes.delays.append(_NO_DURATION if delay is None else delay + 1)
         attributes.priorities.append(priority)
         attributes.body_sizes.append(
-            record.body_size if features.max_length_bytes is not None else 0
+            len(data) - body_at if features.max_length_bytes is not None else 0
         )
     return attributes
+
+
+@lru_cache(maxsize=256)
+def _effective_ttl(expiration: str, queue_ttl_ms: int | None) -> int | None:
+    return stricter_limit(queue_ttl_ms, _none_if_invalid(parse_expiration, expiration))
 
 
 def may_have_attributes(header: bytes) -> bool:

@@ -527,6 +527,20 @@ class QueueState:
                         _new_location((block.entries[at], block.offsets[at], block.sizes[at])),
                     )
 
+    def times_from(self, sequence: int) -> Iterator[tuple[int, int, int]]:
+        """Yield the number, deadline and due time of each live message from `sequence` on.
+
+        The queue must not change while the iterator is in use.
+        """
+        position = max(bisect_right(self._block_first_sequences, sequence) - 1, 0)
+        for block_index in range(position, len(self._blocks)):
+            block = self._blocks[block_index]
+            first, removed = block.first_sequence, block.removed_flags
+            deadlines, dues = block.attributes.get("deadline"), block.attributes.get("due")
+            for at in range(max(sequence - first, 0), len(block.sizes)):
+                if not (removed and removed[at]):
+                    yield first + at, deadlines[at] if deadlines else 0, dues[at] if dues else 0
+
     def iter_without_body_size(self, sequence: int) -> Iterator[tuple[int, Location]]:
         """Yield the live messages from `sequence` on whose body size is unknown.
 
