@@ -190,7 +190,7 @@ class Replication:
 
     def has_ack_beyond(self, index: int) -> bool:
         """Return whether any follower has acknowledged an entry after `index`."""
-        return max(map(_get_match_index, self.followers.values()), default=0) > index
+        return any(map(index.__lt__, map(_get_match_index, self.followers.values())))
 
     def can_make_progress(self) -> bool:
         """Return whether an entry could be committed, or a follower could be sent more."""
@@ -203,8 +203,8 @@ class Replication:
 
     def update_safe_index(self, applied_index: int) -> None:
         """Raise `safe_index` to the last applied entry that every member has on disk."""
-        stored_index = min(self._log.durable_index, applied_index)
-        stored_index = min([stored_index, *map(_get_match_index, self.followers.values())])
+        matches = map(_get_match_index, self.followers.values())
+        stored_index = min(self._log.durable_index, applied_index, *matches)
         self.safe_index = max(self.safe_index, stored_index)
 
     def are_followers_up_to_date(self) -> bool:
