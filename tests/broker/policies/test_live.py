@@ -29,7 +29,7 @@ def declare(name: str, *, durable: bool = True, **arguments: int) -> DeclareQueu
 def fill(node: Lab, name: str, count: int) -> None:
     """Have messages in a queue, as a node finds them at its start."""
     record = encode_record(encode_route("", name), Properties().encode(1), b"x")
-    command = machine.enqueue(node.queue(name).uid, [record] * count)
+    command = bytes(machine.enqueue(node.queue(name).uid, [record] * count))
     node.shard_group.entries.append(command)
     node.shard_machine.apply(len(node.shard_group.entries), 0, command, 0)
     node.shard_machine.take_effects()
