@@ -115,6 +115,10 @@ DEAD_LETTERS_BEFORE_YIELD_MAX: Final = 50
 
 Each completion publishes the next dead letter, which takes about 100 µs."""
 
+_MESSAGES_WITHOUT_FLUSH: Final = frozenset((PublishBatch, Settle, CommandsApplied, PeerMessage))
+"""The messages that need a flush of the leader only in some cases, or never."""
+_ONLY_SETTLED: Final = frozenset((machine.Settled,))
+
 
 class QueueActor(Actor[QueueMessage]):
     """One queue on one node: a proxy for local clients, plus the leader if it is here."""
@@ -193,14 +197,22 @@ class QueueActor(Actor[QueueMessage]):
     def receive(self, message: QueueMessage) -> None:
         """Handle one message; effects are performed by `flush`."""
         kind = type(message)
-        if kind is not PublishBatch and kind is not Settle:
+        if kind not in _MESSAGES_WITHOUT_FLUSH:
             self._needs_leader_flush = True
         match message:  # The most frequent messages come first.
             case CommandsApplied():
                 if self._leader is not None:
                     self._leader.on_applied(message.effects)
+                if _ONLY_SETTLED.issuperset(map(type, message.effects)):
+                    self._on_room_freed()
+                else:
+                    self._needs_leader_flush = True
             case PeerMessage():
                 self._on_peer_message(message.node, message.body)
+                if type(message.body) is protocol.ReleaseSettled:
+                    self._on_room_freed()
+                else:
+                    self._needs_leader_flush = True
             case DeadLetter() if message.is_completion_for(self.uid):
                 self._on_dead_letter_complete(message)
                 self._completed_dead_letters += 1
@@ -219,7 +231,8 @@ class QueueActor(Actor[QueueMessage]):
                 if isinstance(queue_leader, QueueLeader):
                     queue_leader.release_acked(self._context.node, message.sequences)
                     # If the ack isn't urgent, no message is waiting for the freed credit.
-                    self._needs_leader_flush |= message.is_urgent
+                    if message.is_urgent:
+                        self._on_room_freed()
                 else:
                     for part in split_for_peer_message(message.sequences):
                         self._send_to_leader(
@@ -340,6 +353,12 @@ class QueueActor(Actor[QueueMessage]):
                 queue_leader.flush()
                 if self._features.auto_delete and not self._has_announced_consumer:
                     self._announce_had_consumer(queue_leader)
+
+    def _on_room_freed(self) -> None:
+        """Flush after an acknowledgement, unless this node leads and nothing waits for one."""
+        leader = self._leader
+        if not (isinstance(leader, QueueLeader) and leader.is_drained):
+            self._needs_leader_flush = True
 
     def _settle_confirmed(self, settle: ConfirmedSettle) -> None:
         if self._is_deleted:

@@ -138,6 +138,19 @@ class QueueLeader:
         return not (has_work or self.dispatcher.consumers or self._features.has_idle_expiry)
 
     @property
+    def is_drained(self) -> bool:
+        """Whether nothing waits for acknowledgements, so that they need no flush."""
+        messages = self.messages
+        return not (
+            messages.cursor < self._state.next_sequence
+            or messages.returned_heap
+            or messages.has_attributes
+            or self._features.limit is not None
+            or self.incremental_work.pending_jobs
+            or self._deliverer.deferred_requests
+        )
+
+    @property
     def unacked(self) -> int:
         """The number of unacknowledged messages, excluding those in a read-ahead buffer."""
         ahead = self._read_ahead.buffered_count if self._may_read_ahead else 0
