@@ -46,6 +46,11 @@ def parse_uri(
         raise
     if target.may_leak_password:
         raise InvalidUrl("write each @ after the host as %40, and each / in a password as %2F")
+    try:
+        for host, _ in target.addresses:
+            host.encode("idna")
+    except UnicodeError:
+        raise InvalidUrl("its host name is malformed") from None
     parts, login = split_url(uri), target.login
     is_local = not parts.netloc.rpartition("@")[2]
     if not parts.path:

@@ -193,3 +193,24 @@ async def test_a_processor_is_set_seen_at_work_changed_and_deleted(driver) -> No
             with trio.fail_after(30):
                 assert b"7" == (await anext(messages)).body
         await here.does(end)
+
+
+async def test_a_shovel_is_set_says_why_it_waits_and_is_deleted(driver) -> None:
+    definition = """{"src-uri": "amqp://", "src-queue": "in", "dest-uri": "amqp://",
+        "dest-exchange": "later"}"""
+
+    def steps(visitor: Visitor) -> None:
+        visitor.log_in()
+        visitor.see("no alarms")
+        visitor.go("/links")
+        visitor.see("There are no links yet.")
+        visitor.click("Set a shovel")
+        visitor.fill(name="orders", definition=definition)
+        visitor.click("Set")
+        visitor.see("no exchange 'later'", "//tbody")
+        visitor.click("Delete")
+        visitor.click("Delete the shovel")
+        visitor.see("There are no links yet.")
+
+    async with visited(driver) as here:
+        await here.does(steps)

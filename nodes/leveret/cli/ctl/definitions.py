@@ -56,24 +56,7 @@ def _export_definitions(target: CtlTarget, file: str, vhost: str | None) -> None
     has_quiet=True,
 )
 def _import_definitions(target: CtlTarget, file: str, vhost: str | None) -> None:
-    try:
-        definitions, left_out = decode_definitions(_read_input(file), file, vhost=vhost)
-        # Validate the file locally before changing anything. Skip the passwords, which are slow to
-        # hash.
-        _without_passwords(definitions).commands(ImportContext(node=1, boot=1))
-    except DefinitionsError as error:
-        raise BadConfiguration(f"{error}; nothing was changed") from None
-    for what in truncate_list(left_out):
-        target.warn(f"not supported: {escape_invisible(what)}")
-    # The node converts each batch back to `Definitions`.
-    parts: Iterable[Any] = split_into_batches(definitions)
-    results = [target.invoke(import_definitions, definitions=part) for part in parts]
-    total = ImportResult(
-        created=sum(one.created for one in results),
-        changed=sum(one.changed for one in results),
-        exists=sum(one.exists for one in results),
-        refused=[refused for one in results for refused in one.refused],
-    )
+    total = import_file_contents(target, _read_input(file), file, vhost)
     target.print_result(
         total, f"{total.created} created, {total.changed} changed, {total.exists} unchanged"
     )
@@ -84,6 +67,30 @@ def _import_definitions(target: CtlTarget, file: str, vhost: str | None) -> None
             f"{len(total.refused)} definitions were refused. Correct the file and import it "
             "again. A second import is safe, because it keeps the definitions that already exist"
         )
+
+
+def import_file_contents(
+    target: CtlTarget, data: bytes, name: str, vhost: str | None = None
+) -> ImportResult:
+    """Import a definitions file called `name`, and warn about its unsupported parts."""
+    try:
+        definitions, left_out = decode_definitions(data, name, vhost=vhost)
+        # Validate the file locally before changing anything. Skip the passwords, which are slow to
+        # hash.
+        _without_passwords(definitions).commands(ImportContext(node=1, boot=1))
+    except DefinitionsError as error:
+        raise BadConfiguration(f"{error}; nothing was changed") from None
+    for what in truncate_list(left_out):
+        target.warn(f"not supported: {escape_invisible(what)}")
+    # The node converts each batch back to `Definitions`.
+    parts: Iterable[Any] = split_into_batches(definitions)
+    results = [target.invoke(import_definitions, definitions=part) for part in parts]
+    return ImportResult(
+        created=sum(one.created for one in results),
+        changed=sum(one.changed for one in results),
+        exists=sum(one.exists for one in results),
+        refused=[refused for one in results for refused in one.refused],
+    )
 
 
 def _read_input(file: str) -> bytes:
