@@ -9,7 +9,6 @@ from typing import Any
 
 import trio
 
-from leveret.broker.vhost_ids import add_vhost_id_command
 from leveret.client import connect
 from leveret.management.operations.links import LinkInfo
 from tests.processors.harness import END_WITHIN_S, Lab
@@ -84,8 +83,6 @@ async def site(
         connect(here.cluster.url) as client,
     ):
         found = Site(here, client)
-        parts = here.parts[1]
-        await parts.catalog.change(add_vhost_id_command("/", parts.random_bytes), END_WITHIN_S)
         for queue in queues:
             await found.declare(queue)
         yield found

@@ -8,6 +8,7 @@ if TYPE_CHECKING:
     from leveret.broker.queues.messages import Deliver, LocalConsumer
 
     from .interfaces import DeliveryEncoder
+    from .positions import PositionHeader
 
 
 class ConsumerEntry:
@@ -46,7 +47,7 @@ class ConsumerEntry:
         If `consumer.no_ack` is set, the queue's leader acknowledges them. Otherwise the channel
         does, so that it can still requeue messages that it hasn't written yet."""
         self.encoder = encoder
-        self.position_header: str | None = None
+        self.position_header: PositionHeader | None = None
         """The header in which the consumer wants each message's position, if it does."""
         self.is_ready = False
         """Whether consume-ok has been written."""

@@ -15,11 +15,10 @@ from leveret.broker.queues.messages import (
     split_by_redelivered,
 )
 from leveret.broker.stream_arguments import OFFSET_ARGUMENT
-from leveret.broker.vhost_ids import find_vhost_id
 
 from .consumer_entry import ConsumerEntry
 from .notifications import report_consumer_event, send_to_queue, trace_deliveries
-from .positions import PositionEncoder, PositionHeader
+from .positions import PositionEncoder
 from .unacked import REVOKED_UID, UnackedMessage
 
 if TYPE_CHECKING:
@@ -233,11 +232,8 @@ class DeliveryHandler:
         encoder, is_held, unacked = entry.encoder, not entry.auto_ack, self._ack_handler.unacked
         assert encoder is not None
         append = encoder.append
-        if entry.position_header is not None and (
-            vhost_id := find_vhost_id(connection.services.catalog.model, connection.session.vhost)
-        ):
-            header = PositionHeader(entry.position_header, f"{vhost_id}.{message.uid}")
-            append = PositionEncoder(encoder, header, sequences).append
+        if entry.position_header is not None:
+            append = PositionEncoder(encoder, entry.position_header, sequences).append
         size_bytes = 0
         for sequence, record, is_redelivered in zip(sequences, records, redelivered, strict=True):
             tag += 1

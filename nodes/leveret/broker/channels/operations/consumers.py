@@ -10,7 +10,7 @@ import trio
 from leveret.amqp import errors
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.channels.consumer_entry import ConsumerEntry
-from leveret.broker.channels.positions import POSITION_ARGUMENT, POSITION_NAME_MAX
+from leveret.broker.channels.positions import POSITION_ARGUMENT, POSITION_NAME_MAX, PositionHeader
 from leveret.broker.queues.messages import (
     Attach,
     Cancel,
@@ -20,6 +20,7 @@ from leveret.broker.queues.messages import (
     QueueGone,
     StreamPosition,
 )
+from leveret.broker.routing.exchange_types import FEDERATION_FORMAT
 from leveret.broker.stream_arguments import (
     OFFSET_ARGUMENT,
     invalid_argument_error,
@@ -34,6 +35,7 @@ from leveret.broker.stream_keys import (
     STREAM_KEYS_FORMAT,
     parse_key_query,
 )
+from leveret.broker.vhost_ids import add_vhost_id_command, find_vhost_id
 from leveret.broker.wire_types import wire_type
 from leveret.consensus import Durability
 
@@ -49,6 +51,7 @@ from .names import (
 from .requests import (
     NO_LEADER_TIMEOUT_S,
     REQUEST_TIMEOUT_S,
+    change_catalog,
     find_or_raise,
     request_from_leader,
     request_unless_deleted,
@@ -113,6 +116,9 @@ async def consume(
         for argument in (OFFSET_ARGUMENT, *KEY_ARGUMENTS):
             if argument in arguments:
                 raise invalid_argument_error(argument, queue, where=where)
+    position_header = None
+    if isinstance(header_name := arguments.get(POSITION_ARGUMENT), str):
+        position_header = await _position_header(channel, queue, header_name)
     consumer = LocalConsumer(
         number=channel.services.directory.next_consumer_number(),
         connection=connection.ref,
@@ -139,9 +145,7 @@ async def consume(
         channel.prefetch,
         auto_ack=no_ack,
     )
-    position_header = arguments.get(POSITION_ARGUMENT)
-    if isinstance(position_header, str):
-        entry.position_header = position_header[:POSITION_NAME_MAX]
+    entry.position_header = position_header
     channel.consumers[tag] = entry
     if channel.ack_handler.shared_prefetch is not None:
         channel.ack_handler.shared_prefetch.add_consumer(entry)
@@ -157,6 +161,19 @@ async def consume(
         channel.delivery_handler.remove_consumer(tag)
         raise no_queue_error(channel, name) from None
     return tag
+
+
+async def _position_header(channel: ChannelState, queue: Queue, name: str) -> PositionHeader | None:
+    """Return the header for a consumer's positions, or None until all nodes are upgraded."""
+    services = channel.services
+    if not services.directory.supports_format(FEDERATION_FORMAT):
+        return None
+    if find_vhost_id(services.catalog.model, queue.vhost) is None:
+        await change_catalog(channel, add_vhost_id_command(queue.vhost, services.random_bytes))
+    vhost_id = find_vhost_id(services.catalog.model, queue.vhost)
+    if vhost_id is None:  # the virtual host was just deleted
+        return None
+    return PositionHeader(name[:POSITION_NAME_MAX], f"{vhost_id}.{queue.uid}")
 
 
 async def _attach_consumer(
