@@ -147,7 +147,7 @@ def shovel_name(queue: str) -> str:
     name = SHOVEL_PREFIX + queue
     if len(name.encode()) <= SHORTSTR_MAX:
         return name
-    return SHOVEL_PREFIX + xxhash.xxh3_64_hexdigest(queue)
+    return SHOVEL_PREFIX + xxhash.xxh3_64_hexdigest(queue.encode())
 
 
 class Move:
