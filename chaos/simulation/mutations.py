@@ -141,7 +141,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             _GUARD_TARGET + "_receive_pre_vote_request", "and candidate_log_end >= own_log_end", ""
         ),
         simulator="engines",
-        seeds=(5,),
+        seeds=(3,),
     ),
     "two-votes": Mutation(
         "a node votes again in a term",
@@ -156,7 +156,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "",
         ),
         simulator="engines",
-        seeds=(4,),
+        seeds=(17,),
     ),
     "appended-anywhere": Mutation(
         "a follower does not compare what comes before an append",
@@ -166,7 +166,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if prevEntries[0] is None:",
         ),
         simulator="engines",
-        seeds=(0,),
+        seeds=(1,),
     ),
     "torn-flush-accepted": Mutation(
         "recovery takes the whole part of a torn flush",
@@ -451,7 +451,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "()",
         ),
         kinds=("no-clients", "kill"),
-        seeds=(1,),
+        seeds=(0,),
     ),
     "reader-skips-one": Mutation(
         "a new leader has the readers of a stream go on one offset too late",
@@ -477,8 +477,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "keep_from = sequence",
             "keep_from = sequence + 1",
         ),
-        kinds=_LEADER_CHANGE_FAULTS,
-        seeds=(9,),
+        simulator="scene",
     ),
     "released-is-removed": Mutation(
         "a queue removes a message that a consumer of AMQP 1.0 has released",

@@ -18,6 +18,7 @@ from chaos.simulation.mutations import (
 )
 from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import spec
+from leveret.broker.queues.features import Retention
 from leveret.broker.queues.leader.consumer import Consumer
 from leveret.broker.queues.leader.dispatch import Dispatcher
 from leveret.broker.queues.replicated.state import QueueState
@@ -27,6 +28,7 @@ from leveret.storage import Journal
 from leveret.storage.segments import segment_name
 from leveret.transport import NodeId
 from tests.broker.queues.test_stream_cluster import StreamChaos, check
+from tests.broker.queues.test_stream_model import Lab as StreamLab
 from tests.chaos.command import chaos
 from tests.consensus.harness import Cluster, Member, three
 from tests.consensus.test_quiescent_groups import (
@@ -189,6 +191,19 @@ def test_a_reader_never_holds_more_than_its_prefetch_whoever_leads() -> None:
 
     with mutated("reader-holds-nothing"), pytest.raises(AssertionError, match=r"10 <= 5"):
         check(StreamChaos(3, is_calm=False))
+
+
+def messages_kept_by_a_full_stream() -> int:
+    stream = StreamLab(Retention(max_age_ms=None, max_bytes=300))
+    stream.publish([100] * 5)
+    return stream.lead.state.live_count
+
+
+def test_a_stream_drops_no_more_than_its_limit_requires() -> None:
+    assert messages_kept_by_a_full_stream() == 3
+
+    with mutated("limit-takes-one-more"):
+        assert messages_kept_by_a_full_stream() == 2
 
 
 def sees_what_is_gone() -> bool:
