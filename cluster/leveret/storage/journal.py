@@ -36,6 +36,7 @@ from leveret.storage.end_marker import EndMarker, JournalEnd
 from leveret.storage.errors import SyncFailed
 from leveret.storage.files import SegmentFiles
 from leveret.storage.log import GroupLog
+from leveret.storage.page_cache import PageCacheEviction
 from leveret.storage.records import (
     FLUSH_HEADER_BYTES,
     HEADER_BYTES,
@@ -139,6 +140,7 @@ class Journal:
         self._blocked_listeners: list[Callable[[bool], None]] = []
         self._segment_listeners: list[Callable[[], None]] = []
         self.files = SegmentFiles(disk)
+        self.page_cache = PageCacheEviction(self.files)
         self.damaged_segments: set[int] = set()
         self.damaged_file_count = 0
         self.is_incomplete = False
@@ -283,6 +285,7 @@ class Journal:
     def read_command(self, group: int, location: EntryLocation) -> bytes | None:
         """Return the command of an entry from its segment; None if it is damaged."""
         command = self.files.read_entry(group, location)
+        self.page_cache.read_bytes += location.length
         if command is None:
             self.mark_segment_damaged(location.segment, location.offset)
         return command
@@ -681,6 +684,8 @@ class Journal:
             self._notify_durable()
         if self._buffered_changes or self._written_count > self.durable_count:
             self._turn.call_at_end(self._write_now)
+        if (active := self._active_segment) and active.durable_bytes >= active.next_eviction_offset:
+            self.page_cache.evict(active)
 
     def _notify_durable(self) -> None:
         """Tell the logs and listeners that the written records may be applied."""

@@ -47,6 +47,7 @@ class ActiveSegment:
     def __init__(self, number: int, file: AppendFile, capacity: int) -> None:
         self.number = number
         self.checkpoint_offset = 0  # offset after the last checkpoint
+        self.next_eviction_offset = 0  # see `page_cache`
         self.durable_bytes = 0  # everything before this offset survives a power loss
         self._file = file
         self._capacity = capacity

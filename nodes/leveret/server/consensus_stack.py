@@ -156,6 +156,9 @@ def build_consensus_stack(
     catalog_machine = CatalogMachine()
     desired = DesiredMembers(catalog_machine, config.consensus.copies)
     shards = [ShardMachine() for _ in range(config.consensus.shards)]
+    journal.page_cache.count_stored_bytes = lambda: sum(
+        queue.size_bytes for shard in shards for queue in shard.queues.values()
+    )
     clock = SteadyClock(environment.wall_clock_ms)
     force_new_cluster = ForceNewCluster(disk)
     try:
