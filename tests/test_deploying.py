@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import runpy
 import secrets
 import shlex
 import shutil
@@ -16,9 +17,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trustme
 import yaml
 from hatchling.builders.wheel import WheelBuilder
 
+from leveret.cli.ctl.command import commands_by_subject
+from leveret.client.blocking import connect
 from tests.support import nodes
 
 ROOT = Path(__file__).parents[1]
@@ -156,13 +160,55 @@ def test_the_image_runs_a_node_from_rabbitmqs_variables_and_answers_its_tools(
             assert (0, "Ping succeeded\n") == run("rabbitmq-diagnostics -q -t 5 ping")
             assert (0, "") == run(f"rabbitmq-diagnostics check_port_listener {port} -q")
             assert (69, "") == run("rabbitmq-diagnostics check_protocol_listener mqtt")
-            assert (0, "ada\t.*\t.*\t.*\n") == run("rabbitmqctl -q -p shop list_permissions")
-            assert 0 == run("rabbitmqctl shutdown")[0]
+            listener = f"Interface: 127.0.0.1, port: {port}, protocol: amqp\n"
+            assert (0, listener) == run("rabbitmq-diagnostics listeners")
+            assert 69 == run("rabbitmqctl await_online_nodes 2 --timeout 0")[0]
+            assert 0 == run("rabbitmqctl set_permissions_globally ada a b c")[0]
+            listed = "Listing permissions ...\nuser\tconfigure\twrite\tread\nada\ta\tb\tc\n"
+            assert (0, listed) == run("rabbitmqctl --vhost shop list_permissions")
+            with connect(f"amqp://ada:secret@127.0.0.1:{port}/shop"):
+                closed = run("rabbitmqctl close_all_user_connections ada bye --formatter json")
+            assert {"connections": 1} == json.loads(closed[1])
+            assert 0 == run("rabbitmqctl stop")[0]
             assert 0 == node.wait_ended()
         finally:
             node.kill()
     assert 69 == run(health_check)[0]
     assert "leveret" == image["USER"]
+
+
+def test_every_list_takes_the_options_that_rabbitmqctl_adds() -> None:
+    commands = [one for group in commands_by_subject().values() for one in group]
+
+    assert [] == [
+        one.name
+        for one in commands
+        if str(one.name).startswith("list_") and "table_headers" not in {p.name for p in one.params}
+    ]
+
+
+def test_an_empty_pod_0_founds_a_cluster_only_if_the_other_pods_are_empty(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    port, scale = nodes.free_ports(2), tmp_path / "scale.json"
+    scale.write_text('{"spec": {"replicas": 2}}')  # stands in for the reply of Kubernetes
+    (tmp_path / "token").write_text("of the service account")
+    trustme.CA().cert_pem.write_to_path(tmp_path / "ca.crt")
+    for name, value in {
+        "LEVERET_NODE_NAME": "hares-0",
+        "LEVERET_NODE_DATA_DIR": str(tmp_path / "data"),
+        "LEVERET_PEERS_LISTEN": f"127.0.0.1:{port + 1}",
+        "SERVICE_ACCOUNT": str(tmp_path),
+        "SCALE_URL": scale.as_uri(),
+    }.items():
+        monkeypatch.setenv(name, value)
+    is_cluster_new = runpy.run_path(str(DEPLOY / "chart/files/run_pod.py"))["is_cluster_new"]
+
+    assert not is_cluster_new()
+    with socket.create_server(("127.0.0.1", port)):
+        assert is_cluster_new()
+        scale.unlink()
+        assert not is_cluster_new()
 
 
 def started_together(members: list[nodes.LeveretProcess], folder: Path) -> dict[str, Any]:

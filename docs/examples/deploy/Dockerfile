@@ -11,8 +11,12 @@ RUN python -m venv --without-pip /opt/leveret \
 FROM python:3.13-slim
 COPY --from=build /opt/leveret /opt/leveret
 # By this number the files in a volume are still its own when another base has other users.
-RUN useradd --uid 5672 --create-home --home-dir /var/lib/leveret leveret \
-    && install -d -o leveret /etc/rabbitmq /etc/rabbitmq/conf.d /var/lib/rabbitmq /var/lib/rabbitmq/mnesia
+# As in RabbitMQ's image, there is a user `rabbitmq`, and the container can run as any other user.
+RUN useradd --uid 5672 --home-dir /var/lib/leveret leveret \
+    && groupadd --non-unique --gid "$(id -g leveret)" rabbitmq \
+    && useradd --non-unique --uid 5672 --gid rabbitmq --home-dir /var/lib/leveret rabbitmq \
+    && install -d -o leveret -m 1777 /var/lib/leveret /etc/rabbitmq /etc/rabbitmq/conf.d \
+        /var/lib/rabbitmq /var/lib/rabbitmq/mnesia
 COPY --chmod=755 docs/examples/deploy/bin /usr/local/bin
 # With this folder, the node reads RabbitMQ's files and variables, and listens on all interfaces.
 ENV PATH=/opt/leveret/bin:$PATH \

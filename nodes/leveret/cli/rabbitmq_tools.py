@@ -1,4 +1,4 @@
-"""Stand-ins for `rabbitmq-diagnostics`, `rabbitmqctl` and `rabbitmq-plugins` in the container.
+"""Stand-ins for RabbitMQ's tools, such as `rabbitmqctl` and `rabbitmq-diagnostics`, in the image.
 
 Health checks run every few seconds, often with a short timeout. So this module talks to the
 control socket itself, and imports nothing else unless it has to.
@@ -14,7 +14,7 @@ import sys
 import time
 from contextlib import chdir
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 USAGE_EXIT_CODE: Final = 64
 UNAVAILABLE_EXIT_CODE: Final = 69
@@ -22,19 +22,24 @@ UNAVAILABLE_EXIT_CODE: Final = 69
 REPLY_TIMEOUT_S: Final = 15.0
 STARTUP_TIMEOUT_S: Final = 300.0
 POLL_INTERVAL_S: Final = 0.2
+DATA_DIR_VARIABLE: Final = "LEVERET_NODE_DATA_DIR"
 
-_FLAGS: Final = frozenset(
-    {"-q", "--quiet", "-s", "--silent", "-l", "--longnames", "--offline", "--online"}
-)
-_OPTIONS: Final = frozenset({"-n", "--node", "-t", "--timeout", "--erlang-cookie"})
-_CHECKS: Final = frozenset(
-    {
-        *("ping", "status", "is_running", "node_health_check", "await_startup", "wait"),
-        *("check_running", "check_alarms", "check_local_alarms", "check_virtual_hosts"),
-        *("check_port_connectivity", "check_port_listener", "check_protocol_listener"),
-    }
-)
+_SILENT: Final = frozenset({"-s", "--silent"})
+_QUIET: Final = _SILENT | {"-q", "--quiet"}
+_FLAGS: Final = _QUIET | {
+    *("-l", "--longnames", "--offline", "--online", "--table-headers", "--no-table-headers")
+}
+_OPTIONS: Final = frozenset({"-n", "--node", "-t", "--timeout", "--erlang-cookie", "--formatter"})
+_WAITS: Final = frozenset({"await_startup", "await_online_nodes", "wait"})
+_CHECKS: Final = _WAITS | {
+    *("ping", "status", "is_running", "node_health_check", "alarms", "listeners"),
+    *("check_running", "check_alarms", "check_local_alarms", "check_virtual_hosts"),
+    *("check_port_connectivity", "check_port_listener", "check_protocol_listener"),
+    *("version", "server_version", "enable_feature_flag"),
+}
+"""The commands that need only the node's status. Leveret has no feature flags to enable."""
 _PROTOCOLS: Final = ("amqp", "mqtt", "stomp", "stream")
+_PROTOCOL_ALIASES: Final = {f"{name}s": f"{name}/ssl" for name in _PROTOCOLS}
 
 
 class CheckFailed(Exception):
@@ -43,28 +48,70 @@ class CheckFailed(Exception):
 
 def main(tool: str, arguments: list[str]) -> int:
     """Run one of RabbitMQ's tools, and return its exit code."""
+    if tool == "rabbitmqadmin":
+        _run_python(str(Path(__file__).parents[1] / "management/page/cli" / tool), *arguments)
     words, options = _split_arguments(arguments)
-    is_quiet = not options.keys().isdisjoint({"-q", "--quiet", "-s", "--silent"})
     if tool == "rabbitmq-plugins":
         return _change_plugins(words)
+    if options.get("--formatter", "table") not in {"table", "pretty_table", "json"}:
+        sys.stderr.write("Error: use --formatter table, pretty_table or json\n")
+        return USAGE_EXIT_CODE
     if not words or words[0] not in _CHECKS:
-        has_quiet = is_quiet and words[:1] != [] and words[0].startswith("list_")
-        command = [sys.executable, "-m", "leveret.cli.main", "ctl", *words]
-        os.execv(sys.executable, command + ["--quiet"] * has_quiet)  # noqa: S606 - our own command
+        _run_ctl(words, options)
+    name, argument = words[0], "".join(words[1:2]).lower()
     timeout = options.get("-t") or options.get("--timeout") or ""
+    timeout_s = float(timeout) if timeout.isdecimal() else STARTUP_TIMEOUT_S
     try:
-        if words[0] in {"await_startup", "wait"}:
-            _await_startup(float(timeout) if timeout.isdecimal() else STARTUP_TIMEOUT_S)
-        status = _read_status()
-        _check(words[0], "".join(words[1:2]).lower(), status)
+        status = _await_check(name, argument, timeout_s if name in _WAITS else 0)
     except CheckFailed as error:
         sys.stderr.write(f"Error: {error}\n")
         return UNAVAILABLE_EXIT_CODE
-    if words[0] == "ping":
-        sys.stdout.write("Ping succeeded\n")
-    elif not is_quiet:
-        sys.stdout.write(f"Node {status['name']} is fully booted and running; the check passed\n")
+    sys.stdout.writelines(f"{line}\n" for line in _describe(name, status, options))
     return 0
+
+
+def _run_python(*arguments: str) -> NoReturn:
+    sys.stdout.flush()
+    os.execv(sys.executable, [sys.executable, *arguments])  # noqa: S606 - our own programs
+
+
+def _run_ctl(words: list[str], options: dict[str, str]) -> NoReturn:
+    """Become `leveret ctl`. Lists get rabbitmqctl's layout, because scripts parse them."""
+    if words[:1] == ["stop"]:
+        words = ["shutdown"]
+    formatter, flags = options.get("--formatter", "table"), []
+    if formatter == "json":
+        flags = ["--json"]
+    elif formatter == "table" and "".join(words[:1]).startswith("list_") and "--json" not in words:
+        has_headers = _SILENT.isdisjoint(options) and "--no-table-headers" not in options
+        flags = ["--quiet", *["--table-headers"] * has_headers]
+        if _QUIET.isdisjoint(options):
+            sys.stdout.write(f"Listing {words[0].removeprefix('list_').replace('_', ' ')} ...\n")
+    if len(folders := _data_folders()) == 1:
+        os.environ[DATA_DIR_VARIABLE] = str(folders[0])
+    end = words.index("--") if "--" in words else len(words)
+    _run_python("-m", "leveret.cli.main", "ctl", *words[:end], *flags, *words[end:])
+
+
+def _describe(name: str, status: dict[str, Any], options: dict[str, str]) -> list[str]:
+    """Return the output of a check that has passed."""
+    if options.get("--formatter") == "json":
+        return [json.dumps({"result": "ok", **status})]
+    match name:
+        case "ping":
+            return ["Ping succeeded"]
+        case "version" | "server_version":
+            return [status["version"]]
+        case "alarms":
+            no_alarms = f"Node {status['name']} reported no alarms, local or clusterwide"
+            return list(status["alarms"]) or [no_alarms]
+        case "listeners":
+            return [
+                f"Interface: {host}, port: {port}, protocol: {protocol}"
+                for protocol, host, port in _listeners(status)
+            ]
+    passed = f"Node {status['name']} is fully booted and running; the check passed"
+    return [passed] if _QUIET.isdisjoint(options) else []
 
 
 def _split_arguments(arguments: list[str]) -> tuple[list[str], dict[str, str]]:
@@ -80,17 +127,26 @@ def _split_arguments(arguments: list[str]) -> tuple[list[str], dict[str, str]]:
             options[name] = value if equals else next(rest, "")
         else:
             words.append(word)
-    if words[:1] == ["-p"]:  # rabbitmqctl also accepts this option before the command
+    # rabbitmqctl also accepts the virtual host before the command.
+    if words[:1] in (["-p"], ["--vhost"]):
         words = [*words[2:3], *words[:2], *words[3:]]
+    elif words and words[0].startswith("--vhost="):
+        words = [*words[1:2], words[0], *words[2:]]
     return words, options
 
 
+def _data_folders() -> list[Path]:
+    """Return the folders in which a node may run. A script may run in another folder than it."""
+    if data_dir := os.environ.get(DATA_DIR_VARIABLE):
+        return [Path(data_dir)]
+    for base in (Path.cwd(), Path(os.environ.get("HOME", "."))):
+        if sockets := sorted(base.glob(".leveret/*/control.sock")):
+            return [one.parent for one in sockets]
+    return []
+
+
 def _read_status() -> dict[str, Any]:
-    data_dir = os.environ.get("LEVERET_NODE_DATA_DIR")
-    folders = [Path(data_dir)] if data_dir else [*Path(".leveret").glob("*")]
-    if not data_dir:  # A health check may run in another folder than the node.
-        folders += Path(os.environ.get("HOME", "."), ".leveret").glob("*")
-    for folder in folders:
+    for folder in _data_folders():
         try:
             with socket.socket(socket.AF_UNIX) as control:
                 control.settimeout(REPLY_TIMEOUT_S)
@@ -108,14 +164,18 @@ def _read_status() -> dict[str, Any]:
     raise CheckFailed("no node answers; if it is running, set LEVERET_NODE_DATA_DIR to its folder")
 
 
-def _await_startup(timeout_s: float) -> None:
+def _await_check(name: str, argument: str, timeout_s: float) -> dict[str, Any]:
+    """Repeat a check until it passes, and return the node's status."""
     deadline = time.monotonic() + timeout_s
-    while time.monotonic() < deadline:
+    while True:
         try:
-            return _check("check_running", "", _read_status())
+            _check(name, argument, status := _read_status())
         except CheckFailed:
+            if time.monotonic() >= deadline:
+                raise
             time.sleep(POLL_INTERVAL_S)
-    return None
+        else:
+            return status
 
 
 def _check(name: str, argument: str, status: dict[str, Any]) -> None:
@@ -128,15 +188,24 @@ def _check(name: str, argument: str, status: dict[str, Any]) -> None:
             alarms = alarms if _has_local_alarm(status) else []
         if alarms:
             raise CheckFailed(f"publishers are blocked: {'; '.join(alarms)}")
-    listeners = {"http": status["management"]}
-    for protocol in _PROTOCOLS:
-        listeners |= {protocol: status[protocol], f"{protocol}/ssl": status[f"{protocol}_tls"]}
-        listeners[f"{protocol}s"] = status[f"{protocol}_tls"]
-    ports = {at.rstrip("/").rpartition(":")[2] for found in listeners.values() for at in found}
-    if (name == "check_port_listener" and argument not in ports) or (
-        name == "check_protocol_listener" and not listeners.get(argument.rstrip("0123456789-."))
+    online = len(status["linked"]) + 1
+    if name == "await_online_nodes" and argument.isdecimal() and online < int(argument):
+        raise CheckFailed(f"only {online} of {argument} nodes are online")
+    listeners = _listeners(status)
+    protocol = _PROTOCOL_ALIASES.get(argument) or argument.rstrip("0123456789-._")
+    if (name == "check_port_listener" and all(port != argument for _, _, port in listeners)) or (
+        name == "check_protocol_listener" and all(one != protocol for one, _, _ in listeners)
     ):
         raise CheckFailed(f"node {status['name']} has no listener for {argument!r}")
+
+
+def _listeners(status: dict[str, Any]) -> list[tuple[str, str, str]]:
+    """Return the protocol, host and port of each listener, with RabbitMQ's names for protocols."""
+    found = [url.rstrip("/").split("://") for url in status["management"]]
+    for name in _PROTOCOLS:
+        found += [[name, address] for address in status[name]]
+        found += [[f"{name}/ssl", address] for address in status[f"{name}_tls"]]
+    return [(protocol, *address.rpartition(":")[::2]) for protocol, address in found]
 
 
 def _has_local_alarm(status: dict[str, Any]) -> bool:
@@ -157,6 +226,8 @@ def _change_plugins(words: list[str]) -> int:
             case ["list", *_]:
                 sys.stdout.writelines(f"[E*] {name}\n" for name in sorted(enabled))
                 return 0
+            case ["is_enabled", *names]:
+                return 0 if enabled.issuperset(names) else UNAVAILABLE_EXIT_CODE
             case ["enable", *names]:
                 wanted = enabled | set(names)
             case ["disable", *names]:
@@ -164,7 +235,7 @@ def _change_plugins(words: list[str]) -> int:
             case ["set", *names]:
                 wanted = set(names)
             case _:
-                sys.stderr.write("Error: use list, enable, disable or set\n")
+                sys.stderr.write("Error: use list, is_enabled, enable, disable or set\n")
                 return USAGE_EXIT_CODE
         if wanted != enabled:
             path.write_text(f"[{','.join(sorted(wanted))}].\n", encoding="utf-8")

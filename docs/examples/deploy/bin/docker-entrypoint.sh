@@ -10,13 +10,14 @@ if mountpoint -q $volume 2> /dev/null && [ ! -e .leveret ] && [ -z "${LEVERET_NO
         echo "leveret: RabbitMQ's queues and users in $volume are not read; import its definitions" >&2
     fi
     if ! mkdir -p $volume/leveret; then
-        echo "leveret: let the user $(id -u) write to the volume at $volume" >&2
+        echo "leveret: the user $(id -u) cannot write to the volume at $volume;" \
+            "run chown $(id -u) on its folder, or run the container as the folder's owner" >&2
         exit 4
     fi
     ln -sfn $volume/leveret .leveret
 fi
 
 case "${1:-}" in
-    rabbitmq* | docker-entrypoint.sh | leveret | sh | bash | */*) exec "$@" ;;
+    rabbitmq* | leveret | sh | bash | *.sh | */*) exec "$@" ;;
     *) exec leveret "$@" ;;
 esac

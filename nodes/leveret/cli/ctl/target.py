@@ -63,13 +63,20 @@ class CtlTarget:
     """The node that a `ctl` command talks to, and the output format for the node's replies."""
 
     def __init__(
-        self, data_dir: Path | None, node_name: str | None, *, as_json: bool, is_quiet: bool
+        self,
+        data_dir: Path | None,
+        node_name: str | None,
+        *,
+        as_json: bool,
+        is_quiet: bool,
+        has_headers: bool,
     ) -> None:
         self.data_dir = data_dir
         self.node_name = node_name
         self.as_json = as_json
         """Whether to print JSON, which includes all available fields."""
         self._is_quiet = is_quiet
+        self._has_headers = has_headers
 
     @property
     def is_table_output(self) -> bool:
@@ -123,6 +130,8 @@ class CtlTarget:
         if self.as_json:
             print_json(chosen)
         elif self._is_quiet:
+            if self._has_headers and chosen:
+                click.echo("\t".join(columns))
             for row in chosen:
                 click.echo("\t".join(_format_tsv_cell(value) for value in row.values()))
         else:
@@ -158,13 +167,19 @@ def pass_target(command: Callable[..., None], *, has_quiet: bool = True) -> Call
         node_name: str | None,
         as_json: bool,
         quiet: bool = False,
+        table_headers: bool = False,
         **arguments: object,
     ) -> None:
-        command(target=CtlTarget(data_dir, node_name, as_json=as_json, is_quiet=quiet), **arguments)
+        target = CtlTarget(
+            data_dir, node_name, as_json=as_json, is_quiet=quiet, has_headers=table_headers
+        )
+        command(target=target, **arguments)
 
     text = "Print no headings, and separate columns with tabs."
     add_quiet = click.option("-q", "--quiet", is_flag=True, help=text)
-    return node_options(add_quiet(with_target) if has_quiet else with_target)
+    # The stand-in for rabbitmqctl needs the column names above tab-separated rows.
+    add_headers = click.option("--table-headers", is_flag=True, hidden=True)
+    return node_options(add_quiet(add_headers(with_target)) if has_quiet else with_target)
 
 
 def custom_command(

@@ -10,46 +10,73 @@ import subprocess
 import sys
 import time
 import urllib.request
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 NAME = os.environ["LEVERET_NODE_NAME"]
 ORDINAL = int(NAME.rpartition("-")[2])
 DATA = Path(os.environ["LEVERET_NODE_DATA_DIR"])
+HOST, _, PEER_PORT = os.environ["LEVERET_PEERS_LISTEN"].rpartition(":")
+EMPTY_PORT = int(PEER_PORT) - 1
+"""A pod listens here while it has no data and waits for a cluster."""
 
 
-def resolves(address: str) -> bool:
+def resolves(host: str) -> bool:
     try:
-        return bool(socket.getaddrinfo(address.rpartition(":")[0], None))
+        return bool(socket.getaddrinfo(host, None))
     except OSError:
         return False
 
 
-def join_arguments() -> list[str]:
-    """Wait until the node can start. Only pod 0 founds a cluster, and only if none is running."""
-    ready = os.environ["READY_NODES"]
-    while True:
-        if resolves(os.environ["LEVERET_PEERS_LISTEN"]):
-            if resolves(ready):
-                return ["--join", ready]
-            if ORDINAL == 0 or (DATA / "segments").exists():
-                return []
-        print("waiting for this pod's name in DNS, and for a ready node", flush=True)
-        time.sleep(2)
-
-
-def is_scaled_away() -> bool:
-    """Return whether the pod stops for good. With 0 replicas, the cluster is only paused."""
+def read_replicas() -> int:
+    """Return the StatefulSet's number of replicas, or 0 if Kubernetes doesn't answer."""
     account = Path(os.environ["SERVICE_ACCOUNT"])
     try:
         headers = {"Authorization": f"Bearer {(account / 'token').read_text().strip()}"}
         request = urllib.request.Request(os.environ["SCALE_URL"], headers=headers)  # noqa: S310
         context = ssl.create_default_context(cafile=account / "ca.crt")
         with urllib.request.urlopen(request, timeout=5, context=context) as reply:  # noqa: S310
-            return 0 < json.load(reply)["spec"].get("replicas", 0) <= ORDINAL
+            return int(json.load(reply)["spec"].get("replicas", 0))
     except OSError as error:
-        print(f"the node stays a member, because Kubernetes did not answer: {error}", flush=True)
-        return False
+        print(f"cannot read the number of replicas from Kubernetes: {error}", flush=True)
+        return 0
+
+
+def is_cluster_new() -> bool:
+    """Return whether all other pods are empty. If not, this pod may have lost its volume."""
+    replicas = read_replicas()
+    for ordinal in range(1, replicas):
+        host = HOST.replace(NAME, f"{NAME.rpartition('-')[0]}-{ordinal}", 1)
+        try:
+            socket.create_connection((host, EMPTY_PORT), timeout=2).close()
+        except OSError:
+            print(f"not founding a cluster, because {host} is down or has data", flush=True)
+            return False
+    return replicas > 0
+
+
+def join_arguments() -> list[str]:
+    """Wait until the node can start. Only pod 0 founds a cluster, and only if no pod has data."""
+    ready, listener = os.environ["READY_NODES"], None
+    with ExitStack() as stack:
+        while True:
+            if resolves(HOST):
+                if resolves(ready.rpartition(":")[0]):
+                    return ["--join", ready]
+                if (DATA / "segments").exists() or (ORDINAL == 0 and is_cluster_new()):
+                    return []
+                if listener is None:
+                    is_dual = socket.has_dualstack_ipv6()
+                    family = socket.AF_INET6 if is_dual else socket.AF_INET
+                    listener = socket.create_server(
+                        ("", EMPTY_PORT), family=family, dualstack_ipv6=is_dual
+                    )
+                    stack.enter_context(listener).setblocking(False)
+                with suppress(OSError):  # Accept pod 0's probes, or they would fill the backlog.
+                    while True:
+                        listener.accept()[0].close()
+            print("waiting for this pod's name in DNS, and for a ready node", flush=True)
+            time.sleep(2)
 
 
 def leave(node: subprocess.Popen[bytes]) -> None:
@@ -72,7 +99,8 @@ def main() -> int:
     node = subprocess.Popen(command)  # noqa: S603
     while node.poll() is None and not signals:
         time.sleep(0.1)
-    if node.poll() is None and is_scaled_away():
+    # With 0 replicas, the cluster is only paused.
+    if node.poll() is None and 0 < read_replicas() <= ORDINAL:
         leave(node)
     node.terminate()
     return node.wait()
