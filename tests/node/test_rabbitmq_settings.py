@@ -55,6 +55,51 @@ def test_a_setting_is_converted(container, text, name, expected):
     assert expected == shown(container(text), name)
 
 
+@pytest.mark.parametrize(
+    ("settings", "name", "expected"),
+    [
+        ("{consumer_timeout, 60000}", "limits.consumer_timeout_s", "60s"),
+        ('{tcp_listeners, [{"127.0.0.1", 5673}]}', "amqp.listen", "127.0.0.1:5673"),
+        ("{tcp_listeners, [{{127,0,0,1}, 5673}]}", "amqp.listen", "127.0.0.1:5673"),
+        ('{loopback_users, [<<"guest">>, <<"ada">>]}', "node.loopback_users", "guest, ada"),
+        ("{loopback_users, []}", "node.loopback_users", ""),
+        ("{auth_backends, [rabbit_auth_backend_ldap]}", "node.loopback_users", "guest"),
+        ("{disk_free_limit, {mem_relative, 1.5}}", "storage.disk_free_limit_relative", "1.5"),
+        ('{disk_free_limit, "1GB"}', "storage.disk_free_limit_bytes", "1GB"),
+        ("{ssl_options, [{verify, verify_peer}]}", "amqp.tls_verify", "optional"),
+        ("{ssl_options, [{versions, ['tlsv1.3']}]}", "amqp.tls_versions", "1.3"),
+        ("{auth_mechanisms, ['EXTERNAL']}", "amqp.login_mechanisms", "EXTERNAL"),
+        (
+            '{default_permissions, [<<"a">>, <<"b">>, <<"c">>]}',
+            "node.default_permissions",
+            "a, b, c",
+        ),
+    ],
+)
+def test_erlang_terms_override_the_file(container, tmp_path, settings, name, expected):
+    (tmp_path / "advanced.config").write_text(f"% a comment\n[{{rabbit, [{settings}]}}].\n")
+    text = "listeners.tcp.a = 1\nauth_mechanisms.2 = PLAIN\ndisk_free_limit.absolute = 5GB"
+
+    assert expected == shown(container(text), name)
+
+
+def test_the_servers_arguments_are_settings(container, tmp_path):
+    arguments = f'-rabbit heartbeat 5 -rabbitmq_management load_definitions "{tmp_path}"'
+
+    config = container(RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=arguments)
+
+    assert (5, tmp_path, ()) == (config.amqp.heartbeat_s, config.node.definitions, config.notices)
+
+
+def test_websocket_plugins_keep_their_ports_and_do_not_open_management(container, tmp_path):
+    (tmp_path / "enabled_plugins").write_text("[rabbitmq_web_stomp, rabbitmq_web_mqtt].")
+
+    config = container("web_mqtt.tcp.port = 8080")
+
+    assert {8080, 15674} == {address.port for address in config.management.websocket_listen}
+    assert ((), ()) == (config.management.listen, config.notices)
+
+
 def test_a_container_without_rabbitmqs_settings_keeps_guest_local(container):
     config = container(RABBITMQ_SERVICE_HOST="127.0.0.1")
 
@@ -87,8 +132,13 @@ def test_a_first_user_with_a_secret_file_turns_anonymous_logins_off(tmp_path):
 
 def test_everything_without_effect_is_named_but_no_secret(container, tmp_path):
     (tmp_path / "enabled_plugins").write_text("[rabbitmq_shovel, rabbitmq_sharding]. % both")
-    (tmp_path / "advanced.config").write_text("[].")
-    keys = ["ssl_options.crl_check", "auth_ldap", "channel_max_per_node"]
+    (tmp_path / "advanced.config").write_text("[{rabbit, [{vhost_max, 3}]}].")
+    keys = [
+        "deprecated_features.permit.global_qos",
+        "ssl_options.crl_check",
+        "auth_ldap",
+        "channel_max_per_node",
+    ]
 
     config = container("\n".join(f"{key} = hush" for key in keys), RABBITMQ_ERLANG_COOKIE="hush")
 
@@ -96,12 +146,19 @@ def test_everything_without_effect_is_named_but_no_secret(container, tmp_path):
     expected = [*keys, "rabbitmq_sharding", "advanced.config", "RABBITMQ_ERLANG_COOKIE"]
     assert [] == [name for name in expected if name not in said]
     assert "hush" not in said
+    assert "tuning" not in said
     assert "rabbitmq_shovel" not in said
 
 
 @pytest.mark.parametrize(
     "line",
-    ["heartbeat = often", "heartbeat", "default_pass = $(UNSET)", "ssl_options.verify = yes"],
+    [
+        "default_pass = encrypted:abc",
+        "heartbeat = often",
+        "heartbeat",
+        "default_pass = $(UNSET)",
+        "ssl_options.verify = yes",
+    ],
 )
 def test_a_mistake_names_its_line(container, line):
     with pytest.raises(ConfigError, match=r"rabbitmq\.conf, line 2"):

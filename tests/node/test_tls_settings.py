@@ -17,6 +17,7 @@ from leveret.node.tls import server_context
 from leveret.testing import broker
 from tests.management.test_server import call, port_of
 from tests.management.test_visits import frame
+from tests.support import nodes
 from tests.support.http_api import managed
 
 UPGRADE = (
@@ -100,9 +101,9 @@ def shakes_hands(server, client):
     return True
 
 
-async def logs_in(here, context, headers=""):
+async def logs_in(here, context, headers="", port=None):
     """Return whether a STOMP client gets in over WebSocket."""
-    port = port_of(here.management_urls[0])
+    port = port or port_of(here.management_urls[0])
     async with await trio.open_ssl_over_tcp_stream(
         "localhost", port, https_compatible=True, ssl_context=context
     ) as stream:
@@ -198,3 +199,30 @@ async def test_the_http_api_works_whichever_mechanisms_clients_have(autojump_clo
             with pytest.raises(AuthenticationRefused):
                 async with connect(here.cluster.url):
                     pass
+
+
+async def test_a_websocket_port_serves_nothing_else(pki):
+    port = nodes.free_port()
+    settings = {
+        "management.websocket_tls_listen": f"127.0.0.1:{port}",
+        "management.tls_certificate": str(pki.server),
+        "management.tls_key": str(pki.server),
+        "stomp.websocket": True,
+    }
+    async with broker(settings=settings) as here:
+        assert await logs_in(here, pki.client(), PASSWORD, port)
+        assert b" 404 " in await call(port, pki.client())
+
+
+def test_a_key_may_have_a_pass_phrase(pki):
+    leaf = pki.root.issue_cert("localhost")
+    key = serialization.load_pem_private_key(leaf.private_key_pem.bytes(), None).private_bytes(
+        serialization.Encoding.PEM,
+        serialization.PrivateFormat.PKCS8,
+        serialization.BestAvailableEncryption(b"hush"),
+    )
+    pki.server.write_bytes(key + leaf.cert_chain_pems[0].bytes())
+
+    assert shakes_hands(pki.node(tls_key_password="hush"), pki.client())
+    with pytest.raises(ssl.SSLError, match="tls_key_password is the pass phrase"):
+        pki.node(tls_key_password="wrong")

@@ -11,12 +11,12 @@ import click
 from leveret.cli.exits import BadConfiguration
 from leveret.cli.options import configuration_options, read_configuration
 from leveret.node.configuration.rabbitmq.conversion import convert_settings
+from leveret.node.configuration.rabbitmq.erlang_settings import overlay, read_erlang_file
 from leveret.node.configuration.rabbitmq.files import (
     RabbitmqFileError,
     read_conf_files,
     read_plugins,
 )
-from leveret.node.configuration.rabbitmq.outside_logins import read_ldap_queries
 from leveret.node.configuration.sections import SECTIONS, SETTINGS, environment_name
 from leveret.node.configuration.settings import Setting, settings_of
 
@@ -79,28 +79,28 @@ def convert(files: tuple[Path, ...], plugins: Path | None) -> None:
 
     The command prints the new file. It lists the settings that have no effect, both in the file
     and on stderr. A FILE can also be a folder, such as conf.d. Later files override earlier ones.
+    The command also reads the advanced.config beside the first FILE.
 
     \b
     Examples:
       leveret config convert /etc/rabbitmq/rabbitmq.conf > leveret.toml
       leveret config convert rabbitmq.conf conf.d --plugins enabled_plugins
     """  # noqa: D301 - click's marker against rewrapping
-    advanced = files[0].parent / "advanced.config"
+    folder = files[0].parent
     try:
-        conversion = convert_settings(
-            read_conf_files(files, os.environ) | read_ldap_queries(advanced),
-            read_plugins(plugins or files[0].parent / "enabled_plugins"),
-        )
+        entries = read_conf_files([one for one in files if not _is_erlang(one)], os.environ)
+        for file in (*filter(_is_erlang, files), folder / "advanced.config"):
+            entries = overlay(entries, read_erlang_file(file))
+        conversion = convert_settings(entries, read_plugins(plugins or folder / "enabled_plugins"))
     except RabbitmqFileError as error:
         raise BadConfiguration(str(error)) from error
-    if advanced.is_file():
-        conversion.notices.append(
-            f"no effect, except for LDAP queries: {advanced}; if it makes RabbitMQ stricter, "
-            "Leveret does NOT enforce that"
-        )
     click.echo(conversion.to_toml(), nl=False)
     for notice in conversion.notices:
         click.echo(f"leveret: {notice}", err=True)
+
+
+def _is_erlang(file: Path) -> bool:
+    return file.suffix == ".config" and file.is_file()
 
 
 @config.command()
@@ -136,7 +136,7 @@ An environment variable overrides the TOML file, and an option overrides both.
 A size is a number of bytes, or a text such as `"64MiB"` or `"50MB"`. `"64M"` means `"64MiB"`.
 A duration is a number of seconds, or a text such as `"10s"`, `"500ms"` or `"5min"`.
 Text files must be in UTF-8 or UTF-16.
-Certificates and keys must be in PEM format. Keys must not have a pass phrase.
+Certificates and keys must be in PEM format. A key with a pass phrase needs `tls_key_password`.
 In the TOML file, paths are relative to the TOML file's own folder.
 In environment variables and on the command line, paths are relative to the current folder.
 

@@ -245,7 +245,8 @@ def run_until_signal(
     from leveret.server.environment import SYSTEM_ENVIRONMENT  # noqa: PLC0415 - imports the whole broker
 
     section = config.management
-    is_managed = bool(section.listen or section.tls_listen or section.metrics_listen)
+    websockets = section.websocket_listen or section.websocket_tls_listen
+    is_managed = bool(section.listen or section.tls_listen or section.metrics_listen or websockets)
     environment = replace(
         SYSTEM_ENVIRONMENT,
         shut_down=partial(

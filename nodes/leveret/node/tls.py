@@ -44,9 +44,17 @@ def server_context(config: AmqpSection) -> ssl.SSLContext:
         context.set_ciphers(config.tls_ciphers)
     assert config.tls_certificate is not None, "checked when the configuration was read"
     for path in _tls_file_paths(config):
-        if problem := find_pem_problem(path.read_bytes()):
+        if problem := find_pem_problem(
+            path.read_bytes(), has_password=bool(config.tls_key_password)
+        ):
             raise ssl.SSLError(0, f"{path}: {problem}")
-    context.load_cert_chain(config.tls_certificate, config.tls_key)
+    try:
+        context.load_cert_chain(config.tls_certificate, config.tls_key, config.tls_key_password)
+    except ssl.SSLError as error:
+        if config.tls_key_password:  # OpenSSL says only "PEM lib".
+            problem = f"{error}; check that tls_key_password is the pass phrase of {config.tls_key}"
+            raise ssl.SSLError(0, problem) from None
+        raise
     if config.tls_ca is not None:
         context.load_verify_locations(config.tls_ca)
     if config.tls_crl is not None:
@@ -96,6 +104,7 @@ class ClientCertificates:
                 self._https_config,
                 tls_certificate=management.tls_certificate,
                 tls_key=management.tls_key,
+                tls_key_password=management.tls_key_password,
             )
         if config.tls_certificate is None or config.tls_key is None:  # only HTTPS uses TLS
             self._config = self._https_config

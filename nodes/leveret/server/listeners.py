@@ -135,9 +135,8 @@ class ClientListeners:
             self._sockets_by_protocol[name] = _ProtocolSockets(
                 handler, await bound(plain), await bound(secured)
             )
-        if config.management.tls_listen or any(
-            port.tls for port in self._sockets_by_protocol.values()
-        ):
+        has_https = config.management.tls_listen or config.management.websocket_tls_listen
+        if has_https or any(port.tls for port in self._sockets_by_protocol.values()):
             has_websockets = config.mqtt.websocket or config.stomp.websocket
             self.certificates = ClientCertificates(
                 config.amqp, config.management, has_websockets=has_websockets

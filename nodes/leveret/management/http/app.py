@@ -104,13 +104,6 @@ def make_app(context: NodeContext, operations: OperationTable, nursery: trio.Nur
     paths = list(_build_routes(all_routes(), handle))
     paths.append(routing.Route("/api/{rest:path}", _raise_not_found, methods=METHODS))
     watched = _with_error_handling(routing.Router(paths, redirect_slashes=False))
-    by_websocket = []
-    if context.mqtt is not None or context.stomp is not None:
-        by_websocket.append(
-            routing.WebSocketRoute(
-                websockets.WEBSOCKET_PATH, websockets.websocket_endpoint(context)
-            )
-        )
     router = routing.Router(
         [
             routing.Route("/api/login", login_endpoint(logins), methods=["GET", "POST", "DELETE"]),
@@ -119,7 +112,7 @@ def make_app(context: NodeContext, operations: OperationTable, nursery: trio.Nur
                 "/api/events", event_stream.events_endpoint(watched, logins), methods=["GET"]
             ),
             *paths,
-            *by_websocket,
+            *_websocket_routes(context),
             routing.Mount("/", StaticFiles(directory=PAGE_FOLDER, html=True)),
         ],
         redirect_slashes=False,
@@ -127,6 +120,18 @@ def make_app(context: NodeContext, operations: OperationTable, nursery: trio.Nur
     # Compression is the outermost layer, so that the event stream can compare uncompressed
     # responses.
     return GZipMiddleware(_with_error_handling(router), compresslevel=GZIP_LEVEL)
+
+
+def make_websocket_app(context: NodeContext) -> ASGIApp:
+    """Return an ASGI application that serves only MQTT and STOMP over WebSocket."""
+    return _with_error_handling(routing.Router(_websocket_routes(context), redirect_slashes=False))
+
+
+def _websocket_routes(context: NodeContext) -> list[routing.BaseRoute]:
+    if context.mqtt is None and context.stomp is None:
+        return []
+    endpoint = websockets.websocket_endpoint(context)
+    return [routing.WebSocketRoute(websockets.WEBSOCKET_PATH, endpoint)]
 
 
 def make_metrics_app(context: NodeContext, operations: OperationTable) -> ASGIApp:

@@ -29,11 +29,13 @@ Hypercorn can't be cancelled while sending, so this must be less than `node.stop
 
 
 class ManagementSockets(NamedTuple):
-    """The listening sockets for HTTP, HTTPS and the metrics-only port."""
+    """The listening sockets for HTTP and HTTPS, and those that serve only metrics or WebSockets."""
 
     plain: Sequence[socket.socket]
     tls: Sequence[socket.socket]
     metrics: Sequence[socket.socket]
+    websockets: Sequence[socket.socket]
+    tls_websockets: Sequence[socket.socket]
 
     @property
     def urls(self) -> list[str]:
@@ -63,6 +65,8 @@ async def bind_management_ports(config: NodeConfig, exit_stack: ExitStack) -> Ma
         await listen("management.listen", management.listen),
         await listen("management.tls_listen", management.tls_listen),
         await listen("management.metrics_listen", management.metrics_listen),
+        await listen("management.websocket_listen", management.websocket_listen),
+        await listen("management.websocket_tls_listen", management.websocket_tls_listen),
     )
 
 

@@ -16,7 +16,7 @@ from leveret.broker.connections.proxy_protocol import Networks
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.table import OperationTable
 
-from .app import make_app, make_metrics_app
+from .app import make_app, make_metrics_app, make_websocket_app
 from .connection import HttpConnection
 from .ports import ManagementSockets, bind_management_ports
 
@@ -44,20 +44,20 @@ async def serve_ports(
     limiter = context.listener.connection_limiter
     proxies, metrics_proxies = map(context.config.proxy.trusted_at, ("management", "metrics"))
     async with trio.open_nursery() as nursery:
-        if ports.urls:
-            app = make_app(context, operations, nursery)
-            for one in ports.plain:
+
+        def start(
+            app: ASGIApp, plain: Sequence[socket.socket], tls: Sequence[socket.socket]
+        ) -> None:
+            for one in plain:
                 nursery.start_soon(_accept_connections, app, one, limiter, None, proxies)
-            for one in ports.tls:
+            for one in tls:
                 assert context.certificates is not None, "TLS ports have certificates"
-                nursery.start_soon(
-                    _accept_connections,
-                    app,
-                    one,
-                    limiter,
-                    context.certificates.https_context,
-                    proxies,
-                )
+                get_context = context.certificates.https_context
+                nursery.start_soon(_accept_connections, app, one, limiter, get_context, proxies)
+
+        if ports.urls:
+            start(make_app(context, operations, nursery), ports.plain, ports.tls)
+        start(make_websocket_app(context), ports.websockets, ports.tls_websockets)
         for one in ports.metrics:
             nursery.start_soon(
                 _accept_connections,

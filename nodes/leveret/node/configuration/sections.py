@@ -234,6 +234,9 @@ class AmqpSection:
         None, "This PEM file holds the certificate chain that the node presents to clients."
     )
     tls_key: Path | None = FILE(None, "This PEM file holds the key of `tls_certificate`.")
+    tls_key_password: str = PASSWORD(
+        "", "This is the pass phrase of `tls_key`, if it has one.", secret=True
+    )
     tls_ca: Path | None = FILE(
         None, "This PEM file holds the certificate authorities that may sign client certificates."
     )
@@ -491,6 +494,17 @@ class ManagementSection:
     )
     tls_key: Path | None = FILE(
         None, "This PEM file holds the key for HTTPS.", default_text="`amqp.tls_key`"
+    )
+    tls_key_password: str = PASSWORD(
+        "", "This is the pass phrase of `management.tls_key`, if it has one.", secret=True
+    )
+    websocket_listen: tuple[Address, ...] = ADDRESSES(
+        (),
+        "Here, the node serves only `/ws`, for `mqtt.websocket` and `stomp.websocket`. RabbitMQ"
+        " uses port 15675 for MQTT, and 15674 for STOMP.",
+    )
+    websocket_tls_listen: tuple[Address, ...] = ADDRESSES(
+        (), "This is like `websocket_listen`, but with the certificate for HTTPS."
     )
     metrics_listen: tuple[Address, ...] = ADDRESSES(
         (),

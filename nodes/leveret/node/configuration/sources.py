@@ -39,7 +39,6 @@ CONFIG_FILE = "leveret.toml"
 MOVE_BYTES_PER_S_MIN = 64 * 1024
 """The lowest accepted `consensus.move_bytes_per_s`, other than 0. A lower value suggests that the
 user forgot the unit."""
-_SECRET_SETTINGS = frozenset({"node.token", "node.default_password"})
 _SERVICE_VARIABLE = re.compile(r".*_(SERVICE_(HOST|PORT(_\w+)?)|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)")
 _SERVICE_URL = re.compile(r"(tcp|udp|sctp)://.*")
 
@@ -134,7 +133,9 @@ class _ConfigBuilder:
         try:
             value = setting.parse(raw)
         except ValueError as error:
-            shown = "…" if name in _SECRET_SETTINGS else _truncated_repr(raw)
+            shown = (
+                "…" if name.endswith((".token", "_password", "_secret")) else _truncated_repr(raw)
+            )
             self.problems.append(ConfigProblem(f"{name} = {shown}", origin, str(error)))
             return
         if isinstance(value, Path):
@@ -311,7 +312,8 @@ def _check_files(builder: _ConfigBuilder) -> None:
                     ConfigProblem(f"{name} = {path}", builder.origin(name), advice)
                 )
                 continue
-            problem = find_pem_problem(data) if ".tls_" in name else None
+            has_password = bool(builder.values.get(f"{name.partition('.')[0]}.tls_key_password"))
+            problem = find_pem_problem(data, has_password=has_password) if ".tls_" in name else None
             if problem is not None:
                 builder.problems.append(
                     ConfigProblem(f"{name} = {path}", builder.origin(name), problem)
@@ -472,13 +474,18 @@ def _check_tls(config: NodeConfig, report: Callable[[str, str], None]) -> None:
     management = config.management
     if (management.tls_certificate is None) != (management.tls_key is None):
         report("management.tls_key", "set both management.tls_certificate and its key, or neither")
-    for_https = [] if management.tls_certificate else ["management.tls_listen"]
+    https = ["management.tls_listen", "management.websocket_tls_listen"]
+    for_https = [] if management.tls_certificate else https
     for listen_setting in (*for_clients, *for_https):
         for name in ("amqp.tls_certificate", "amqp.tls_key"):
             if config.value(listen_setting) and config.value(name) is None:
                 report(name, f"{listen_setting} needs a certificate and its key")
     if config.mqtt.websocket or config.stomp.websocket:
-        for_clients.append("management.tls_listen")
+        for_clients += https
+    else:
+        for name in ("management.websocket_listen", "management.websocket_tls_listen"):
+            if config.value(name):
+                report(name, "no protocol uses this port; set mqtt.websocket or stomp.websocket")
     if amqp.tls_crl is not None and amqp.tls_verify == "none":
         report("amqp.tls_crl", "clients show no certificates, so set amqp.tls_verify, too")
     if any(map(config.value, for_clients)) and amqp.tls_verify != "none" and amqp.tls_ca is None:

@@ -37,7 +37,7 @@ def read_secret(path: Path) -> str:
     return secret
 
 
-def find_pem_problem(data: bytes) -> str | None:
+def find_pem_problem(data: bytes, *, has_password: bool = False) -> str | None:
     """Explain why OpenSSL can't use a PEM file, or return None if nothing is obviously wrong."""
     if b"-----BEGIN " not in data:
         return (
@@ -46,9 +46,10 @@ def find_pem_problem(data: bytes) -> str | None:
         )
     if data.startswith(codecs.BOM_UTF8):
         return "the file begins with a byte order mark; save it without one"
-    if b"BEGIN ENCRYPTED PRIVATE KEY" in data or b"4,ENCRYPTED" in data:
+    if not has_password and (b"BEGIN ENCRYPTED PRIVATE KEY" in data or b"4,ENCRYPTED" in data):
         return (
             "the key is protected by a pass phrase, which a node cannot ask for; remove the pass "
-            "phrase with: openssl pkey -in FILE -out NEW"
+            "phrase with: openssl pkey -in FILE -out NEW. In the sections amqp and management, you "
+            "can also set tls_key_password"
         )
     return None

@@ -11,6 +11,7 @@ from typing import Final
 from leveret.node.configuration.text_files import read_secret
 
 from .conversion import ALL_IPV4, GUEST, Conversion, convert_settings
+from .erlang_settings import ARGUMENT, overlay, read_erlang_arguments, read_erlang_file
 from .files import (
     FOLDER_VARIABLE,
     IMAGE_PLUGINS,
@@ -21,7 +22,6 @@ from .files import (
     read_plugins,
     read_text,
 )
-from .outside_logins import read_ldap_queries
 
 IMAGE_DEFAULT: Final = "the default of RabbitMQ's image"
 
@@ -34,12 +34,11 @@ _OTHER_VARIABLES: Final = frozenset(
     f"RABBITMQ_{name}"
     for name in (
         *("CONFIG_FILE", "CONFIG_FILES", "ENABLED_PLUGINS", "ENABLED_PLUGINS_FILE"),
-        *("NODE_PORT", "NODE_IP_ADDRESS", "DEFAULT_USER_FILE", "DEFAULT_PASS_FILE"),
+        *("NODE_PORT", "NODE_IP_ADDRESS", "ADVANCED_CONFIG_FILE"),
+        *("DEFAULT_USER_FILE", "DEFAULT_PASS_FILE", "DEFAULT_VHOST_FILE"),
     )
 )
 _SERVICE_VARIABLE: Final = re.compile(r"_(SERVICE_(HOST|PORT)|PORT$|PORT_\d)")
-_ERLANG_DEFINITIONS: Final = re.compile(r'load_definitions[\s,]+\\?"([^"\\]+)')
-_ERLANG_LOGIN_RULES: Final = re.compile(r"auth_backends|loopback_users[\s,]+\[\s*[^\]\s]")
 
 
 def read_container_settings(environment: Mapping[str, str]) -> Conversion:
@@ -58,18 +57,21 @@ def read_container_settings(environment: Mapping[str, str]) -> Conversion:
     paths = [main_file, Path(variables.get("RABBITMQ_CONFIG_FILES", folder / "conf.d"))]
     paths = [path for path in paths if path.exists() and path.suffix != ".config"]
     entries = read_conf_files(paths, environment)
-    erlang = _read_erlang_settings(folder, main_file, variables)
-    for origin, text in erlang.items():
-        if found := _ERLANG_DEFINITIONS.search(text):
-            entries.setdefault("management.load_definitions", Entry(found[1], origin))
-        if origin not in variables:
-            entries |= read_ldap_queries(Path(origin))
+    advanced = Path(variables.get("RABBITMQ_ADVANCED_CONFIG_FILE", folder / "advanced"))
+    erlang_files = [one.with_suffix(".config") for one in (main_file, advanced) if one.name]
+    erlang_files = [file for file in erlang_files if file.is_file()]
+    for file in erlang_files:
+        entries = overlay(entries, read_erlang_file(file))
+    arguments = _read_server_arguments(folder, variables)
+    for origin, text in arguments.items():
+        entries = overlay(entries, read_erlang_arguments(text, origin))
     entries |= _entries_from_variables(variables, entries)
     plugins = read_plugins(plugins_path(environment))
     if "RABBITMQ_ENABLED_PLUGINS" in variables:
         plugins = re.findall(r"\w+", variables["RABBITMQ_ENABLED_PLUGINS"])
     # A container that has nothing of RabbitMQ's keeps Leveret's safer defaults.
-    if not (entries or erlang or plugins is not None or "RABBITMQ_ERLANG_COOKIE" in variables):
+    has_erlang = bool(erlang_files or arguments) or "RABBITMQ_ERLANG_COOKIE" in variables
+    if not (entries or has_erlang or plugins is not None):
         conversion = convert_settings({}, ["rabbitmq_management"], wildcards=_wildcards())
         del conversion.settings["node.anonymous_user"], conversion.settings["node.loopback_users"]
         return conversion
@@ -77,7 +79,7 @@ def read_container_settings(environment: Mapping[str, str]) -> Conversion:
     if not (
         folder.is_mount()
         or (folder / "conf.d").is_mount()
-        or any(map(_ERLANG_LOGIN_RULES.search, erlang.values()))
+        or any(key.startswith("rabbit.auth_backends") for key in entries)
     ) and (
         entries.get("default_user", Entry(GUEST, "")).value == GUEST or _has_definitions(entries)
     ):
@@ -86,11 +88,12 @@ def read_container_settings(environment: Mapping[str, str]) -> Conversion:
         plugins = list(IMAGE_PLUGINS)
     conversion = convert_settings(entries, plugins, wildcards=_wildcards())
     conversion.notices += [
-        f"no effect, except for load_definitions and LDAP queries: {origin}; if it makes RabbitMQ "
-        "stricter, Leveret does NOT enforce that"
-        for origin in erlang
+        f"no effect, except for arguments of the form -rabbit KEY VALUE: {origin}; if it makes "
+        "RabbitMQ stricter, Leveret does NOT enforce that"
+        for origin, text in arguments.items()
+        if ARGUMENT.sub("", text).strip()
     ]
-    known = {*_KEYS_BY_VARIABLE, *_OTHER_VARIABLES, *erlang}
+    known = {*_KEYS_BY_VARIABLE, *_OTHER_VARIABLES, *arguments}
     if ignored := sorted(
         one for one in variables.keys() - known if not _SERVICE_VARIABLE.search(one)
     ):
@@ -104,17 +107,13 @@ def _has_definitions(entries: Mapping[str, Entry]) -> bool:
     return any("definitions" in key for key in entries)
 
 
-def _read_erlang_settings(
-    folder: Path, main_file: Path, variables: Mapping[str, str]
-) -> dict[str, str]:
-    """Return the settings that are written in Erlang, by their file or variable."""
-    files = [main_file.with_suffix(".config"), folder / "advanced.config"]
-    files += [
-        folder / "rabbitmq-env.conf",
-        Path(variables.get("RABBITMQ_ADVANCED_CONFIG_FILE", "")),
-    ]
-    texts = {str(file): re.sub(r"%.*", "", read_text(file)) for file in files if file.is_file()}
-    return texts | {name: value for name, value in variables.items() if name.endswith("_ERL_ARGS")}
+def _read_server_arguments(folder: Path, variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the texts that may hold arguments for the server, by their file or variable."""
+    file = folder / "rabbitmq-env.conf"
+    texts = {str(file): re.sub(r"(?m)^\s*#.*", "", read_text(file))} if file.is_file() else {}
+    return texts | {
+        name: value for name, value in variables.items() if re.search(r"_SERVER_\w+_ARGS$", name)
+    }
 
 
 def _entries_from_variables(

@@ -13,7 +13,7 @@ from leveret.node.configuration.units import BOOLEAN, INTEGER
 from leveret.transport.identity import Address
 
 from . import keys
-from .files import Entry, RabbitmqFileError
+from .files import ENCRYPTED_PREFIX, Entry, RabbitmqFileError
 from .outside_logins import LoginConverter
 
 RABBITMQ_DEFAULT: Final = "RabbitMQ's default"
@@ -68,6 +68,7 @@ def convert_settings(
     converter.convert_plain_values()
     converter.convert_client_ports()
     converter.convert_http_ports()
+    converter.convert_websocket_ports()
     converter.convert_tls()
     converter.convert_users()
     converter.report_unused()
@@ -91,6 +92,9 @@ class _Converter:
         if key not in self._entries:
             return default
         value = self._entries[key].value
+        if value.startswith(ENCRYPTED_PREFIX):
+            advice = "only RabbitMQ can decrypt this value; run `rabbitmqctl decode` there"
+            raise self._invalid(key, advice)
         is_quoted = value[:1] == value[-1:] == '"'
         if is_quoted and key.endswith(("_pass", "_user")):
             self._notify(key, "includes its double quotes, as in RabbitMQ")
@@ -177,7 +181,7 @@ class _Converter:
                 key = f"{prefix}listeners.{kind}"
                 listeners = list(self._take_all(key).values()) or default.split()
                 if listeners and is_enabled:
-                    addresses = (one for text in listeners for one in self._addresses(text))
+                    addresses = [one for text in listeners for one in self._addresses(text)]
                     self._set(f"{section}.{name}", list(dict.fromkeys(addresses)), key)
             if self._take_flag(f"{prefix}proxy_protocol"):
                 proxied.append((section, f"{prefix}proxy_protocol"))
@@ -186,34 +190,49 @@ class _Converter:
             self._set("proxy.ports", [section for section, _ in proxied], key)
             self._set("proxy.trusted", [f"{ALL_IPV4}/0", "::/0"], key)
             self._notify(key, "lets anybody claim any address; list your proxies in proxy.trusted")
-        if host := self._take("stream.advertised_host"):
-            port = self._take("stream.advertised_port", "5552")
-            self._set("stream.advertise", self._addresses(port, host), "stream.advertised_host")
+        for prefix, name, port in (
+            ("stream.advertised", "stream.advertise", "5552"),
+            ("stream.advertised_tls", "stream.tls_advertise", "5551"),
+        ):
+            if host := self._take(f"{prefix}_host"):
+                addresses = self._addresses(self._take(f"{prefix}_port", port), host)
+                self._set(name, addresses, f"{prefix}_host")
+
+    def _take_http_listener(self, prefix: str, default_port: str = "") -> list[str]:
+        port, host = self._take(f"{prefix}.port", default_port), self._take(f"{prefix}.ip")
+        is_off = "none" in (self._take(prefix), self._take(f"{prefix}.listener"))
+        return self._addresses(port, host) if port and not is_off else []
+
+    def convert_websocket_ports(self) -> None:
+        listeners: dict[str, list[str]] = {"tcp": [], "ssl": []}
+        for protocol, default_port in (("mqtt", "15675"), ("stomp", "15674")):
+            plugin = f"web_{protocol}"
+            if not self._has_plugin(plugin):
+                continue
+            self._set(f"{protocol}.websocket", True, plugin)
+            port = self._take(f"{plugin}.port", default_port)
+            listeners["tcp"] += self._take_http_listener(f"{plugin}.tcp", port)
+            listeners["ssl"] += self._take_http_listener(f"{plugin}.ssl")
+            if self._entries.get(path := f"{plugin}.ws_path", Entry("", "")).value == "/ws":
+                self._take(path)
+        for kind, name in (("tcp", "websocket_listen"), ("ssl", "websocket_tls_listen")):
+            if listeners[kind]:
+                self._set(f"management.{name}", listeners[kind], "web_mqtt")
 
     def convert_http_ports(self) -> None:
-        def listener(prefix: str, default_port: str = "") -> list[str]:
-            port, host = self._take(f"{prefix}.port", default_port), self._take(f"{prefix}.ip")
-            return self._addresses(port, host) if port else []
-
+        listener = self._take_http_listener
         has_legacy_host = "management.listener.ip" in self._entries
         legacy = listener("management.listener", "15672" if has_legacy_host else "")
         secured = listener("management.ssl")
         plain = listener("management.tcp", "" if legacy or secured else "15672")
         (secured if self._take_flag("management.listener.ssl") else plain).extend(legacy)
-        if not self._has_plugin("web_mqtt", "web_stomp", "tracing", "top") and not any(
+        if not self._has_plugin("tracing", "top") and not any(
             name.endswith("_management") for name in self._plugins
         ):
             plain = secured = []
         self._set("management.listen", list(dict.fromkeys(plain)), "management.tcp")
         if secured:
             self._set("management.tls_listen", list(dict.fromkeys(secured)), "management.ssl")
-        for protocol in ("mqtt", "stomp"):
-            if self._has_plugin(f"web_{protocol}"):
-                self._set(f"{protocol}.websocket", True, f"web_{protocol}")
-                self.result.notices.append(
-                    f"the plug-in rabbitmq_web_{protocol} has no port of its own; connect its "
-                    "clients to /ws on the management port"
-                )
         metrics = listener("prometheus.tcp", "15692")
         is_protected = self._take_flag("prometheus.authentication.enabled")
         if is_protected or self._take_all("prometheus.ssl"):
@@ -322,11 +341,14 @@ class _Converter:
 
     def report_unused(self) -> None:
         groups: dict[str, list[str]] = {}
-        for key in self._unused:
+        for key, entry in self._unused.items():
             reason = _look_up(keys.REASONS, key)
             if reason is None and re.fullmatch(keys.TUNING, key):
                 reason = "Leveret doesn't need this tuning"
-            groups.setdefault(reason or _NOT_ENFORCED, []).append(key)
+            reason = reason or _NOT_ENFORCED
+            if ", line " not in entry.origin:  # A key from Erlang terms is hard to search for.
+                reason += f" (see {entry.origin})"
+            groups.setdefault(reason, []).append(key)
         for plugin in sorted(set(self._plugins) - keys.BUILT_IN_PLUGINS):
             reason = _look_up(keys.PLUGIN_REASONS, plugin) or "Leveret has no such plug-in"
             groups.setdefault(reason, []).append(f"the plug-in {plugin}")

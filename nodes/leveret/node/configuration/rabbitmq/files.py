@@ -13,6 +13,8 @@ FOLDER_VARIABLE: Final = "LEVERET_RABBITMQ_FOLDER"
 """Names the folder with RabbitMQ's files. Without this variable, nothing of RabbitMQ's is read."""
 IMAGE_PLUGINS: Final = ("rabbitmq_management", "rabbitmq_prometheus")
 """The plug-ins that RabbitMQ's image enables."""
+ENCRYPTED_PREFIX: Final = "encrypted:"
+"""Marks a value that only RabbitMQ can decrypt."""
 _LINE: Final = re.compile(r"((?:\\.|[\w.@/:-])+)\s*=\s*(?:'([^']*)'\s*(?:#.*)?|([^#]*)(?:#.*)?)")
 _VARIABLE: Final = re.compile(r"\$\((\w+)\)")
 

@@ -8,14 +8,25 @@ EQUIVALENTS: Final = {
     "heartbeat": "amqp.heartbeat_s",
     "ssl_options.certfile": "amqp.tls_certificate",
     "ssl_options.keyfile": "amqp.tls_key",
+    "ssl_options.password": "amqp.tls_key_password",
     "ssl_options.cacertfile": "amqp.tls_ca",
     "ssl_cert_login_from": "amqp.tls_login_from",
     "ssl_cert_login_san_type": "amqp.tls_login_san_type",
     "ssl_cert_login_san_index": "amqp.tls_login_san_index",
-    "management.listener.ssl_opts.certfile": "management.tls_certificate",
-    "management.listener.ssl_opts.keyfile": "management.tls_key",
-    "management.ssl.certfile": "management.tls_certificate",
-    "management.ssl.keyfile": "management.tls_key",
+    **{
+        f"{prefix}.{key}": f"management.{name}"
+        for prefix in (
+            "web_mqtt.ssl",
+            "web_stomp.ssl",
+            "management.listener.ssl_opts",
+            "management.ssl",
+        )
+        for key, name in (
+            ("certfile", "tls_certificate"),
+            ("keyfile", "tls_key"),
+            ("password", "tls_key_password"),
+        )
+    },
     "mqtt.exchange": "mqtt.exchange",
     "mqtt.vhost": "mqtt.vhost",
     "vm_memory_high_watermark.relative": "node.memory_watermark",
@@ -46,7 +57,8 @@ REASONS: Final = {
     r"cluster_name": "run `leveret ctl set_cluster_name`",
     r"default_queue_type": "every durable queue is replicated anyway, but see `leveret ctl"
     " update_vhost_metadata`",
-    r"web_(mqtt|stomp)\..*": "WebSocket clients connect to /ws on the management port",
+    r"web_(mqtt|stomp)\.ws_path": "WebSocket clients connect to /ws",
+    r"management\.cors\..*": "pages of other sites can't call the HTTP API",
     r"management\.path_prefix": "the management page is always at /",
 }
 """Patterns of keys that have no effect, with what the operator must know about them."""
@@ -54,11 +66,11 @@ REASONS: Final = {
 TUNING: Final = (
     r"(log|raft|quorum_queue|classic_queue|mnesia\w*|distribution|aten|sysmon_handler"
     r"|management_agent|management\.sample_retention_policies|cluster_tags|node_tags"
-    r"|(mqtt\.|stomp\.|stream\.)?(tcp_listen_options|num_acceptors)|deprecated_features)\..*"
+    r"|(mqtt\.|stomp\.|stream\.)?(tcp_listen_options|num_acceptors)|log_levels|lager|kernel)\..*"
     r"|(queue_index|msg_store|mirroring|collect_statistics|background_gc|lazy_queue|hipe)\w*"
     r"|vm_memory_(calculation_strategy|high_watermark_paging_ratio)|memory_monitor_interval"
     r"|cluster_(partition_handling.*|keepalive_interval)|net_ticktime|queue_(master|leader)_locator"
-    r"|management\.(rates_mode|http_log_dir|enable_queue_totals|disable_stats|cors\..*)"
+    r"|management\.(rates_mode|http_log_dir|enable_queue_totals|disable_stats)"
     r"|prometheus\.return_per_object_metrics|reverse_dns_lookups|definitions\.skip_if_unchanged"
     r"|auth_ldap\.(log|idle_timeout|connection_pool_size)|auth_http\.connection_timeout"
     r"|auth_cache\.(cache_module|cache_refusals)"

@@ -1,0 +1,126 @@
+"""Translates the settings that are written in Erlang to the keys of `rabbitmq.conf`.
+
+They are in `advanced.config`, in the older `rabbitmq.config`, and in the server's arguments.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Final
+
+from leveret.node.auth_rules.erlang_terms import Atom, format_term, parse_term
+
+from .files import ENCRYPTED_PREFIX, Entry, RabbitmqFileError, read_text
+from .outside_logins import read_ldap_queries
+
+ARGUMENT: Final = re.compile(r"-(rabbit\w*)\s+(\w+)\s+('[^']*'|\S+)")
+"""A setting among the server's arguments, such as `-rabbit heartbeat 30`."""
+
+_PLUGINS: Final = ("management", "mqtt", "stomp", "stream", "prometheus", "web_mqtt", "web_stomp")
+_PREFIXES: Final = {"rabbit": "", **{f"rabbitmq_{name}": f"{name}." for name in _PLUGINS}}
+_RENAMED: Final = {
+    "tcp_listeners": "listeners.tcp",
+    "ssl_listeners": "listeners.ssl",
+    "tcp_config": "tcp",
+    "ssl_config": "ssl",
+    "mem_relative": "relative",
+    # The back ends' own settings aren't translated, so this key must stay without effect, too.
+    "auth_backends": "rabbit.auth_backends",
+}
+_DEFAULT_UNITS: Final = {"vm_memory_high_watermark": "relative", "disk_free_limit": "absolute"}
+_REPLACED_AS_A_WHOLE: Final = re.compile(
+    r"(\w+\.)?listeners\.\w+|loopback_users|auth_mechanisms|default_user_tags"
+    r"|ssl_options\.(versions|ciphers)|vm_memory_high_watermark(?=\.)|disk_free_limit"
+)
+
+
+def read_erlang_file(path: Path) -> dict[str, Entry]:
+    """Return the settings of a file such as `advanced.config`, if it exists.
+
+    Raises:
+        RabbitmqFileError: the file is unreadable or malformed.
+    """
+    text = read_text(path) if path.is_file() else ""
+    if not re.sub(r"%.*", "", text).strip():
+        return {}
+    try:
+        applications = parse_term(text)
+    except ValueError as error:
+        raise RabbitmqFileError("the file is malformed", str(path), str(error)) from None
+    entries = read_ldap_queries(path)
+    for application in applications if isinstance(applications, list) else [applications]:
+        match application:
+            case (Atom() as name, list(settings)):
+                for key, value in _flatten_application(name, settings):
+                    if not re.match(r"rabbitmq_auth_backend_ldap\.\w+_quer(y|ies)\b", key):
+                        entries[key] = Entry(value, str(path))
+            case _:
+                advice = "write it like this: [{rabbit, [{heartbeat, 30}]}]."
+                raise RabbitmqFileError("the file is malformed", str(path), advice)
+    return entries
+
+
+def read_erlang_arguments(text: str, origin: str) -> dict[str, Entry]:
+    """Return the settings among the server's arguments, which may have a shell's quotes."""
+    entries = {}
+    for application, name, quoted in ARGUMENT.findall(text.replace('\\"', '"')):
+        try:
+            term = parse_term(quoted.strip("'"))
+        except ValueError:
+            term = quoted.strip("'\"")
+        for key, value in _flatten_application(application, [(Atom(name), term)]):
+            entries[key] = Entry(value, origin)
+    return entries
+
+
+def overlay(entries: Mapping[str, Entry], newer: Mapping[str, Entry]) -> dict[str, Entry]:
+    """Return `entries` overridden by `newer`. As in RabbitMQ, a list replaces the whole list."""
+    replaced = {found[0] for key in newer if (found := _REPLACED_AS_A_WHOLE.match(key))}
+    kept = {
+        key: entry
+        for key, entry in entries.items()
+        if not ((found := _REPLACED_AS_A_WHOLE.match(key)) and found[0] in replaced)
+    }
+    return {**kept, **newer}
+
+
+def _flatten_application(name: str, settings: list[object]) -> Iterator[tuple[str, str]]:
+    for key, value in _flatten("", settings):
+        yield _PREFIXES.get(name, f"{name}.") + key, value
+
+
+def _flatten(key: str, term: object) -> Iterator[tuple[str, str]]:
+    """Yield the keys and values that `term` stands for, if it is the value of `key`."""
+    match key, term:
+        case "listeners.tcp" | "listeners.ssl", list(listeners):
+            for number, listener in enumerate(listeners or ["none"], 1):
+                yield f"{key}.{number}", _format_listener(listener)
+        case "loopback_users" | "default_user_tags", list(names):
+            yield f"{key}.{'guest' if key == 'loopback_users' else 'administrator'}", "false"
+            yield from ((f"{key}.{name}", "true") for name in names)
+        case "default_permissions", [str(configure), str(write), str(read)]:
+            patterns = {"configure": configure, "write": write, "read": read}
+            yield from ((f"{key}.{kind}", pattern) for kind, pattern in patterns.items())
+        case _, list(items):
+            for number, item in enumerate(items, 1):
+                is_pair = isinstance(item, tuple) and len(item) == 2
+                yield from _flatten(key if is_pair else f"{key}.{number}", item)
+        case _, ("encrypted", value):
+            yield key, f"{ENCRYPTED_PREFIX}{value}"
+        case _, (Atom() as name, value):
+            yield from _flatten(f"{key}.{_RENAMED.get(name, name)}".lstrip("."), value)
+        case _, str(text):
+            yield f"{key}.{_DEFAULT_UNITS[key]}" if key in _DEFAULT_UNITS else key, str(text)
+        case _:
+            yield key, format_term(term)
+
+
+def _format_listener(listener: object) -> str:
+    match listener:
+        case (str(host), port):
+            return f"{host}:{port}"
+        case (tuple(numbers), port) if len(numbers) == 4:
+            return f"{'.'.join(map(str, numbers))}:{port}"
+    return str(listener)
