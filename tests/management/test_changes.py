@@ -482,3 +482,13 @@ async def test_global_parameters_outlive_virtual_hosts_and_moves(autojump_clock)
     assert [400, 400, 204, 404] == [one.status for one in (missing, own, gone, again)]
     assert (204, found) == (taken.status, moved)
     assert [] == definitions["parameters"]
+
+
+async def test_whoever_imports_a_virtual_host_may_use_it(autojump_clock) -> None:
+    limited = {"user": "guest", "vhost": "b", "configure": "", "write": "", "read": "x"}
+    file = {"vhosts": [{"name": "a"}, {"name": "b"}], "permissions": [limited]}
+    async with managed() as here:
+        await here.api.call("POST", "/api/definitions", file)
+        permissions = await here.api.get("/api/permissions")
+
+    assert {"/": ".*", "a": ".*", "b": "x"} == {one["vhost"]: one["read"] for one in permissions}

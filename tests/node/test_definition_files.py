@@ -150,3 +150,40 @@ def test_quoted_booleans_and_an_empty_list_of_arguments_are_accepted() -> None:
     [queue] = decode_definitions(data, "the file")[0].queues
 
     assert (False, {}) == (queue.durable, queue.arguments)
+
+
+HASH = "c2FsdCG67ZSbcWxJy/fY/nlBLx3BBHRWUKMgga4L4Llnrrfz"
+QUEUE = {"name": "q", "vhost": "/"}
+BINDING = {"source": "x", "vhost": "/", "destination": "q", "destination_type": "queue"}
+POLICY = {**QUEUE, "pattern": "", "definition": {"max-length": 1}}
+
+
+@pytest.mark.parametrize(
+    ("section", "awkward", "clean"),
+    [
+        ("queues", {**QUEUE, "arguments": {"x-queue-type": "undefined"}}, [QUEUE]),
+        ("exchanges", {**QUEUE, "type": "topic", "internal": None}, [{**QUEUE, "type": "topic"}]),
+        ("exchanges", {"name": "", "vhost": "/", "type": "direct"}, []),
+        ("bindings", {**BINDING, "routing_key": None}, [BINDING]),
+        ("bindings", {**BINDING, "source": "", "routing_key": "q"}, []),
+        (
+            "users",
+            {"name": "a", "password_hash": f"{HASH}\n"},
+            [{"name": "a", "password_hash": HASH}],
+        ),
+        ("vhosts", {"name": "v", "metadata": {"tags": None}}, [{"name": "v", "metadata": {}}]),
+        ("policies", {**POLICY, "priority": 0.5}, [{**POLICY, "priority": 1}]),
+    ],
+)
+def test_what_rabbitmq_imports_is_imported(section: str, awkward: object, clean: object) -> None:
+    assert of(**{section: clean}) == of(**{section: [awkward]})
+
+
+def test_what_is_useless_in_rabbitmq_too_does_not_spoil_the_file() -> None:
+    commands, left_out = of(
+        users=[{"name": "ada", "password_hash": "CHANGEME"}],
+        queues=[{**QUEUE, "durable": False, "arguments": {"x-queue-type": "quorum"}}],
+    )
+
+    assert of(users=[{"name": "ada"}])[0] == commands
+    assert ["transient queue 'q'", "password of user 'a"] == [one[:19] for one in left_out]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from email.parser import BytesHeaderParser
 from email.policy import HTTP
@@ -29,6 +30,9 @@ from .http_call import JSON_VALUES_MAX, ApiCall, bad_request, check_json_size, r
 from .operation import operation
 from .rows import JsonObject
 from .table import OperationError
+from .virtual_hosts import grant_creator_permissions
+
+log = logging.getLogger(__name__)
 
 SUBJECT: Final = "Definitions and back-ups"
 VALUE_BYTES_MIN: Final = 5
@@ -129,23 +133,35 @@ async def import_definitions(context: NodeContext, definitions: Definitions) -> 
 async def upload_definitions(call: ApiCall, vhost: str | None = None) -> None:
     """Import definitions. The import deletes nothing.
 
-    Send the file as the body, or in a form: `curl -F file=@definitions.json`.
+    Send the file as the body, or in a form: `curl -F file=@definitions.json`. Your user
+    gets all permissions in each new virtual host, unless the file gives it others.
     """
     data, kind = await read_body(call.request), call.request.headers.get("content-type", "")
     if kind.lower().startswith("multipart/form-data"):
         data = await call.context.in_thread(partial(_extract_uploaded_file, kind, data))
     await check_json_size(data, max(JSON_VALUES_MAX, len(data) // VALUE_BYTES_MIN))
     try:
-        definitions, _ = await call.context.in_thread(
+        definitions, left_out = await call.context.in_thread(
             partial(decode_definitions, data, "the body", vhost=vhost)
         )
     except DefinitionsError as error:
         raise bad_request(str(error)) from None
+    if left_out:
+        log.warning(
+            "some uploaded definitions were not imported, because Leveret does not support them",
+            extra={"what": truncate_list(left_out)},
+        )
+    model, user = await read_catalog(call.context), call.principal.user
+    new_vhosts = {one.name for one in definitions.vhosts if model.vhost(one.name) is None}
+    new_vhosts -= {one.vhost for one in definitions.permissions if one.user == user}
     refused: list[str] = []
     batch: Any  # the operation table converts it to `Definitions`
     for batch in split_into_batches(definitions):
         done = await call.invoke(import_definitions, definitions=batch)
         refused += done.refused
+        for name in [one.name for one in batch.get("vhosts", ()) if one.name in new_vhosts]:
+            if call.context.catalog.model.vhost(name) is not None:
+                await grant_creator_permissions(call, name)
     if refused:
         raise bad_request("; ".join(truncate_list(refused)))
 

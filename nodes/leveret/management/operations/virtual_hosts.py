@@ -84,6 +84,13 @@ async def add_vhost(
     return ChangeOutcome(outcome="exists" if done.outcome == "exists" else "created")
 
 
+async def grant_creator_permissions(call: ApiCall, vhost: str) -> None:
+    """Give the caller all permissions in a virtual host that it has created, as RabbitMQ does."""
+    if call.principal.outside_user is None or call.principal.outside_user.rules is None:
+        everything = dict.fromkeys(("configure", "write", "read"), ".*")
+        await call.invoke(set_permissions, user=call.principal.user, vhost=vhost, **everything)
+
+
 @add_vhost.route("PUT /api/vhosts/{vhost}")
 async def put_vhost(
     call: ApiCall,
@@ -107,9 +114,8 @@ async def put_vhost(
     done = await call.invoke(add_vhost, **metadata)
     if done.outcome == "exists":
         await call.invoke(update_vhost_metadata, **metadata)
-    elif call.principal.outside_user is None or call.principal.outside_user.rules is None:
-        everything = dict.fromkeys(("configure", "write", "read"), ".*")
-        await call.invoke(set_permissions, user=call.principal.user, vhost=vhost, **everything)
+    else:
+        await grant_creator_permissions(call, vhost)
     if tracing is not None:
         await call.invoke(trace_on if tracing else trace_off, vhost=vhost)
     return done

@@ -6,6 +6,7 @@ have no `vhost` field, so this module adds it.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -118,12 +119,25 @@ def _decode_cluster_export(text: str) -> Definitions:
 
 
 def _convert_leniently(document: dict[str, Any]) -> Definitions:
-    """Also accept what templates produce: quoted booleans and numbers, and `[]` for `{}`."""
-    for rows in document.values():
+    """Also accept what templates produce: quoted values, `[]` for `{}`, and null for a default."""
+    for section, rows in document.items():
         for row in rows if isinstance(rows, list) else ():
-            if isinstance(row, dict) and row.get("arguments", {}) in ([], None):
-                del row["arguments"]
+            if isinstance(row, dict):
+                _tidy_row(section, row)
     return msgspec.convert(document, Definitions, strict=False)
+
+
+def _tidy_row(section: str, row: dict[str, Any]) -> None:
+    for table in (row, row.get("metadata")):
+        if isinstance(table, dict):
+            for key in [key for key in table if table[key] is None and key != "value"]:
+                del table[key]
+    if row.get("arguments") == []:
+        del row["arguments"]
+    if section == "topic_permissions":
+        row.setdefault("exchange", "")
+    if isinstance(row.get("priority"), float):
+        row["priority"] = math.ceil(row["priority"])
 
 
 def _parse_lenient_json(text: str) -> tuple[str, Sections]:

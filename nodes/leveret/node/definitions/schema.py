@@ -22,8 +22,10 @@ them.  Unsupported parts of the file are reported and skipped.
 
 from __future__ import annotations
 
+import base64
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain
 from typing import Any, Final, Literal, NamedTuple, Protocol, cast
 
@@ -66,6 +68,8 @@ Limits = dict[str, int] | list[tuple[str, int]]
 
 VHOST_SECTIONS: Final = ("parameters", "policies", "exchanges", "queues", "bindings")
 """The sections of a single-vhost export, whose items have no `vhost` field."""
+
+RABBITMQ_SALT_BYTES: Final = 4
 
 LISTED_DEFINITIONS_MAX: Final = 100
 """The maximum number of skipped or refused definitions to list by name. The rest are only
@@ -161,6 +165,10 @@ class UserDefinition(msgspec.Struct, omit_defaults=True):
     tags: str | list[str] = ""
     limits: Limits = {}
 
+    def __post_init__(self) -> None:
+        # Scripts that fill in the hash often leave the line break of `base64` in it.
+        self.password_hash = self.password_hash and "".join(self.password_hash.split())
+
     @property
     def title(self) -> str:
         return f"user {self.name!r}"
@@ -181,6 +189,20 @@ class UserDefinition(msgspec.Struct, omit_defaults=True):
         return bool(self.password or not self.password_hash) or is_known_hash(
             self.hashing_algorithm, str(self.password_hash)
         )
+
+    @property
+    def has_unusable_hash(self) -> bool:
+        """Whether the hash has a salt, so RabbitMQ imports it, but no password can match it."""
+        if self.password or not self.password_hash or not self.has_known_hash:
+            return False
+        try:
+            import_password_hash(self.hashing_algorithm, self.password_hash)
+        except ValueError:
+            with suppress(ValueError):
+                return (
+                    len(base64.b64decode(self.password_hash, validate=True)) >= RABBITMQ_SALT_BYTES
+                )
+        return False
 
     def hashed_password(self, context: ImportContext) -> PasswordHash | None:
         """Return the password hash to store in the catalog. Hashing takes about 50 ms.
@@ -282,6 +304,13 @@ class QueueDefinition(msgspec.Struct):
     arguments: dict[str, Any] = {}
     type: str = "classic"
 
+    def __post_init__(self) -> None:
+        # RabbitMQ 3.13 exports this type for the queues of a virtual host without a default type.
+        if self.arguments.get("x-queue-type") == "undefined":
+            del self.arguments["x-queue-type"]
+        if self.type == "undefined":
+            self.type = "classic"
+
     @property
     def title(self) -> str:
         return f"queue {self.name!r} in {self.vhost!r}"
@@ -292,7 +321,11 @@ class QueueDefinition(msgspec.Struct):
 
     @property
     def is_supported(self) -> bool:
-        return self.effective_type in QUEUE_TYPES
+        kind = self.effective_type
+        needs_durability = self.arguments.get("x-queue-type", "classic") != "classic"
+        return (
+            isinstance(kind, str) and kind in QUEUE_TYPES and (self.durable or not needs_durability)
+        )
 
     @property
     def is_type_ignored(self) -> bool:
@@ -433,22 +466,26 @@ class Definitions(msgspec.Struct, omit_defaults=True):
 
     def split_supported(self) -> tuple[Definitions, list[str]]:
         """Return the supported definitions, and descriptions of everything that is skipped."""
-        exchanges = [exchange for exchange in self.exchanges if exchange.is_supported]
+        # The default exchange and its bindings always exist.
+        exchanges = [x for x in self.exchanges if x.is_supported and x.name]
+        explicit = [binding for binding in self.bindings if binding.source]
         queues = [queue for queue in self.queues if queue.is_supported]
         unsupported = {("exchange", x.vhost, x.name) for x in self.exchanges if not x.is_supported}
         unsupported |= {("queue", q.vhost, q.name) for q in self.queues if not q.is_supported}
         bindings = [
             b
-            for b in self.bindings
+            for b in explicit
             if ("exchange", b.vhost, b.source) not in unsupported
             and (b.destination_type, b.vhost, b.destination) not in unsupported
         ]
         skipped = [f"{x.title}, of type {x.type!r}" for x in self.exchanges if not x.is_supported]
         skipped += [
-            f"{q.title}, of type {q.effective_type!r}" for q in self.queues if not q.is_supported
+            f"{'' if q.durable else 'transient '}{q.title}, of type {q.effective_type!r}"
+            for q in self.queues
+            if not q.is_supported
         ]
-        if len(bindings) < len(self.bindings):
-            skipped.append(f"{len(self.bindings) - len(bindings)} bindings of these")
+        if len(bindings) < len(explicit):
+            skipped.append(f"{len(explicit) - len(bindings)} bindings of these")
         parameters = [parameter for parameter in self.parameters if parameter.is_supported]
         skipped += [one.title for one in self.parameters if not one.is_supported]
         skipped += [
@@ -459,7 +496,7 @@ class Definitions(msgspec.Struct, omit_defaults=True):
         skipped += [
             f"password of {user.title}, because its hash has an unknown format"
             for user in self.users
-            if not user.has_known_hash
+            if not user.has_known_hash or user.has_unusable_hash
         ]
         skipped += [
             f"effect of {', '.join(one.ignored_settings)} in {one.title}"
@@ -468,6 +505,12 @@ class Definitions(msgspec.Struct, omit_defaults=True):
         ]
         supported = msgspec.structs.replace(
             self,
+            users=[
+                msgspec.structs.replace(user, password_hash=None)
+                if user.has_unusable_hash
+                else user
+                for user in self.users
+            ],
             parameters=parameters,
             exchanges=exchanges,
             queues=queues,
