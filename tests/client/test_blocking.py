@@ -10,6 +10,8 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from pathlib import Path
+from queue import SimpleQueue
 
 import pytest
 
@@ -27,6 +29,8 @@ from leveret.client import (
     Unroutable,
 )
 from leveret.client.blocking import Channel, Connection, Message, connect
+from leveret.client.core.connection import ConnectionCore
+from leveret.testing import blocking
 from tests.client.brokers import Nodes, Target
 
 Wait = Callable[[Callable[[], bool]], None]
@@ -526,3 +530,26 @@ def test_messages_are_handed_to_a_function_until_the_end(
     deliveries.cancel()
 
     assert ([b"before", b"behind"], [True]) == (came, ended)
+
+
+def test_a_new_password_in_the_file_reaches_the_broker(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    updates, update_secret = SimpleQueue(), ConnectionCore.update_secret
+
+    def record_update(core, secret, reason):
+        call = update_secret(core, secret, reason)
+        updates.put((secret, call))
+        return call
+
+    monkeypatch.setattr(ConnectionCore, "update_secret", record_update)
+    file = tmp_path / "password"
+    file.write_text("guest\n")
+    with blocking.broker() as broker:
+        url = broker.url.replace(":guest@", ":unused@")
+        with connect(f"{url}?password_file={file}") as connection:
+            (tmp_path / "next").write_text("new\n")
+            (tmp_path / "next").replace(file)
+            secret, call = updates.get(timeout=60)
+            connection._wait(call, 60)
+            assert ("new", 0) == (secret, connection.recoveries)

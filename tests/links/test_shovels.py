@@ -195,6 +195,7 @@ async def test_a_shovel_cannot_reach_a_virtual_host_that_its_author_cannot() -> 
         ({"dest-protocol": "amqp10"}, "AMQP 1.0"),
         ({"dest-uri": "ann:hush@host"}, "must begin with amqp://"),
         ({"dest-uri": "amqp://ann:hush@a..b"}, "host name is malformed"),
+        ({"dest-uri": "amqp://b?password_file=token"}, "cannot use password_file"),
         ({"dest-uri": "amqp://ann:hush"}, "dest-uri is invalid"),
         ({"dest-uri": "amqp://ann:12/hush@host"}, "dest-uri is invalid"),
         ({"dest-uri": "amqp://ann:hush#1@host"}, "dest-uri is invalid"),

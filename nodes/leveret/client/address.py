@@ -74,6 +74,8 @@ class ConnectionTarget:
     may_leak_password: bool = False
     """Whether the parsed host may really be part of an unescaped password. If so, error messages
     must not show the host."""
+    password_file: str = ""
+    """The path of a file whose contents replace the password in `login`."""
 
 
 def split_url(url: str) -> SplitResult:
@@ -175,6 +177,7 @@ def _parse_single_url(url: str, tls: ssl.SSLContext | None, name: str) -> Connec
         server_hostname=parameters.server_name,
         connect_timeout_s=parameters.connect_timeout_s,
         may_leak_password="@" in parts.path,
+        password_file=parameters.password_file,
     )
 
 

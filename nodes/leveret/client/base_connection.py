@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
-from .address import Address
+from .address import Address, ConnectionTarget
 from .core import stream_keys
 from .core.connection import ConnectionCore, State
 from .errors import ConnectionLost
+from .password_file import PasswordFile
 from .reconnect import ReconnectPolicy
 from .results import Guarantee, connection_statistics
 
@@ -38,6 +40,20 @@ class BaseConnection:
         self._reconnect_policy = reconnect_policy
         self._address: Address | None = None
         self._failed_over_at_s = float("-inf")
+
+    def _set_target(self, target: ConnectionTarget) -> None:
+        self._target, self._login = target, target.login
+        self._password_file = PasswordFile(target.password_file) if target.password_file else None
+        if self._password_file is not None:
+            self._login = replace(self._login, password=self._password_file.password)
+
+    def _follow_password_file(self) -> None:
+        """If the file has a new password, use it now and for later logins."""
+        # A handshake has sent the old password already, so the change must wait for its end.
+        file, core = self._password_file, self._core
+        if file is not None and core.state in {State.DOWN, State.READY} and file.has_changed():
+            self._login = replace(self._login, password=file.password)
+            core.update_secret(file.password, "the password file has changed")
 
     @property
     def is_connected(self) -> bool:

@@ -27,6 +27,7 @@ from .core.outcome import Outcome
 from .errors import ClientError, ConnectionClosed, ConnectionLost, Misuse
 from .loops import BackgroundTask, CancelScope, current_loop
 from .message import Message
+from .password_file import POLL_INTERVAL_S
 from .reconnect import ReconnectPolicy, log, log_connection_lost
 from .results import ConnectionStatistics, connection_statistics
 from .sockets import Stream
@@ -106,8 +107,7 @@ class Connection(ConnectionIO):
             Message, is_robust=is_robust, publisher=secrets.token_hex(12), wake=self._wake_writer
         )
         super().__init__(core, ReconnectPolicy(target, rng, give_up_after_s=give_up_after_s))
-        self._target = target
-        self._login = target.login
+        self._set_target(target)
         self._dial = dial
         self._background: BackgroundTask | None = None
         self._has_sent = False
@@ -304,6 +304,7 @@ class Connection(ConnectionIO):
         self._address = address
         self._stream, self._unsent = stream, b""
         try:
+            self._follow_password_file()
             core.start_handshake(self._login)
             error = await self._run_session(stream, deadline, timeout_s)
         finally:
@@ -325,6 +326,8 @@ class Connection(ConnectionIO):
 
             nursery.start_soon(self._write_loop, stream, stop)
             nursery.start_soon(self._heartbeat_loop, stop)
+            if self._password_file is not None:
+                nursery.start_soon(self._password_file_loop)
             with handshake:
                 await self._read_loop(stream, stop, handshake)
             if handshake.cancelled_caught and self._core.is_cut_off:
@@ -391,6 +394,11 @@ class Connection(ConnectionIO):
             # failure better than the socket error does.
             await self._loop.sleep(FINAL_READ_TIMEOUT_S)
             stop(ConnectionLost(describe_transport_error(error)))
+
+    async def _password_file_loop(self) -> None:
+        while True:
+            await self._loop.sleep(POLL_INTERVAL_S)
+            self._follow_password_file()
 
     async def _heartbeat_loop(self, stop: Callable[[ClientError], None]) -> None:
         """Send heartbeats while idle, and stop the session if the broker stays silent."""

@@ -26,6 +26,7 @@ _KNOWN_PARAMETERS: Final = (
     "certfile",
     "keyfile",
     "password",
+    "password_file",
     "verify",
     "server_name_indication",
     "name",
@@ -114,6 +115,7 @@ class UrlParameters:
         if 0 < self.frame_max < FRAME_MIN:
             raise InvalidUrl(f"frame_max must be 0 (no limit) or at least {FRAME_MIN}")
         self.name = self._values.get("name", "")
+        self.password_file = self._values.get("password_file", "")
         self.server_name = self._values.get("server_name_indication")
         """The name to expect in the broker's certificate, if it differs from the host."""
         if self.server_name == "disable":

@@ -44,6 +44,8 @@ def parse_uri(
                 "write it as amqp://user:password@host:port/vhost?name=value"
             ) from None
         raise
+    if target.password_file:  # It would send any file of the node to another broker.
+        raise InvalidUrl("a link cannot use password_file; write the password into the URI")
     if target.may_leak_password:
         raise InvalidUrl("write each @ after the host as %40, and each / in a password as %2F")
     try:

@@ -27,6 +27,7 @@ from leveret.client.base_connection import CLOSE_TIMEOUT_S, SILENT_HALF_INTERVAL
 from leveret.client.core.connection import ConnectionCore, State, closed_by_program_error
 from leveret.client.core.outcome import Outcome
 from leveret.client.errors import ClientError, ConnectionLost, TimedOut
+from leveret.client.password_file import POLL_INTERVAL_S
 from leveret.client.reconnect import ReconnectPolicy, log_connection_lost
 from leveret.client.results import ConnectionStatistics, connection_statistics
 from leveret.client.transport_errors import describe_transport_error
@@ -100,8 +101,7 @@ class Connection(ConnectionIO):
         )
         attempts = ReconnectPolicy(target, rng, give_up_after_s=give_up_after_s)
         super().__init__(core, attempts, timeout_s)
-        self._target = target
-        self._login = target.login
+        self._set_target(target)
         _connections.add(self)
 
     def _open(self) -> None:
@@ -252,6 +252,7 @@ class Connection(ConnectionIO):
             self._transport = transport
             self._send_error = None
             self._address = address
+            self._follow_password_file()
             core.start_handshake(self._login)
             self._flush()
         error: ClientError
@@ -278,12 +279,13 @@ class Connection(ConnectionIO):
         core = self._core
         silent_half_intervals = 0
         heartbeat_at = flush_at = float("inf")
+        poll_at = float("inf") if self._password_file is None else 0.0
         has_received = False
         while True:
             now = time.monotonic()
             if self._is_flush_scheduled and flush_at == float("inf"):
                 flush_at = now + FLUSH_DELAY_S
-            next_at = min(heartbeat_at, deadline, flush_at)
+            next_at = min(heartbeat_at, deadline, flush_at, poll_at)
             transport.wait(max(min(next_at, now + 60) - now, 0))
             data = None
             if not core.is_buffer_full:
@@ -318,6 +320,10 @@ class Connection(ConnectionIO):
                     return self._fail_over(now)
                 if now >= deadline:
                     return core.handshake_timeout_error(self._target.connect_timeout_s)
+                if now >= poll_at:
+                    poll_at = now + POLL_INTERVAL_S
+                    self._follow_password_file()
+                    self._flush()
                 if now >= heartbeat_at:
                     heartbeat_at = now + core.heartbeat_s / 2
                     if not self._has_sent:
