@@ -13,6 +13,7 @@ import trio
 from selenium.webdriver.support.ui import Select
 
 from leveret.client import ClientError, Properties, connect
+from leveret.management.http.sessions import Authenticator, session_ended
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import Operation
 from leveret.management.operations.table import OperationError
@@ -598,3 +599,32 @@ async def test_the_total_of_failures_leads_to_the_failed_tasks(driver) -> None:
         await store(channel, TaskMeta("1", "FAILURE", FOX), "flee", 3.0)
         await store(channel, TaskMeta("2", "SUCCESS"), "eat", 0.5)
         await here.does(follow)
+
+
+async def test_a_user_who_may_not_monitor_sees_the_charts(driver) -> None:
+    def steps(visitor: Visitor) -> None:
+        visitor.log_in()
+        visitor.see("a user needs the tag monitoring")
+        visitor.see("Messages in queues")
+
+    async with visited(driver, **{"node.default_user_tags": "management"}) as here:
+        await here.does(steps)
+
+
+async def test_the_page_resumes_a_session_whose_token_has_expired(driver, monkeypatch) -> None:
+    get_session, has_expired, resumed = Authenticator.get_session, False, trio.Event()
+
+    async def get_session_or_renew(self, request):
+        if has_expired and not resumed.is_set():
+            if request.url.path != "/api/login":
+                raise session_ended()
+            resumed.set()
+        return await get_session(self, request)
+
+    monkeypatch.setattr(Authenticator, "get_session", get_session_or_renew)
+    async with visited(driver) as here:
+        await here.does(lambda visitor: (visitor.log_in(), visitor.see("There are no queues yet.")))
+        has_expired = True
+        with trio.fail_after(60):
+            await resumed.wait()
+        await here.does(lambda visitor: (visitor.go("/users"), visitor.see("administrator")))

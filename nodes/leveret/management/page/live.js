@@ -1,6 +1,6 @@
 // Live updates from the API, and the sample histories for charts.
 
-import { ApiError } from "./api.js";
+import { ApiError, fetchSession } from "./api.js";
 import { useEffect, useState } from "./html.js";
 import { parseJson } from "./values.js";
 
@@ -29,6 +29,7 @@ function watch(paths, onUpdate) {
   let hasPendingUpdate = false;
   let source = null;
   let timer = 0;
+  let hasEnded = false;
 
   function notify() {
     hasPendingUpdate = areUpdatesPaused();
@@ -44,7 +45,7 @@ function watch(paths, onUpdate) {
       const body = changes.reduce((old, [keyPath, value]) => applyChange(old, keyPath, value), previous);
       if (status === 401 && body.error === "not_authorized") {
         close();
-        dispatchEvent(new Event("leveret-logout"));
+        resumeSession();
         return;
       }
       const lastData = responses[path]?.data;
@@ -58,6 +59,13 @@ function watch(paths, onUpdate) {
       close();
       timer = setTimeout(open, RECONNECT_DELAY_MS);
     };
+  }
+
+  // Perhaps only the token has expired, because the computer was asleep or the node was down.
+  function resumeSession() {
+    timer = setTimeout(open, RECONNECT_DELAY_MS);
+    const logOutWithout = (session) => !session && !hasEnded && dispatchEvent(new Event("leveret-logout"));
+    fetchSession().then(logOutWithout, () => {}); // If the node doesn't answer, the stream tries again.
   }
 
   // Keep the charts moving even when no value changes.
@@ -88,6 +96,7 @@ function watch(paths, onUpdate) {
   document.addEventListener("visibilitychange", connectIfVisible);
   connectIfVisible();
   return () => {
+    hasEnded = true;
     close();
     clearInterval(ticker);
     for (const name of events) document.removeEventListener(name, catchUp);

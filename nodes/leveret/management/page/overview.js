@@ -86,15 +86,17 @@ function ChartsWithHistory(props) {
 }
 
 function Charts({ overview: { message_stats: stats, queue_totals: totals } }) {
-  const rates = recordSample("rates", [
-    stats.publish_details.rate,
-    stats.deliver_get_details.rate,
-    stats.ack_details.rate,
-  ]);
+  // Only users with the tag monitoring get the rate of publishes.
+  const lines = [
+    ["published", "--first", stats.publish_details],
+    ["delivered", "--second", stats.deliver_get_details],
+    ["acknowledged", "--third", stats.ack_details],
+  ].filter(([, , details]) => details);
+  const rates = recordSample(stats.publish_details ? "rates" : "delivery rates", lines.map(([, , details]) => details.rate));
   const backlog = recordSample("backlog", [totals.messages_ready, totals.messages_unacknowledged]);
   return html`<div class="charts">
     <${Chart} title="Messages per second" history=${rates} format=${formatRate}
-      series=${[["published", "--first"], ["delivered", "--second"], ["acknowledged", "--third"]]} />
+      series=${lines.map(([label, colour]) => [label, colour])} />
     <${Chart} title="Messages in queues" history=${backlog} format=${formatNumber}
       series=${[["ready", "--first"], ["unacknowledged", "--second"]]} />
   </div>`;
