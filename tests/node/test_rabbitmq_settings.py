@@ -63,7 +63,6 @@ def test_a_setting_is_converted(container, text, name, expected):
         ("{tcp_listeners, [{{127,0,0,1}, 5673}]}", "amqp.listen", "127.0.0.1:5673"),
         ('{loopback_users, [<<"guest">>, <<"ada">>]}', "node.loopback_users", "guest, ada"),
         ("{loopback_users, []}", "node.loopback_users", ""),
-        ("{auth_backends, [rabbit_auth_backend_ldap]}", "node.loopback_users", "guest"),
         ("{disk_free_limit, {mem_relative, 1.5}}", "storage.disk_free_limit_relative", "1.5"),
         ('{disk_free_limit, "1GB"}', "storage.disk_free_limit_bytes", "1GB"),
         ("{ssl_options, [{verify, verify_peer}]}", "amqp.tls_verify", "optional"),

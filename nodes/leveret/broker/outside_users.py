@@ -7,6 +7,7 @@ doesn't use it can refuse too much, but never allow too much.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol, TypeVar
@@ -17,6 +18,10 @@ T = TypeVar("T")
 
 HELD_ANSWERS_MAX: Final = 1024
 """The maximum number of answers that one login holds. All are dropped when there are more."""
+HELD_GRANT_LIFETIME_S: Final = 60.0
+"""How long a publish may take to collect all the answers that it needs."""
+REFUSAL_LIFETIME_S: Final = 1.0
+"""Refusals are cached only briefly, so that a new password or permission works at once."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -93,6 +98,11 @@ class ChainLink(NamedTuple):
     authorizer: AuthBackend | None
 
 
+class _HeldAnswer(NamedTuple):
+    is_allowed: bool
+    until_s: float
+
+
 class OutsideUser:
     """One login of a user whom a back end has authenticated or authorized.
 
@@ -118,7 +128,7 @@ class OutsideUser:
         self.attempt = attempt
         self.renewed = trio.Event()
         """Set, and then replaced, whenever the login gets a new credential."""
-        self._held_answers: dict[Question, bool] = {}
+        self._held_answers: dict[Question, _HeldAnswer] = {}
         self._unanswered: dict[Question, None] | None = None
         """The questions that the check in `settle` has asked in vain."""
         self._running_fetches = 0
@@ -139,15 +149,16 @@ class OutsideUser:
     def known_answer(self, question: Question) -> bool | None:
         """Return whether the user has a permission, or None if the back end must be asked."""
         assert self.rules is not None, "otherwise the catalog answers"
-        answer = self._held_answers.get(question)
-        if answer is None:
-            answer = self.rules.known_answer(question)
+        held = self._held_answers.get(question)
+        if held is not None and held.until_s > trio.current_time():
+            return held.is_allowed
+        answer = self.rules.known_answer(question)
         if answer is None and self._unanswered is not None:
             self._unanswered[question] = None
         return answer
 
     async def fetch_answer(self, question: Question) -> None:
-        """Ask the back end, and hold its answer until `forget_answers`."""
+        """Ask the back end, and hold its answer for the request that needs it."""
         assert self.rules is not None, "otherwise the catalog answers"
         self._running_fetches += 1
         try:
@@ -156,7 +167,8 @@ class OutsideUser:
             self._running_fetches -= 1
         if len(self._held_answers) >= HELD_ANSWERS_MAX:
             self._held_answers.clear()
-        self._held_answers[question] = answer
+        lifetime_s = HELD_GRANT_LIFETIME_S if answer else REFUSAL_LIFETIME_S
+        self._held_answers[question] = _HeldAnswer(answer, trio.current_time() + lifetime_s)
 
     def forget_answers(self) -> None:
         """Drop the held answers, unless a publish is still collecting the ones that it needs."""
@@ -165,7 +177,7 @@ class OutsideUser:
 
     async def settle(self, check: Callable[[], T]) -> T:
         """Run `check` until it has had an answer to each of its questions."""
-        answers: dict[Question, bool] = {}
+        answers: dict[Question, _HeldAnswer] = {}
         while True:
             unanswered: dict[Question, None] = {}
             held, self._held_answers, self._unanswered = self._held_answers, answers, unanswered
@@ -180,7 +192,7 @@ class OutsideUser:
                 self._held_answers, self._unanswered = held, None
             assert self.rules is not None, "only a back end leaves questions unanswered"
             for question in unanswered:
-                answers[question] = await self.rules.ask(question)
+                answers[question] = _HeldAnswer(await self.rules.ask(question), math.inf)
 
 
 Subject = str | OutsideUser

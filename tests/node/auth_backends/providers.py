@@ -40,12 +40,13 @@ class Server:
         self.requests = []
         self.is_hanging = False
         self.dead_hosts = set()
+        self.hanging_hosts = set()
 
         async def open_stream(host, port, **_):
             if host in self.dead_hosts:
                 raise ConnectionRefusedError("connection refused")
             ours, theirs = trio.testing.memory_stream_pair()
-            if self.is_hanging:
+            if self.is_hanging or host in self.hanging_hosts:
                 self.requests.append("unanswered")
             else:
                 nursery.start_soon(self._serve_until_closed, ours)
@@ -168,7 +169,11 @@ class Directory(Server):
         base, wanted = request.base_object.lower(), getattr(request.filter, "value", None)
         for dn, attributes in self.entries.items():
             values = [one.encode() for one in attributes.get(request.filter.attribute, [])]
-            is_inside = dn.endswith(base) if request.scope else dn == base
+            is_inside = {
+                sansldap.SearchScope.BASE: dn == base,
+                sansldap.SearchScope.ONE_LEVEL: dn.partition(",")[2] == base,
+                sansldap.SearchScope.SUBTREE: dn.endswith(base),
+            }[request.scope]
             if is_inside and (wanted is None or wanted.lower() in values):
                 found = sansldap.PartialAttribute(request.filter.attribute, values or [b"top"])
                 server.search_result_entry(request.message_id, dn, [found])

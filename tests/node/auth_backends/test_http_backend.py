@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from leveret.broker.access import LoginRefused
+from leveret.broker.outside_users import Question
 from leveret.client import BrokerError, VirtualHostRefused
 from leveret.node.auth_backends import remote
 from leveret.protocols.amqp10.performatives import Accepted, Disposition, Flow, Transfer
@@ -159,3 +160,45 @@ async def test_the_cache_is_bounded(service, monkeypatch):
             await log_in(here, name, "secret")
 
     assert list("abca") == [fields["username"] for _, fields in service.requests]
+
+
+async def test_the_http_api_waits_for_the_service_before_it_publishes(service):
+    async with managed(**HTTP) as here:
+        api, path = here.api.as_user("ada", "secret"), "/api/exchanges/%2F/amq.topic/publish"
+        message = {"payload": "", "payload_encoding": "string", "routing_key": "k"}
+        statuses = [
+            (await api.call("POST", path, message | {"properties": {"headers": headers}})).status
+            for headers in ({}, {"CC": ["a", "b"]}, {"CC": ["no"]})
+        ]
+        assert [200, 200, 401] == statuses
+        assert {"status": "ok"} == await api.get("/api/aliveness-test/%2F")
+
+
+async def test_the_service_is_asked_about_rabbitmqs_names_of_mqtt_queues(service):
+    async with managed(**HTTP) as here:
+        client, _ = await mqtt.join(here.cluster, 1, "c", level=5, user="ada", password=b"secret")
+        assert [0] == await client.subscribe(SubscriptionRequest("a"))
+
+    names = {one["name"] for _, one in service.requests if one.get("resource") == "queue"}
+    assert {"mqtt-subscription-cqos0"} == names
+
+
+async def test_a_connection_soon_forgets_a_refusal(service):
+    async with managed(**HTTP) as here:
+        client, _ = await mqtt.join(here.cluster, 1, "c", level=5, user="ada", password=b"secret")
+        for service.forced, code in (((503, ""), 0x87), (None, 0x10)):
+            await client.say(Publish("a", b"x", qos=1, packet_id=1))
+            await client.hear_all(PubAck(1, code))
+            await trio.sleep(2)
+
+
+async def test_a_login_that_is_always_asking_forgets_its_old_answers(service):
+    async with managed(**HTTP) as here, trio.open_nursery() as fetches:
+        user, old = await log_in(here, "ada", "secret"), Question("exchange", "/", "x", "write")
+        await user.fetch_answer(old)
+        await trio.sleep(100)
+        service.is_hanging = True
+        fetches.start_soon(user.fetch_answer, old._replace(name="y"))
+        await trio.sleep(1)
+        user.forget_answers()
+        assert user.known_answer(old) is None

@@ -20,13 +20,20 @@ BY_SEARCH = {
     "ldap.bind_dn": "cn=service",
     "ldap.bind_password": "hush",
 }
+BY_ANONYMOUS_SEARCH = {
+    "ldap.user_attribute": "uid",
+    "ldap.user_base": "ou=people",
+    "ldap.search_anonymously": "true",
+}
 GROUPS = {
     "ldap.group_scopes": {"cn=shop,ou=groups": "tag:shop", "CN=Staff, ou=groups": "tag:staff"},
     "ldap.user_scopes": "read:%2F/{username}",
 }
 
 
-@pytest.mark.parametrize("finding", [BY_PATTERN, BY_SEARCH], ids=["pattern", "search"])
+@pytest.mark.parametrize(
+    "finding", [BY_PATTERN, BY_SEARCH, BY_ANONYMOUS_SEARCH], ids=["pattern", "search", "anonymous"]
+)
 async def test_only_the_right_name_and_password_log_in(directory, finding):
     directory.dead_hosts = {"first"}
     async with managed(**LDAP, **finding, **GROUPS) as here:
@@ -47,7 +54,8 @@ async def test_only_the_right_name_and_password_log_in(directory, finding):
                 await log_in(here, name, password)
 
     binds = [one for one in directory.requests if isinstance(one, sansldap.BindRequest)]
-    assert all(one.authentication.password and one.name.count(",") <= 1 for one in binds)
+    assert all(one.authentication.password or not one.name for one in binds)
+    assert all(one.name.count(",") <= 1 for one in binds)
 
 
 async def test_nested_groups_may_form_a_cycle(directory):
@@ -60,14 +68,13 @@ async def test_nested_groups_may_form_a_cycle(directory):
     assert [True, False] == answers
 
 
-async def test_a_server_that_hangs_is_tried_last(directory):
+async def test_a_server_that_hangs_refuses_nobody_and_is_tried_last(directory):
+    directory.hanging_hosts = {"first"}
     async with managed(**LDAP, **BY_PATTERN) as here:
-        directory.is_hanging = True
-        with pytest.raises(LoginRefused, match="did not answer"):
-            await log_in(here, "ada", "secret")
-        backend = here.parts[1].access.chain[0].authenticator
+        for name in ("ada", "bob"):
+            await log_in(here, name, "secret")
 
-    assert ["ldap://second", "ldap://first"] == backend._servers
+    assert 1 == directory.requests.count("unanswered")
 
 
 async def test_rabbitmqs_queries_decide(directory):
@@ -103,8 +110,25 @@ async def test_a_session_on_the_page_ends_when_the_password_changes(directory):
         api.headers["cookie"] = answer.headers["set-cookie"].split(";")[0]
         for _ in range(20):
             assert "ada" == (await api.get("/api/whoami"))["name"]
-        assert 1 == len(directory.requests)
+        assert 1 == sum(isinstance(one, sansldap.BindRequest) for one in directory.requests)
 
         directory.entries["uid=ada,ou=people"]["userPassword"] = ["new"]
         await trio.sleep(16)
         assert 401 == (await api.call("GET", "/api/whoami")).status
+
+
+@pytest.mark.parametrize(
+    ("query", "is_allowed"),
+    [
+        ("{'or', [{for, []}, {constant, true}]}", True),
+        ("{'not', {'or', [{for, []}, {constant, false}]}}", False),
+        ('{in_group_nested, "cn=staff,ou=groups", "member", single_level}', True),
+        ('{in_group_nested, "cn=deep,ou=old,ou=groups", "member", single_level}', False),
+        ('{in_group_nested, "cn=deep,ou=old,ou=groups", "member", subtree}', True),
+    ],
+)
+async def test_a_query_means_what_it_does_in_rabbitmq(directory, query, is_allowed):
+    directory.entries["cn=deep,ou=old,ou=groups"] = {"member": ["uid=ada,ou=people"]}
+    settings = {"ldap.tag_queries": f"[{{a, {query}}}]", "ldap.nested_groups_base": "ou=groups"}
+    async with managed(**LDAP, **BY_PATTERN, **settings) as here:
+        assert is_allowed == bool((await log_in(here, "ada", "secret")).tags)

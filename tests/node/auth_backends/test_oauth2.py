@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from leveret.broker.access import LoginRefused
 from leveret.broker.outside_users import Question
-from leveret.client import AuthenticationRefused, BrokerError
+from leveret.client import AuthenticationRefused, BrokerError, InvalidUrl, connect
 from leveret.node.auth_rules.scopes import ScopeRules
 from leveret.protocols.amqp10.performatives import Close
 from leveret.protocols.stream import frames
@@ -304,3 +304,29 @@ async def test_the_page_logs_in_renews_and_logs_out_on_any_node(with_tokens, pro
         browser.cookies = copied
         assert 401 == (await browser.call(three, "GET", "/api/whoami")).status
         assert 401 == (await browser.call(two, "POST", "/api/login/oauth2/refresh", {})).status
+
+
+async def test_the_advice_for_an_outside_user_names_the_back_end(with_tokens, provider):
+    async with with_tokens() as here:
+        for scopes in ("", "tag:management"):
+            answer = await with_bearer(here, provider.token(scopes)).call("GET", "/api/queues/%2F")
+            assert "back end oauth2" in json.loads(answer.body)["remedy"]
+
+
+async def test_a_client_follows_its_token_file_without_reconnecting(
+    with_tokens, provider, tmp_path
+):
+    file = tmp_path / "token"
+    async with with_tokens() as here:
+        url = f"{here.cluster.url}?password_file={file}"
+        with pytest.raises(InvalidUrl, match="token cannot be read"):
+            connect(url)
+        file.write_text(f"\ufeff{provider.token(lifetime_s=10)}\n")
+        async with connect(url) as connection:
+            for _ in range(3):
+                file.write_text("")
+                await trio.sleep(3)
+                file.write_text(provider.token(lifetime_s=10))
+                await trio.sleep(3)
+            assert (0, True) == (connection.recoveries, connection.is_connected)
+            assert ["ada"] == [one["user"] for one in await here.api.get("/api/connections")]

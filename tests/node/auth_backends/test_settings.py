@@ -108,3 +108,55 @@ def test_a_missing_extra_is_named(tmp_path, monkeypatch):
     monkeypatch.setattr(auth_checks, "find_spec", lambda _: None)
     with pytest.raises(ConfigError, match=r"pip install '\.\[ldap\]'"):
         load_config(folder=tmp_path, environment={"LEVERET_AUTH_BACKENDS": "ldap"})
+
+
+def test_the_logins_of_advanced_config_are_converted_and_win(tmp_path):
+    conf = "auth_backends.1 = http\nauth_backends.9 = http\nauth_ldap.servers.7 = old"
+    advanced = """[
+      {rabbit, [{auth_backends, [rabbit_auth_backend_oauth2, rabbit_auth_backend_cache]}]},
+      {rabbitmq_auth_backend_cache, [{cached_backend, {ldap, rabbit_auth_backend_internal}}]},
+      {rabbitmq_auth_backend_ldap, [
+        {servers, ["a", "b"]}, {port, 636}, {use_ssl, true}, {dn_lookup_attribute, none},
+        {other_bind, {"cn=service", "hush"}}, {ssl_options, [{crl_check, true}]}]},
+      {rabbitmq_auth_backend_oauth2, [
+        {resource_server_id, <<"mq">>}, {extra_scopes_source, <<"roles">>},
+        {scope_aliases, #{<<"api://a.b">> => [<<"mq.read:*/*">>, <<"mq.tag:management">>]}},
+        {key_config, [{jwks_url, "https://id.example.com/keys"}, {algorithms, [<<"RS256">>]},
+                      {signing_keys, #{<<"inline">> => {map, #{<<"value">> => <<"hush">>}}}}]}]}
+    ]."""
+    config, notices = convert(tmp_path, conf, advanced)
+
+    assert ["oauth2", "ldap+internal"] == list(map(str, config.auth.backends))
+    ldap, oauth2 = config.ldap, config.oauth2
+    assert ("ldaps://a:636", "ldaps://b:636") == ldap.servers
+    assert ("cn=service", "hush", "") == (ldap.bind_dn, ldap.bind_password, ldap.user_attribute)
+    assert (("roles",), ("RS256",)) == (oauth2.scope_claims, oauth2.algorithms)
+    assert (("api://a.b", "mq.read:*/* mq.tag:management"),) == oauth2.scope_aliases
+    assert all(one in notices for one in ("ssl_options.crl_check", "signing_keys.inline"))
+    assert not any(one in notices for one in ("hush", "may use everything"))
+
+
+def test_an_anonymous_search_is_converted(tmp_path):
+    keys = ("servers.1 = a", "dn_lookup_bind = anon", "dn_lookup_attribute = uid")
+    conf = "".join(f"auth_ldap.{one}\n" for one in (*keys, "dn_lookup_base = dc=example"))
+    config, _ = convert(tmp_path, conf + "auth_backends.1 = ldap")
+
+    assert config.ldap.search_anonymously
+
+
+def test_only_a_providers_url_becomes_the_issuer(tmp_path):
+    conf = """auth_backends.1 = oauth2
+        auth_oauth2.resource_server_id = mq
+        auth_oauth2.jwks_url = https://id.example.com/keys
+        management.oauth_enabled = true
+        management.oauth_provider_url = https://example.com
+        management.oauth_metadata_url = https://example.com/metadata
+    """
+    oauth2 = convert(tmp_path, conf)[0].oauth2
+    assert ("https://example.com", "https://example.com/metadata") == (
+        oauth2.issuer,
+        oauth2.discovery_url,
+    )
+
+    with_portal = conf + "management.oauth_initiated_logon_type = idp_initiated"
+    assert "" == convert(tmp_path, with_portal)[0].oauth2.issuer

@@ -54,6 +54,12 @@ class ClientPermissions:
         self._vhost = session.vhost
         self.client_id: str | None = None
         """The client identifier, if it is an MQTT client."""
+        self._queue_aliases: dict[str, str] = {}
+
+    def set_queue_alias(self, name: str, alias: str) -> None:
+        """Ask the user's back end, if there is one, about `alias` instead of the queue `name`."""
+        if self._outside_user is not None and self._outside_user.rules is not None:
+            self._queue_aliases[name] = alias
 
     async def settle(self, check: Callable[[], T]) -> T:
         """Return the result of `check`, once the back end has answered its permission checks."""
@@ -94,6 +100,8 @@ class ClientPermissions:
         Raises:
             AmqpError: 403, its permissions do not allow it.
         """
+        if self._queue_aliases and kind == "queue":
+            name = self._queue_aliases.get(name, name)
         try:
             self._services.access.check_resource(self.subject, self._vhost, kind, name, right)
         except ResourceRefused as error:

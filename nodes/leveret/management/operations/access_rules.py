@@ -60,9 +60,18 @@ def check_tag(principal: Principal, tag: Tag) -> None:
         raise OperationError(
             "forbidden",
             _REFUSAL_TEXTS[tag],
-            remedy=f"an administrator can give the user the tag '{tag}' with this command: "
+            remedy=_outside_remedy(principal, f"the tag '{tag}'")
+            or f"an administrator can give the user the tag '{tag}' with this command: "
             f"leveret ctl set_user_tags NAME {tag}",
         )
+
+
+def _outside_remedy(principal: Principal, missing: str) -> str:
+    """Return the advice for a user whose permissions come from a back end, or else ""."""
+    user = principal.outside_user
+    if user is None or user.link.authorizer is None:
+        return ""
+    return f"the login back end {user.link.authorizer.name} must give the user {missing}"
 
 
 def is_own_name(context: NodeContext, principal: Principal, name: str | None) -> bool:
@@ -125,7 +134,8 @@ class VhostAccess(AccessRule):
             raise OperationError(
                 "forbidden",
                 "User not authorised to access virtual host",
-                remedy=f"an administrator can allow it: leveret ctl set_permissions -p {vhost} …",
+                remedy=_outside_remedy(principal, f"access to '{vhost}'")
+                or f"an administrator can allow it: leveret ctl set_permissions -p {vhost} …",
             )
 
     def filter_reply(self, context: NodeContext, principal: Principal, reply: object) -> object:

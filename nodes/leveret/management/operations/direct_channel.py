@@ -27,7 +27,7 @@ from leveret.broker.channels.operations import bindings, consumers, exchanges, q
 from leveret.broker.channels.transaction import AckOutcome
 from leveret.broker.clients.exclusive_queues import ExclusiveQueues
 from leveret.broker.clients.flow_control import FlowControl
-from leveret.broker.clients.permissions import ClientPermissions
+from leveret.broker.clients.permissions import ClientPermissions, PermissionPending
 from leveret.broker.clients.session import Session
 from leveret.broker.outside_users import Subject, name_of, settle
 from leveret.broker.publishing.batch import BatchReturned, PublishBatch
@@ -222,10 +222,14 @@ class DirectChannel(Actor[object]):
                 f"message size {len(body)} is larger than configured max size {size_max}"
             )
         publishing = self._channel.publish_handler
-        while not publishing.publish(
-            route, [encode_record(route, header, body)], mandatory=mandatory
-        ):
-            await exchanges.ensure_exchange_exists(self._channel, exchange)
+        records = [encode_record(route, header, body)]
+        while True:
+            try:
+                if publishing.publish(route, records, mandatory=mandatory):
+                    break
+                await exchanges.ensure_exchange_exists(self._channel, exchange)
+            except PermissionPending as pending:
+                await self.permissions.fetch_answer(pending.question)
         publishing.flush_batch()
         await publishing.wait_stored()
         return self._publish_outcome

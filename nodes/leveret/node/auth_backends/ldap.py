@@ -79,7 +79,7 @@ class LdapBackend(RemoteBackend):
             return connection
 
         credentials = None
-        if password is not None and not self._settings.bind_dn:
+        if password is not None and self._settings.searches_as_user:
             credentials = self._own_bind_name(name), password
         rules = _QueryRules(self, name, user_dn, credentials)
         scope = self._scope(get_connection, rules, {})
@@ -131,7 +131,7 @@ class LdapBackend(RemoteBackend):
         """Return the user's DN, and leave the connection bound for searches."""
         settings = self._settings
         user_dn = fill_pattern(settings.user_dn_pattern, name)
-        is_searched_first = bool(settings.user_attribute and settings.bind_dn)
+        is_searched_first = bool(settings.user_attribute) and not settings.searches_as_user
         if is_searched_first or password is None:
             await self._bind_for_searches(connection)
         if is_searched_first:
@@ -140,7 +140,7 @@ class LdapBackend(RemoteBackend):
             bind_name = user_dn if is_searched_first else self._own_bind_name(name)
             if not await connection.bind(bind_name, password):
                 raise _invalid_credentials(name)
-            if settings.bind_dn:
+            if not settings.searches_as_user:
                 await self._bind_for_searches(connection)
         if settings.user_attribute and not is_searched_first:
             user_dn = await self._find_user(connection, name)
@@ -149,10 +149,12 @@ class LdapBackend(RemoteBackend):
         return user_dn
 
     async def _bind_for_searches(self, connection: LdapConnection) -> None:
-        """Bind as the service account. Without one, the connection stays anonymous."""
+        """Bind as the service account. Without one, the connection is anonymous."""
         bind_dn = self._settings.bind_dn
         if bind_dn and not await connection.bind(bind_dn, self._bind_password):
             raise ProviderError("the server refuses ldap.bind_dn with ldap.bind_password")
+        if self._settings.search_anonymously and not await connection.bind("", ""):
+            raise ProviderError("the server refuses an anonymous bind; set ldap.bind_dn")
 
     async def _find_user(self, connection: LdapConnection, name: str) -> str:
         settings = self._settings

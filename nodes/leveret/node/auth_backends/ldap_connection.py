@@ -54,6 +54,8 @@ async def connect(
             try:
                 with trio.fail_after(timeout_s / len(urls)):
                     await connection.open(tls, start_tls=start_tls)
+                    if len(urls) > 1:
+                        await connection.probe()
             except (*_STREAM_ERRORS, ProviderError, trio.TooSlowError) as error:
                 problems.append(f"{url}: {error.__cause__ or str(error) or 'no answer in time'}")
                 continue
@@ -84,6 +86,14 @@ class LdapConnection:
             self._stream = secured = trio.SSLStream(self._stream, tls, server_hostname=host)
             await secured.do_handshake()
 
+    async def probe(self) -> None:
+        """Wait for any answer, because a frozen server still accepts connections."""
+        present = sansldap.FilterPresent("objectClass")
+        self._protocol.search_request(
+            "", SearchScope.BASE, filter=present, attributes=[_NO_ATTRIBUTES]
+        )
+        await self._exchange()
+
     async def close(self) -> None:
         if self._stream is not None:
             await trio.aclose_forcefully(self._stream)
@@ -97,18 +107,23 @@ class LdapConnection:
         self._check_success("a bind", result)
         return True
 
-    async def find(self, base: str, attribute: str, value: str) -> list[str]:
+    async def find(
+        self, base: str, attribute: str, value: str, *, is_one_level: bool = False
+    ) -> list[str]:
         """Return the names of the entries below `base` in which an attribute has a value."""
-        entries = await self._search(base, SearchScope.SUBTREE, _equals(attribute, value))
+        scope = SearchScope.ONE_LEVEL if is_one_level else SearchScope.SUBTREE
+        entries = await self._search(base, scope, _equals(attribute, value))
         return [one.object_name for one in entries]
 
-    async def nested_groups(self, base: str, attribute: str, member: str) -> set[str]:
+    async def nested_groups(
+        self, base: str, attribute: str, member: str, *, is_one_level: bool = False
+    ) -> set[str]:
         """Return the normalized DNs of the groups that contain `member`, also through others."""
         groups, members = set[str](), [member]
         while members:
             if len(groups) > NESTED_GROUPS_MAX:
                 raise ProviderError(f"a user is in more than {NESTED_GROUPS_MAX} groups")
-            for group in await self.find(base, attribute, members.pop()):
+            for group in await self.find(base, attribute, members.pop(), is_one_level=is_one_level):
                 if normalize_dn(group) not in groups:
                     groups.add(normalize_dn(group))
                     members.append(group)

@@ -14,7 +14,7 @@ from typing import Final, Generic, TypeVar
 import trio
 
 from leveret.broker.access import LoginRefused
-from leveret.broker.outside_users import Grant, LoginAttempt
+from leveret.broker.outside_users import REFUSAL_LIFETIME_S, Grant, LoginAttempt
 from leveret.broker.password_checks import FailedLogins, PriorityLimiter
 from leveret.node.configuration.auth_sections import AuthSection, ProviderSection
 
@@ -26,8 +26,6 @@ CONCURRENT_REQUESTS_MAX: Final = 16
 """The limit for logins, and separately the limit for permission checks."""
 CACHED_ANSWERS_MAX: Final = 10_000
 """The size of each cache. The oldest entry is evicted first."""
-REFUSAL_LIFETIME_S: Final = 1.0
-"""Refusals are cached only briefly, so that a new password or permission works at once."""
 FAILURES_UNTIL_DOWN: Final = 3
 WARNING_INTERVAL_S: Final = 10.0
 NAME_BYTES_MAX: Final = 1024

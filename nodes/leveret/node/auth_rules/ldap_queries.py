@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from leveret.broker.patterns import Pattern
 from leveret.node.auth_rules.erlang_terms import format_term, parse_term
 
 from .ldap_names import escape_dn_value, fill, normalize_dn
+
+_ONE_LEVEL: Final = ("single_level", "singlelevel", "one_level", "onelevel")
 
 
 class Directory(Protocol):
@@ -22,7 +24,9 @@ class Directory(Protocol):
 
     async def has_value(self, entry: str, attribute: str, value: str) -> bool: ...
 
-    async def nested_groups(self, base: str, attribute: str, member: str) -> set[str]: ...
+    async def nested_groups(
+        self, base: str, attribute: str, member: str, *, is_one_level: bool = False
+    ) -> set[str]: ...
 
 
 class Scope(NamedTuple):
@@ -95,6 +99,8 @@ def _compile(term: object) -> Query:
             return _in_nested_group(dn, "member")
         case ("in_group_nested", str(dn), str(attribute), *rest) if rest in ([], ["subtree"]):
             return _in_nested_group(dn, attribute)
+        case ("in_group_nested", str(dn), str(attribute), depth) if depth in _ONE_LEVEL:
+            return _in_nested_group(dn, attribute, is_one_level=True)
         case ("equals", left, right):
             return _compare(_compile_value(left), _compile_value(right), str.__eq__)
         case ("match", text, pattern):
@@ -130,9 +136,17 @@ def _all_or_any(queries: list[Query], *, wanted: bool) -> Query:
     """Return a query that answers `wanted` if one of `queries` does, and else the opposite."""
 
     async def run(scope: Scope) -> bool:
+        is_undecided = False
         for query in queries:
-            if await query(scope) == wanted:
-                return wanted
+            try:
+                if await query(scope) == wanted:
+                    return wanted
+            except Undecided:
+                if not wanted:
+                    raise
+                is_undecided = True  # As in RabbitMQ, a later part of an `or` may still allow it.
+        if is_undecided:
+            raise Undecided
         return not wanted
 
     return run
@@ -170,10 +184,12 @@ def _in_group(dn: str, attribute: str) -> Query:
     return run
 
 
-def _in_nested_group(dn: str, attribute: str) -> Query:
+def _in_nested_group(dn: str, attribute: str, *, is_one_level: bool = False) -> Query:
     async def run(scope: Scope) -> bool:
         connection, user_dn = await scope.connection(), scope.variables["user_dn"]
-        groups = await connection.nested_groups(scope.groups_base, attribute, user_dn)
+        groups = await connection.nested_groups(
+            scope.groups_base, attribute, user_dn, is_one_level=is_one_level
+        )
         return normalize_dn(scope.dn(dn)) in groups
 
     return run

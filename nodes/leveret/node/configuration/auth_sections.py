@@ -280,6 +280,9 @@ class LdapSection(ProviderSection):
     )
     bind_password: str = PASSWORD("", "This is the password of `bind_dn`.", secret=True)
     bind_password_file: Path | None = FILE(None, "This file holds the password of `bind_dn`.")
+    search_anonymously: bool = BOOLEAN(
+        False, "The node searches without an account, and not as the user who logs in."
+    )
     user_scopes: tuple[str, ...] = SCOPES(
         (), "Every user of the directory gets these scopes, such as `read:shop/*`."
     )
@@ -298,6 +301,11 @@ class LdapSection(ProviderSection):
     resource_access_query: str = TEXT("", "This query decides who may use a queue or an exchange.")
     topic_access_query: str = TEXT("", "This query decides who may use a topic's routing key.")
     tag_queries: str = TEXT("", "This list of `{Tag, Query}` gives users their tags.")
+
+    @property
+    def searches_as_user(self) -> bool:
+        """Whether searches run as the user who logs in."""
+        return not (self.bind_dn or self.search_anonymously)
 
     @property
     def has_queries(self) -> bool:

@@ -9,8 +9,6 @@ from typing import Final
 
 from .reasons import MqttError, ReasonCode
 
-"""The exchange to which all MQTT clients publish."""
-
 _SESSION_PREFIX: Final = "mqtt-subscription-"
 _SHARED_PREFIX: Final = "mqtt-subscription-share-"
 _RETAINED_PREFIX: Final = "mqtt-retained-"
@@ -31,6 +29,11 @@ def transient_queue_name(client_id: str, qos: str, connection_token: str) -> str
         queue's deletion.
     """
     return f"{_SESSION_PREFIX}{client_id}.{connection_token}{qos}"
+
+
+def rabbitmq_queue_name(client_id: str, qos: str) -> str:
+    """Return RabbitMQ's name for a transient queue, which login back ends expect."""
+    return f"{_SESSION_PREFIX}{client_id}{qos}"
 
 
 def shared_queue_name(group: str, binding_key: str) -> str:

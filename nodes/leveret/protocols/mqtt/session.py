@@ -38,7 +38,12 @@ from .deliveries import DeliveryState, PublishEncoder
 from .fields import Property
 from .messages import encode_content_header
 from .packets import Connect, Subscribe, SubscriptionRequest, Unsubscribe, Will
-from .queue_names import session_queue_name, shared_queue_name, transient_queue_name
+from .queue_names import (
+    rabbitmq_queue_name,
+    session_queue_name,
+    shared_queue_name,
+    transient_queue_name,
+)
 from .reasons import MqttError, ReasonCode, reason_code_for
 from .retained import ITEMS_PER_STEP, RetainedTopics, ensure_retained_queue
 from .subscriptions import Subscription, Subscriptions, subscription_from_binding
@@ -138,6 +143,11 @@ class MqttSession:
         window = packet.properties.get(Property.RECEIVE_MAXIMUM, RECEIVE_MAXIMUM)
         assert isinstance(window, int)
         channel.prefetch = min(window, RECEIVE_MAXIMUM)
+        for qos in (QOS0_TAG, QOS1_TAG):
+            channel.connection.permissions.set_queue_alias(
+                transient_queue_name(self.client_id, qos, self._connection_token),
+                rabbitmq_queue_name(self.client_id, qos),
+            )
         name = session_queue_name(self.client_id)
         # Check permissions before taking over another connection.
         await self._find_session_queue(name, packet)

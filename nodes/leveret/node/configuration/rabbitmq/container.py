@@ -76,11 +76,7 @@ def read_container_settings(environment: Mapping[str, str]) -> Conversion:
         del conversion.settings["node.anonymous_user"], conversion.settings["node.loopback_users"]
         return conversion
     # RabbitMQ's image has this setting in conf.d, where a mounted folder hides it.
-    if not (
-        folder.is_mount()
-        or (folder / "conf.d").is_mount()
-        or any(key.startswith("rabbit.auth_backends") for key in entries)
-    ) and (
+    if not (folder.is_mount() or (folder / "conf.d").is_mount()) and (
         entries.get("default_user", Entry(GUEST, "")).value == GUEST or _has_definitions(entries)
     ):
         entries.setdefault("loopback_users.guest", Entry("false", IMAGE_DEFAULT))

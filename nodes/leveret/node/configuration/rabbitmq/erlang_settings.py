@@ -12,8 +12,8 @@ from typing import Final
 
 from leveret.node.auth_rules.erlang_terms import Atom, format_term, parse_term
 
+from .erlang_logins import is_login_setting, rename_login_setting
 from .files import ENCRYPTED_PREFIX, Entry, RabbitmqFileError, read_text
-from .outside_logins import read_ldap_queries
 
 ARGUMENT: Final = re.compile(r"-(rabbit\w*)\s+(\w+)\s+('[^']*'|\S+)")
 """A setting among the server's arguments, such as `-rabbit heartbeat 30`."""
@@ -26,13 +26,13 @@ _RENAMED: Final = {
     "tcp_config": "tcp",
     "ssl_config": "ssl",
     "mem_relative": "relative",
-    # The back ends' own settings aren't translated, so this key must stay without effect, too.
-    "auth_backends": "rabbit.auth_backends",
 }
 _DEFAULT_UNITS: Final = {"vm_memory_high_watermark": "relative", "disk_free_limit": "absolute"}
 _REPLACED_AS_A_WHOLE: Final = re.compile(
     r"(\w+\.)?listeners\.\w+|loopback_users|auth_mechanisms|default_user_tags"
     r"|ssl_options\.(versions|ciphers)|vm_memory_high_watermark(?=\.)|disk_free_limit"
+    r"|auth_backends|auth_ldap\.servers|auth_cache\.cached_backend"
+    r"|auth_oauth2\.(algorithms|scope_aliases|preferred_username_claims)"
 )
 
 
@@ -49,13 +49,12 @@ def read_erlang_file(path: Path) -> dict[str, Entry]:
         applications = parse_term(text)
     except ValueError as error:
         raise RabbitmqFileError("the file is malformed", str(path), str(error)) from None
-    entries = read_ldap_queries(path)
+    entries = {}
     for application in applications if isinstance(applications, list) else [applications]:
         match application:
             case (Atom() as name, list(settings)):
                 for key, value in _flatten_application(name, settings):
-                    if not re.match(r"rabbitmq_auth_backend_ldap\.\w+_quer(y|ies)\b", key):
-                        entries[key] = Entry(value, str(path))
+                    entries[key] = Entry(value, str(path))
             case _:
                 advice = "write it like this: [{rabbit, [{heartbeat, 30}]}]."
                 raise RabbitmqFileError("the file is malformed", str(path), advice)
@@ -87,7 +86,15 @@ def overlay(entries: Mapping[str, Entry], newer: Mapping[str, Entry]) -> dict[st
 
 
 def _flatten_application(name: str, settings: list[object]) -> Iterator[tuple[str, str]]:
-    for key, value in _flatten("", settings):
+    others = []
+    for setting in settings:
+        match setting:
+            case (Atom() as setting_name, term) if is_login_setting(name, setting_name):
+                for key, renamed in rename_login_setting(name, setting_name, term):
+                    yield from _flatten(key, renamed)
+            case _:
+                others.append(setting)
+    for key, value in _flatten("", others):
         yield _PREFIXES.get(name, f"{name}.") + key, value
 
 

@@ -5,17 +5,14 @@ Keys that aren't taken here are reported as not enforced, like all others.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 from urllib.parse import urlencode
 
-from leveret.node.auth_rules.erlang_terms import format_term, parse_term
 from leveret.node.configuration.units import BOOLEAN, INTEGER
 
-from .files import Entry, RabbitmqFileError, read_text
+from .files import Entry, RabbitmqFileError
 
 _BACKENDS: Final = {"internal": "internal", "http": "http", "ldap": "ldap"} | dict.fromkeys(
     ("oauth2", "oauth"), "oauth2"
@@ -31,6 +28,12 @@ _OAUTH2: Final = {
     "additional_scopes_key": "scope_claims",
     "https.cacertfile": "tls_ca",
 }
+_PAGE_LOGIN: Final = {
+    "oauth_client_id": "client_id",
+    "oauth_client_secret": "client_secret",
+    "oauth_scopes": "client_scopes",
+    "oauth_metadata_url": "discovery_url",
+}
 _HTTP: Final = {f"{kind}_path": f"{kind}_url" for kind in ("user", "vhost", "resource", "topic")}
 _LDAP: Final = {
     "use_starttls": "start_tls",
@@ -41,7 +44,7 @@ _LDAP: Final = {
     "group_lookup_base": "nested_groups_base",
 }
 _TLS: Final = {"cacertfile": "tls_ca", "certfile": "tls_certificate", "keyfile": "tls_key"}
-_QUERIES: Final = {
+QUERY_KEYS: Final = {
     "vhost_access_query": "auth_ldap.queries.vhost_access",
     "resource_access_query": "auth_ldap.queries.resource_access",
     "topic_access_query": "auth_ldap.queries.topic_access",
@@ -50,31 +53,6 @@ _QUERIES: Final = {
 """The queries' names in `advanced.config` and in `ldap`, with their keys in `rabbitmq.conf`."""
 _ALL_PERMISSIONS: Final = ("configure:*/*", "write:*/*/*", "read:*/*/*")
 _TIMEOUT_MAX_S: Final = 300
-
-
-def read_ldap_queries(file: Path) -> dict[str, Entry]:
-    """Return the LDAP queries in an `advanced.config`, if it exists, as entries.
-
-    Raises:
-        RabbitmqFileError: the file has queries that can't be read.
-    """
-    text, origin = read_text(file) if file.is_file() else "", str(file)
-    plain = re.sub(r"(?m)^\s*%.*", "", text)
-    if not any(name in plain for name in _QUERIES):
-        return {}
-    entries = {}
-    try:
-        applications = parse_term(text)
-    except ValueError as error:
-        raise RabbitmqFileError("the LDAP queries", origin, str(error)) from None
-    for application in applications if isinstance(applications, list) else ():
-        match application:
-            case ("rabbitmq_auth_backend_ldap", list(settings)):
-                for setting in settings:
-                    match setting:
-                        case (str(name), query) if name in _QUERIES:
-                            entries[_QUERIES[name]] = Entry(format_term(query), origin)
-    return entries
 
 
 @dataclass(frozen=True)
@@ -101,6 +79,8 @@ class LoginConverter:
                 convert()
             elif self.take_all(f"auth_{backend}"):
                 self.notify(f"auth_{backend}", "has no effect, because auth_backends omits it")
+        if any(pair.endswith("ldap") for pair in chain):
+            self._convert_ldap_permissions()
         if self._flag("management.disable_basic_auth"):
             self.set("management.password_login", False, "management.disable_basic_auth")
         return chain
@@ -200,6 +180,7 @@ class LoginConverter:
         self._copy(prefix, "oauth2", _OAUTH2)
         self._convert_tls_check("oauth2", f"{prefix}.https.peer_verification")
         self._convert_tls_check("oauth2", f"{prefix}.https.verify")
+        self.take(f"{prefix}.https.hostname_verification")  # Leveret always checks the host name.
         key = f"{prefix}.scope_prefix"
         if key in self.entries:
             self.set("oauth2.scope_prefix", self.take(key).strip("'"), key)
@@ -230,12 +211,13 @@ class LoginConverter:
     def _convert_page_login(self, *, has_issuer: bool) -> None:
         if not has_issuer:
             key = "management.oauth_provider_url"
-            if key not in self.entries:
+            logon_type = self.entries.get("management.oauth_initiated_logon_type", Entry("", ""))
+            # If a portal starts the logins, the URL is the portal's and not the issuer's.
+            if key not in self.entries or logon_type.value == "idp_initiated":
                 self.notify("management.oauth_enabled", "has no effect without oauth2.issuer")
                 return
             self.set("oauth2.issuer", self.take(key), key)
-        names = {f"oauth_{name}": name for name in ("client_id", "client_secret")}
-        self._copy("management", "oauth2", names | {"oauth_scopes": "client_scopes"})
+        self._copy("management", "oauth2", _PAGE_LOGIN)
         self._set_pairs(
             "oauth2.client_parameters", "management.oauth_authorization_endpoint_params"
         )
@@ -264,13 +246,21 @@ class LoginConverter:
             if f"{prefix}.user_dn" in self.entries:
                 self._copy(prefix, "ldap", {"user_dn": "bind_dn", "password": "bind_password"})
                 break
+        else:
+            # RabbitMQ uses the first key if it searches the user's DN.
+            is_searched = self.take("auth_ldap.dn_lookup_attribute")
+            key = "auth_ldap.dn_lookup_bind" if is_searched else "auth_ldap.other_bind"
+            if key in self.entries and self.entries[key].value == "anon":
+                self.set("ldap.search_anonymously", bool(self.take(key)), key)
         for key in ("auth_ldap.dn_lookup_bind", "auth_ldap.other_bind"):
             if key in self.entries and self.entries[key].value == "as_user":
                 self.take(key)
-        queries = {name: key for name, key in _QUERIES.items() if key in self.entries}
-        for name, key in queries.items():
-            self.set(f"ldap.{name}", self.take(key), key)
-        if not queries:
+        for name, key in QUERY_KEYS.items():
+            if key in self.entries:
+                self.set(f"ldap.{name}", self.take(key), key)
+
+    def _convert_ldap_permissions(self) -> None:
+        if self.entries.keys().isdisjoint(QUERY_KEYS.values()):
             self.set("ldap.user_scopes", list(_ALL_PERMISSIONS), "auth_ldap")
             self.notify(
                 "auth_ldap",
