@@ -28,9 +28,9 @@ def test_the_page_gets_table_and_plot_and_keeps_its_other_sections(tmp_path: Pat
     page = tmp_path / "figures.md"
     page.write_text("# Figures\n\n## Messages a second\n\nold\n\n## Memory\n\nkept\n\n## Disk\n")
 
-    save(page, ROWS, seconds=6)
+    save(page, ROWS, seconds=6, sync_ms=0.25)
     once = page.read_text()
-    save(page, ROWS, seconds=6)
+    save(page, ROWS, seconds=6, sync_ms=0.25)
 
     assert once == page.read_text()
     assert "old" not in once

@@ -26,6 +26,7 @@ import argparse
 import os
 import select
 import signal
+import statistics
 import sys
 import tempfile
 import time
@@ -86,6 +87,18 @@ def declare_many(urls: list[str], count: int, pids: list[int]) -> str:
         client.socket.close()
     rate, cpu_ms = count / took, cpu / count * 1e3
     return f"{count} queues in {took:.1f} s: {rate:.0f} a second, {cpu_ms:.1f} ms of CPU each"
+
+
+def measure_sync_ms() -> float:
+    """Return the median time to write and sync a block. It limits the loads with a window of 1."""
+    durations_s = []
+    with tempfile.TemporaryFile() as file:
+        for _ in range(200):
+            started_s = time.monotonic()
+            os.pwrite(file.fileno(), bytes(4096), 0)
+            os.fdatasync(file.fileno())
+            durations_s.append(time.monotonic() - started_s)
+    return statistics.median(durations_s) * 1e3
 
 
 def processes_of(cluster: ProcessCluster) -> list[int]:
@@ -214,10 +227,12 @@ def main() -> None:
         rows = [Row(load, {"broker": run(load, quorum=load.uses_quorum_queues)}) for load in loads]
         print(table_of(rows))
     else:
+        sync_ms = measure_sync_ms()
+        print(f"the disk takes {sync_ms:.2f} ms for a sync", flush=True)
         rows = compare(loads, options)
         print(table_of(rows))
         if options.save and len(loads) == len(LOADS) and not options.broker:
-            save(options.save, rows, seconds=options.seconds)
+            save(options.save, rows, seconds=options.seconds, sync_ms=sync_ms)
             print(f"saved in {options.save}")
 
 

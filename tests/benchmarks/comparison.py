@@ -195,7 +195,7 @@ def plot_of(rows: Sequence[Row]) -> str:
     return picture.to_svg(height)
 
 
-def save(page: Path, rows: Sequence[Row], *, seconds: float) -> None:
+def save(page: Path, rows: Sequence[Row], *, seconds: float, sync_ms: float) -> None:
     """Put table and plot in the place of the page's section, and leave its other ones."""
     processor = re.search(r"^model name\s*: (.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     machine = "unknown processor" if processor is None else processor[1].strip()
@@ -203,7 +203,8 @@ def save(page: Path, rows: Sequence[Row], *, seconds: float) -> None:
     against = f" against {RABBITMQ} {other.version}" if other and other.version else ""
     about = (
         f"Measured with `make bench`{against}, on an {machine} with "
-        f"{os.cpu_count()} cores. Both brokers were running during the whole measurement. Each "
+        f"{os.cpu_count()} cores, whose disk takes {sync_ms:.2f} ms for a sync. "
+        "Both brokers were running during the whole measurement. Each "
         f"load ran for {seconds:g} s on each broker, first on Leveret and then on RabbitMQ.\n"
         "The client is one thread, written in C. Unless a load says otherwise, it has one queue, "
         "one publisher, and one consumer with a prefetch of 200. Messages are persistent, have "
