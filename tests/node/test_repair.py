@@ -207,13 +207,14 @@ async def after_a_truncated_and_a_lagging_node_met(world: SimulatedCluster) -> l
 
 
 def test_a_node_that_lost_its_end_votes_only_after_it_has_asked_all_others() -> None:
-    assert [*range(COUNT + 5)] == run_simulated_cluster(
-        1, after_a_truncated_and_a_lagging_node_met
-    )[0]
+    def consumed(seed: int) -> list[int]:
+        return run_simulated_cluster(seed, after_a_truncated_and_a_lagging_node_met)[0]
 
     for mistake in ("incomplete-journal-votes", "lost-end-not-copied"):
+        # A mistake loses messages only if the lagging node wins the election.
         with mutated(mistake):
-            assert ALL == run_simulated_cluster(1, after_a_truncated_and_a_lagging_node_met)[0]
+            losing_seed = next(seed for seed in range(1, 20) if consumed(seed) == ALL)
+        assert consumed(losing_seed) == [*range(COUNT + 5)]
 
 
 async def after_the_only_whole_copy_was_away(world: SimulatedCluster) -> list[int]:
