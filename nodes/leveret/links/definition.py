@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal, TypeVar, get_args
 
 import msgspec
 
@@ -17,7 +17,7 @@ from leveret.client.errors import InvalidUrl
 from . import SHOVEL, UPSTREAM, UPSTREAM_SET
 from .uris import local_vhost, masked_uri
 
-T = TypeVar("T")
+T = TypeVar("T", bound="LinkDefinition")
 
 ALL_UPSTREAMS: Final = "all"
 """The name of the upstream set that contains every upstream of its virtual host."""
@@ -30,7 +30,6 @@ _OLD_SHOVEL_KEYS: Final = {
     "publish-properties": "dest-publish-properties",
 }
 
-Name = Annotated[str, msgspec.Meta(max_length=SHORTSTR_MAX)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**53)]
 Prefetch = Annotated[int, msgspec.Meta(ge=0, le=65_535)]
 Uris = str | Annotated[list[str], msgspec.Meta(min_length=1, max_length=64)]
@@ -38,6 +37,10 @@ Uris = str | Annotated[list[str], msgspec.Meta(min_length=1, max_length=64)]
 
 class DefinitionError(ValueError):
     """A shovel or an upstream is invalid. The message says why, and contains no password."""
+
+
+class UnsupportedProtocol(DefinitionError):
+    """A shovel uses AMQP 1.0."""
 
 
 class LinkDefinition(
@@ -57,19 +60,19 @@ class ShovelDefinition(LinkDefinition, frozen=True, kw_only=True):
     dest_uri: Uris
     src_protocol: Literal["amqp091", "local"] = "amqp091"
     dest_protocol: Literal["amqp091", "local"] = "amqp091"
-    src_queue: Name | None = None
+    src_queue: str | None = None
     src_queue_args: dict[str, Any] = {}
-    src_exchange: Name | None = None
-    src_exchange_key: Name | None = None
+    src_exchange: str | None = None
+    src_exchange_key: str | None = None
     src_predeclared: bool = False
     src_consumer_args: dict[str, Any] = {}
-    src_consumer_name: Name = ""
+    src_consumer_name: str = ""
     src_prefetch_count: Prefetch = 1_000
     src_delete_after: Literal["never", "queue-length"] | Count = "never"
-    dest_queue: Name | None = None
+    dest_queue: str | None = None
     dest_queue_args: dict[str, Any] = {}
-    dest_exchange: Name | None = None
-    dest_exchange_key: Name | None = None
+    dest_exchange: str | None = None
+    dest_exchange_key: str | None = None
     dest_predeclared: bool = False
     dest_add_forward_headers: bool = False
     dest_add_timestamp_header: bool = False
@@ -107,13 +110,20 @@ class ShovelDefinition(LinkDefinition, frozen=True, kw_only=True):
             raise DefinitionError(
                 f"dest-publish-properties cannot set {min(unknown, default='headers')!r}"
             )
+        for name, value in self.dest_publish_properties.items():
+            properties: dict[str, Any] = {name: value}
+            try:
+                Properties(**properties).encode(0)
+            except Exception:  # noqa: BLE001 - each type of field fails in its own way
+                raise DefinitionError(
+                    f"{name} in dest-publish-properties is invalid: {value!r} has the wrong type, "
+                    "or is too large"
+                ) from None
         try:
-            properties: dict[str, Any] = self.dest_publish_properties
-            Properties(**properties).encode(0)
             for table in (self.src_queue_args, self.src_consumer_args, self.dest_queue_args):
                 encode_table(table)
         except Exception as error:  # noqa: BLE001 - each type of field fails in its own way
-            raise DefinitionError(f"a property or an argument is invalid: {error}") from None
+            raise DefinitionError(f"an argument is invalid: {error}") from None
 
 
 class UpstreamDefinition(LinkDefinition, frozen=True, kw_only=True):
@@ -122,14 +132,14 @@ class UpstreamDefinition(LinkDefinition, frozen=True, kw_only=True):
     uri: Uris
     prefetch_count: Prefetch = 1_000
     trust_user_id: bool = False
-    exchange: Name | None = None
-    queue: Name | None = None
+    exchange: str | None = None
+    queue: str | None = None
     max_hops: Annotated[int, msgspec.Meta(ge=1, le=32_767)] = 1
     expires: Count | None = None
     message_ttl: Count | None = None
     queue_type: Literal["classic", "quorum"] | None = None
     resource_cleanup_mode: Literal["default", "never"] = "default"
-    consumer_tag: Name = ""
+    consumer_tag: str = ""
     # These tune RabbitMQ's own implementation, and have no effect.
     bind_nowait: bool = False
     channel_use_mode: Literal["multiple", "single"] = "multiple"
@@ -145,7 +155,9 @@ def parse_shovel(value: object) -> ShovelDefinition:
     """Parse and validate a shovel, or raise `DefinitionError`."""
     given = {_OLD_SHOVEL_KEYS.get(key, key): one for key, one in _as_object(value).items()}
     if "amqp10" in (given.get("src-protocol"), given.get("dest-protocol")):
-        raise DefinitionError("Leveret's shovels don't speak AMQP 1.0; use the protocol amqp091")
+        raise UnsupportedProtocol(
+            "Leveret's shovels don't speak AMQP 1.0; use the protocol amqp091"
+        )
     if isinstance(count := given.get("src-delete-after"), str) and count.strip().isdecimal():
         given["src-delete-after"] = int(count)
     definition = _convert(given, ShovelDefinition)
@@ -185,7 +197,7 @@ def parse_json(text: str) -> object:
 
 def encode_parameter(component: str, name: str, value: object) -> bytes:
     """Validate a parameter, and encode its value for the catalog. Raise `DefinitionError`."""
-    if not name.strip() or len(name.encode(errors="replace")) > SHORTSTR_MAX:
+    if not name.strip() or _size_bytes(name) > SHORTSTR_MAX:
         raise DefinitionError(f"a name must be 1 to {SHORTSTR_MAX} bytes long")
     if component == SHOVEL:
         parse_shovel(value)
@@ -237,10 +249,28 @@ def _as_object(value: object) -> dict[str, Any]:
 
 
 def _convert(value: dict[str, Any], kind: type[T]) -> T:
+    for key, one in value.items():
+        if key not in URI_KEYS and isinstance(one, str) and _size_bytes(one) > SHORTSTR_MAX:
+            raise DefinitionError(f"{key} is longer than {SHORTSTR_MAX} bytes")
     try:
         return msgspec.convert(value, type=kind, strict=False)  # numbers may be quoted
     except msgspec.ValidationError as error:
-        raise DefinitionError(str(error).replace("`", "'").replace("$.", "")) from None
+        text = str(error).replace("`", "'").replace("$.", "")
+    for field in msgspec.structs.fields(kind):
+        if text.startswith("Invalid enum") and text.endswith(f"'{field.encode_name}'"):
+            text += f"; choose from {', '.join(_choices(field.type))}"
+    raise DefinitionError(text)
+
+
+def _choices(annotation: object) -> list[str]:
+    """Return the texts that a field's type lists."""
+    if isinstance(annotation, str):
+        return [annotation]
+    return [choice for one in get_args(annotation) for choice in _choices(one)]
+
+
+def _size_bytes(text: str) -> int:
+    return len(text.encode(errors="replace"))
 
 
 def _check_uris(key: str, uris: str | list[str]) -> set[str | None]:

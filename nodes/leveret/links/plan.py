@@ -93,8 +93,8 @@ def _plan_shovel(parameter: Parameter) -> PlannedLink:
     key = LinkKey(parameter.vhost, "shovel", parameter.name)
     try:
         shovel = parse_shovel(msgspec.json.decode(parameter.value))
-    except DefinitionError as error:  # a newer release has written it
-        return PlannedLink(key, None, f"the shovel's definition is invalid: {error}")
+    except DefinitionError as error:  # it was imported, or a newer release has written it
+        return PlannedLink(key, None, f"the shovel can't run: {error}")
     for uris, queue in ((shovel.src_uri, shovel.src_queue), (shovel.dest_uri, shovel.dest_queue)):
         if queue and (vhost := local_vhost(uri_list(uris)[0])) is not None:
             return PlannedLink(key, shovel, local_queue=(vhost, queue))

@@ -21,7 +21,7 @@ from leveret.broker.policies.validation import (
 from leveret.broker.vhost_ids import VHOST_ID
 from leveret.catalog.commands import SetParameter, SetPolicy, UpdateVirtualHost
 from leveret.catalog.model import ApplyTo, CatalogModel, Policy
-from leveret.links import LINK_COMPONENTS, SHOVEL_PROGRESS
+from leveret.links import LINK_COMPONENTS, SHOVEL, SHOVEL_PROGRESS
 from leveret.processors import PARAMETER_COMPONENT as PROCESSOR
 
 from .global_parameters import COMPONENT as GLOBAL
@@ -88,11 +88,24 @@ class ParameterDefinition(msgspec.Struct):
             return self._link_problem() is None
         return self.component in {OPERATOR_POLICY, VHOST_LIMITS, PROCESSOR}
 
-    def _link_problem(self) -> str | None:
+    @property
+    def is_imported(self) -> bool:
+        """A shovel for AMQP 1.0 is imported too, so that its status says why it doesn't run."""
+        return self.is_supported or self._is_amqp10_shovel
+
+    @property
+    def _is_amqp10_shovel(self) -> bool:
+        if self.component != SHOVEL:
+            return False
+        from leveret.links.definition import UnsupportedProtocol  # noqa: PLC0415 - imported lazily
+
+        return isinstance(self._link_problem(), UnsupportedProtocol)
+
+    def _link_problem(self) -> ValueError | None:
         try:
-            self.command(None)
+            make_link_command(self.vhost, self.component, self.name, self.value)
         except ValueError as error:
-            return str(error)
+            return error
         return None
 
     @property
@@ -105,6 +118,9 @@ class ParameterDefinition(msgspec.Struct):
         value = self.value
         if self.component == PROCESSOR:
             return make_processor_command(self.vhost, self.name, value)
+        if self._is_amqp10_shovel:
+            encoded = msgspec.json.encode(value, order="sorted")
+            return SetParameter(self.vhost, SHOVEL, self.name, encoded)
         if self.component in LINK_COMPONENTS:
             return make_link_command(self.vhost, self.component, self.name, value)
         if self.component == VHOST_LIMITS:

@@ -486,7 +486,7 @@ class Definitions(msgspec.Struct, omit_defaults=True):
         ]
         if len(bindings) < len(explicit):
             skipped.append(f"{len(explicit) - len(bindings)} bindings of these")
-        parameters = [parameter for parameter in self.parameters if parameter.is_supported]
+        parameters = [parameter for parameter in self.parameters if parameter.is_imported]
         skipped += [one.title for one in self.parameters if not one.is_supported]
         skipped += [
             f"type {q.type!r} of {q.title}, which has no argument x-queue-type"
