@@ -21,6 +21,7 @@ from .definition import uri_list
 from .forwarder import Output
 from .link import (
     POLL_INTERVAL_S,
+    REBIND_INTERVAL_S,
     End,
     Link,
     Source,
@@ -49,8 +50,6 @@ log = logging.getLogger(__name__)
 
 RECEIVED_FROM: Final = "x-received-from"
 BOUND_FROM: Final = "x-bound-from"
-REBIND_INTERVAL_S: Final = 90.0
-"""How often all bindings are made again, in case the upstream exchange was deleted meanwhile."""
 DEMAND_POLL_INTERVAL_MIN_S: Final = 0.02
 """How soon a federated queue is checked after it has had messages. The interval then grows."""
 

@@ -17,7 +17,9 @@ import trio
 import xxhash
 
 from leveret.amqp.blocked import is_cut_off
+from leveret.amqp.editing import HeaderEditor
 from leveret.broker.channels.positions import POSITION_ARGUMENT, Position, take_position
+from leveret.broker.queues.replicated.message_attributes import DELAY_HEADER, read_delay_or_none
 from leveret.broker.vhost_ids import add_vhost_id_command, find_vhost_id
 from leveret.catalog.catalog import CatalogError
 from leveret.client import Connection, sockets
@@ -31,7 +33,6 @@ from .uris import parse_uri, public_uri
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 
-    from leveret.amqp.editing import HeaderEditor
     from leveret.amqp.fields import Value
     from leveret.broker.directory import ActorDirectory
     from leveret.client.core.channel import ChannelCore
@@ -50,6 +51,8 @@ CLEAN_UP_TIMEOUT_S: Final = 10.0
 CATALOG_TIMEOUT_S: Final = 10.0
 POLL_INTERVAL_S: Final = 1.0
 """How often an idle link checks its connections."""
+REBIND_INTERVAL_S: Final = 90.0
+"""How often a link binds again at its source, in case the exchange was deleted meanwhile."""
 RECONNECT_DELAY_MAX_S: Final = 30.0
 """The delay doubles up to this, or stays at `reconnect-delay` if that is longer."""
 WINDOW_MAX: Final = 65_535
@@ -370,6 +373,8 @@ class Link:
             if not self.accept(message):
                 continue
             header, position = take_position(message.header, name)
+            if position is not None:  # from a queue of Leveret, which has applied the delay
+                header = _with_delay_elapsed(header)
             position = self.position_of(message, position)
             if (output := self.build_output(message, header)) is None:
                 message._ack()
@@ -430,6 +435,15 @@ def prepend_header_entry(editor: HeaderEditor, name: str, entry: dict[str, Value
     """Put a table at the start of a header's array. A value that isn't an array is replaced."""
     earlier = editor.get(name)
     editor[name] = [entry, *(earlier if isinstance(earlier, list) else ())]
+
+
+def _with_delay_elapsed(header: bytes) -> bytes:
+    """Return a content header with its `x-delay` negated, so that it isn't delayed again."""
+    if (delay_ms := read_delay_or_none(header)) is None:
+        return header
+    editor = HeaderEditor(header)
+    editor[DELAY_HEADER] = -delay_ms
+    return editor.encode()
 
 
 def _check(connection: Connection, channel: ChannelCore | None = None) -> None:

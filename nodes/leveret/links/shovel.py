@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import trio
 import xxhash
+from msgspec.structs import replace
 
 from leveret.amqp import Properties
 from leveret.amqp.editing import HeaderEditor
@@ -15,7 +16,9 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long
 from leveret.broker.channels.positions import Position
 from leveret.broker.stream_arguments import OFFSET_ARGUMENT
+from leveret.broker.vhost_ids import find_epoch
 from leveret.catalog.commands import ClearParameter, SetParameter
+from leveret.client.errors import ClientError, NotFound
 
 from . import SHOVEL, SHOVEL_PROGRESS
 from .definition import parse_shovel, uri_list
@@ -23,6 +26,7 @@ from .forwarder import Output
 from .link import (
     CATALOG_TIMEOUT_S,
     POLL_INTERVAL_S,
+    REBIND_INTERVAL_S,
     End,
     Link,
     Source,
@@ -45,18 +49,35 @@ if TYPE_CHECKING:
 
 SAVE_INTERVAL_S: Final = 5.0
 """How often a shovel saves its progress, and checks whether a queue to be drained is empty."""
+BOOKMARK_TIMEOUT_S: Final = 10.0
+"""How long a stream that isn't empty may take to deliver the bookmarked message, or a later one."""
+
+
+class Bookmark(msgspec.Struct, frozen=True):
+    """The message at which a shovel continues to read a stream.
+
+    A stream that was declared again or restored uses its offsets again. So the shovel reads this
+    message once more, and checks that it is still the same.
+    """
+
+    offset: int
+    digest: str
+    is_forwarded: bool
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """How far a shovel is that reads a stream, or moves a fixed number of messages."""
+    """What a shovel must remember when it moves to another node."""
 
     source: str
     """A hash of the settings for which this is valid."""
     run: str
     """A random ID. A shovel that starts from scratch gets a new one, so nothing is a duplicate."""
-    offset: int | None = None
-    """The offset of the stream's first message that the destination hasn't confirmed."""
+    bookmark: Bookmark | None = None
+    reads_from_start: bool = False
+    """Whether the stream was replaced, so that all of its messages are new."""
     moved: int = 0
+    binding: tuple[str, str] | None = None
+    """The exchange and routing key that the shovel has bound its own queue to."""
 
 
 class Shovel(Link):
@@ -74,29 +95,33 @@ class Shovel(Link):
         self._remaining: int | None = None
         """How many more messages to accept, or None for no limit."""
         self._progress: Progress | None = None
-        self._next_offset: int | None = None
+        self._numbering = ""
+        """Tells the stream's offsets apart from all others that the destination has seen."""
+        self._newest: BaseMessage | None = None
+        """The stream's last message that was accepted on this connection."""
+        self._unchecked: Bookmark | None = None
+        self._is_stream_replaced = False
         self._forwarded_at_save = 0
-        self._save_at_s = 0.0
+        self._save_at_s = self._rebind_at_s = 0.0
+        self._bookmark_due_s: float | None = None
 
     async def prepare_source(self, end: OpenEnd) -> Source:
         shovel, arguments = self._definition, self._definition.src_consumer_args
         self._queue = shovel.src_queue or own_queue_name(
             f"shovel: {self.key.name} -> {self.cluster_name}:{self.key.vhost}"
         )
-        if shovel.src_exchange:
-            async with end.connection.channel(confirms=False) as channel:
-                queue_arguments = {**shovel.src_queue_args, PURPOSE_ARGUMENT: "shovel"}
-                queue = await channel.declare_queue(self._queue, arguments=queue_arguments)
-                await channel.bind_queue(queue, shovel.src_exchange, shovel.src_exchange_key or "")
-                length = queue.message_count
-        else:
-            declared = None if shovel.src_predeclared else shovel.src_queue_args
-            length = await declare_queue_if_missing(end.connection, self._queue, declared)
-        if shovel.reads_stream or isinstance(shovel.src_delete_after, int):
+        length = await declare_queue_if_missing(end.connection, self._queue, self._queue_arguments)
+        if shovel.reads_stream or shovel.src_exchange or isinstance(shovel.src_delete_after, int):
             progress = self._progress or await self._load_progress()
-            if progress.offset is not None:
-                arguments = {**arguments, OFFSET_ARGUMENT: Long(progress.offset)}
-            self._next_offset = progress.offset
+            if shovel.src_exchange:
+                await self._bind(end.connection)
+            if progress.bookmark is not None:
+                arguments = {**arguments, OFFSET_ARGUMENT: Long(progress.bookmark.offset)}
+            elif progress.reads_from_start:
+                arguments = {**arguments, OFFSET_ARGUMENT: "first"}
+            self._numbering = progress.run + find_epoch(self._catalog.model, self.key.vhost)
+            self._unchecked, self._newest, self._bookmark_due_s = progress.bookmark, None, None
+            self._is_stream_replaced, self.status.stream_offset = False, None
             if isinstance(shovel.src_delete_after, int):
                 moved = progress.moved + self.status.forwarded - self._forwarded_at_save
                 self._remaining = max(shovel.src_delete_after - moved, 0)
@@ -107,6 +132,30 @@ class Shovel(Link):
             prefetch = min(prefetch, self._remaining)
         self._save_at_s = trio.current_time() + SAVE_INTERVAL_S
         return Source(self._queue, arguments, prefetch, shovel.src_consumer_name)
+
+    @property
+    def _queue_arguments(self) -> dict[str, Value] | None:
+        """The arguments for declaring the source queue, or None if somebody else declares it."""
+        shovel = self._definition
+        arguments: dict[str, Value] = {"x-queue-type": "stream"} if shovel.reads_stream else {}
+        arguments |= shovel.src_queue_args
+        if shovel.src_exchange:
+            return {**arguments, PURPOSE_ARGUMENT: "shovel"}
+        return None if shovel.src_predeclared else arguments
+
+    async def _bind(self, connection: Connection) -> None:
+        """Bind the shovel's own queue, and remove the binding of an earlier definition."""
+        shovel, progress = self._definition, self._progress
+        assert progress is not None
+        binding = shovel.src_exchange or "", shovel.src_exchange_key or ""
+        async with connection.channel(confirms=False) as channel:
+            await channel.bind_queue(self._queue, *binding)
+            if progress.binding not in {None, binding}:
+                assert progress.binding is not None
+                with suppress(NotFound):
+                    await channel.unbind_queue(self._queue, *progress.binding)
+        await self._store(replace(progress, binding=binding))
+        self._rebind_at_s = trio.current_time() + REBIND_INTERVAL_S
 
     async def prepare_destination(self, connection: Connection) -> None:
         shovel = self._definition
@@ -121,7 +170,17 @@ class Shovel(Link):
         return self._remaining != 0
 
     def accept(self, message: BaseMessage) -> bool:
-        if self._remaining == 0:
+        bookmark, self._unchecked = self._unchecked, None
+        if bookmark is not None and (found := _bookmark(message, is_forwarded=True)) is not None:
+            # A later offset means that retention has removed the message.
+            if found.offset == bookmark.offset and found.digest == bookmark.digest:
+                if bookmark.is_forwarded:
+                    message._ack()  # noqa: SLF001 - as in `Link`
+                    self.status.stream_offset = found.offset
+                    return False
+            elif found.offset <= bookmark.offset:
+                self._is_stream_replaced = True
+        if self._remaining == 0 or self._is_stream_replaced:
             return False
         if self._remaining is not None:
             self._remaining -= 1
@@ -129,9 +188,8 @@ class Shovel(Link):
 
     def position_of(self, message: BaseMessage, position: Position | None) -> Position | None:
         if self._definition.reads_stream and (offset := _offset_of(message)) is not None:
-            assert self._progress is not None
-            self._next_offset = offset + 1
-            return Position(self._progress.run, offset)
+            self._newest, self.status.stream_offset = message, offset
+            return Position(self._numbering, offset)
         return position
 
     def build_output(self, message: BaseMessage, header: bytes) -> Output:
@@ -189,9 +247,11 @@ class Shovel(Link):
         return {name: value for name, value in entry.items() if value is not None}
 
     async def maintain(self, source: Connection, forwarder: Forwarder) -> float:
-        progress = self._progress
+        await self._check_stream(source)
+        if self._definition.src_exchange and trio.current_time() >= self._rebind_at_s:
+            await self._bind(source)
         # Save a stream's first offset at once: "next" would mean another message the next time.
-        is_first = progress and progress.offset is None and self._next_offset is not None
+        is_first = self._progress and self._progress.bookmark is None and self._newest is not None
         if is_first or trio.current_time() >= self._save_at_s:
             self._save_at_s = trio.current_time() + SAVE_INTERVAL_S
             is_idle = not forwarder.unfinished and self.status.forwarded == self._forwarded_at_save
@@ -205,6 +265,23 @@ class Shovel(Link):
         if self.is_complete:
             self.wake()
         return POLL_INTERVAL_S
+
+    async def _check_stream(self, source: Connection) -> None:
+        """If the stream is no longer the one that the bookmark is in, start again at its start."""
+        now_s = trio.current_time()
+        if self._bookmark_due_s is None:
+            self._bookmark_due_s = now_s + BOOKMARK_TIMEOUT_S
+        elif self._unchecked is not None and now_s >= self._bookmark_due_s:
+            self._bookmark_due_s = now_s + BOOKMARK_TIMEOUT_S
+            length = await declare_queue_if_missing(source, self._queue, None)
+            self._is_stream_replaced = bool(length) and not self.has_deliveries
+        if self._is_stream_replaced:
+            assert self._progress is not None
+            run = self.services.random_bytes(12).hex()
+            await self._store(
+                replace(self._progress, run=run, bookmark=None, reads_from_start=True)
+            )
+            raise ClientError("the stream was replaced, so the shovel reads it from its start")
 
     async def finish(self, forwarder: Forwarder) -> None:
         if not self.is_complete:
@@ -232,9 +309,10 @@ class Shovel(Link):
         source = xxhash.xxh3_64_hexdigest(msgspec.json.encode(settings, order="sorted"))
         await self._catalog.barrier(CATALOG_TIMEOUT_S)
         stored = self._catalog.model.parameter(self.key.vhost, SHOVEL_PROGRESS, self.key.name)
-        progress = stored and msgspec.json.decode(stored.value, type=Progress)
-        if not progress or progress.source != source:
-            progress = Progress(source, self.services.random_bytes(12).hex())
+        progress = None if stored is None else msgspec.json.decode(stored.value, type=Progress)
+        if progress is None or progress.source != source:
+            run, binding = self.services.random_bytes(12).hex(), progress and progress.binding
+            progress = Progress(source, run, binding=binding or None)
             await self._store(progress)
         self._progress = progress
         return progress
@@ -242,21 +320,31 @@ class Shovel(Link):
     async def _save_progress(self, forwarder: Forwarder) -> None:
         forwarded, progress = self.status.forwarded, self._progress
         if progress is not None and self._is_still_defined():
-            oldest = next(iter(forwarder.unfinished), None)
-            offset = self._next_offset
-            if self._definition.reads_stream and oldest is not None and oldest.position:
-                offset = oldest.position.sequence
-            moved = progress.moved + forwarded - self._forwarded_at_save
-            progress = msgspec.structs.replace(progress, offset=offset, moved=moved)
-            if progress != self._progress:
-                await self._store(progress)
-                self._progress = progress
+            if self._newest is not None:
+                oldest = next(iter(forwarder.unfinished), None)
+                message = self._newest if oldest is None else oldest.message
+                progress = replace(progress, bookmark=_bookmark(message, is_forwarded=not oldest))
+            if isinstance(self._definition.src_delete_after, int):
+                moved = progress.moved + forwarded - self._forwarded_at_save
+                progress = replace(progress, moved=moved)
+            await self._store(progress)
         self._forwarded_at_save = forwarded
 
     async def _store(self, progress: Progress) -> None:
-        value = msgspec.json.encode(progress, order="sorted")
-        command = SetParameter(self.key.vhost, SHOVEL_PROGRESS, self.key.name, value)
-        await self._catalog.change(command, CATALOG_TIMEOUT_S)
+        if progress != self._progress:
+            value = msgspec.json.encode(progress, order="sorted")
+            command = SetParameter(self.key.vhost, SHOVEL_PROGRESS, self.key.name, value)
+            await self._catalog.change(command, CATALOG_TIMEOUT_S)
+            self._progress = progress
+
+
+def _bookmark(message: BaseMessage, *, is_forwarded: bool) -> Bookmark | None:
+    if (offset := _offset_of(message)) is None:
+        return None
+    # Leave the properties out, because another release of the broker may convert them differently.
+    digest = xxhash.xxh3_64(message.routing_key.encode(errors="surrogateescape"))
+    digest.update(message.body)
+    return Bookmark(offset, digest.hexdigest(), is_forwarded)
 
 
 def _offset_of(message: BaseMessage) -> int | None:

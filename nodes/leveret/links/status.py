@@ -20,6 +20,8 @@ class LinkStatus(msgspec.Struct, kw_only=True):
     forwarded: int = 0
     pending: int = 0
     """The messages that the link has received, and that the destination hasn't confirmed."""
+    stream_offset: int | None = None
+    """The offset of the last message that a shovel has received from its stream."""
     failures: int = 0
     is_blocked: bool = False
     is_exactly_once: bool = False

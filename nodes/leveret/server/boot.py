@@ -95,6 +95,7 @@ from .startup import (
     register_node,
     remove_other_nodes,
     run_unless_stopped,
+    start_new_epochs,
     wait_until_voters,
 )
 
@@ -383,6 +384,8 @@ async def _join_cluster(
     membership, replicas, catalog = stack.membership, stack.replicas, stack.catalog
     if stack.force_new_cluster.is_restored:
         await remove_other_nodes(context.config, membership, catalog)
+    if stack.force_new_cluster.is_requested:
+        await start_new_epochs(catalog, stack.environment)
     # Finish a forced new cluster first. If a restart forced it a second time, nodes that had joined
     # in between would be cut off.
     await stack.force_new_cluster.finish(stack.journal)

@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 import trio
 
 from leveret.broker.passwords import hasher_for
+from leveret.broker.vhost_ids import new_epoch_commands
 from leveret.catalog import Catalog, CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import (
     AddVirtualHost,
@@ -201,6 +202,17 @@ async def remove_other_nodes(config: NodeConfig, membership: Membership, catalog
         while catalog.model.node(node) is not None:
             with suppress(CatalogTimeout):
                 await catalog.change(RemoveNode(node), WAIT_LOG_INTERVAL_S)
+
+
+async def start_new_epochs(catalog: Catalog, environment: Environment) -> None:
+    """Keep links from repeating message numbers, after the cluster has lost its newest data."""
+    while True:
+        with suppress(CatalogTimeout):
+            await catalog.barrier(WAIT_LOG_INTERVAL_S)
+            for command in new_epoch_commands(catalog.model, environment.secure_random_bytes):
+                with suppress(ChangeRefused):  # the virtual host was just deleted
+                    await catalog.change(command, WAIT_LOG_INTERVAL_S)
+            return
 
 
 async def import_when_supported(catalog: Catalog, pending: deque[PendingDefinition]) -> None:

@@ -14,7 +14,7 @@ from leveret.amqp.fields import encode_table
 from leveret.amqp.properties import HEADERS, flags, with_table_entry, without_last_table_entry
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from .interfaces import DeliveryEncoder
 
@@ -26,7 +26,7 @@ _FRAME_OVERHEAD_BYTES: Final = 8
 
 
 class Position(NamedTuple):
-    """Where a message is stored. `queue` is the virtual host's ID, a dot and the queue's ID."""
+    """Where a message is stored. `queue` has its virtual host's ID and epoch, and its own ID."""
 
     queue: str
     sequence: int
@@ -36,7 +36,7 @@ class PositionHeader(NamedTuple):
     """The name of the header that a consumer has asked for, and its positions' `queue`."""
 
     name: str
-    queue: str
+    get_queue: Callable[[], str]
 
 
 class PositionEncoder:
@@ -46,7 +46,7 @@ class PositionEncoder:
         self, encoder: DeliveryEncoder, header: PositionHeader, sequences: Iterable[int]
     ) -> None:
         self._encoder = encoder
-        self._name, self._queue = header
+        self._name, self._queue = header.name, header.get_queue()
         self._sequences = iter(sequences)
 
     def append(

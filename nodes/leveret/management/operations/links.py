@@ -64,6 +64,7 @@ class LinkInfo(msgspec.Struct, frozen=True, kw_only=True):
     since_ms: int
     forwarded: int
     pending: int
+    stream_offset: int | None
     is_blocked: bool
     is_exactly_once: bool
     ends: dict[str, str]
@@ -214,6 +215,7 @@ def _link_info(link: PlannedLink, running: RunningLink | None, *, is_supported: 
         since_ms=status.since_ms,
         forwarded=status.forwarded,
         pending=status.pending,
+        stream_offset=status.stream_offset,
         is_blocked=status.is_blocked,
         is_exactly_once=status.is_exactly_once,
         ends={name: value for name, value in ends.items() if value is not None},

@@ -51,9 +51,9 @@ class ForceNewCluster:
         try:
             file = disk.open_for_read(FORCE_NEW_CLUSTER_FILE)
         except FileNotFoundError:
-            self._is_requested = False
+            self.is_requested = False
         else:
-            self._is_requested = True
+            self.is_requested = True
             text = file.read(0, 4096)
             self._groups = [int(word) for word in text.split() if word.isdigit()]
             self.is_restored = RESTORED_FLAG in text
@@ -63,7 +63,7 @@ class ForceNewCluster:
         self, member: Membership, journal: Journal, snapshots: SnapshotFiles, *, groups: int
     ) -> None:
         """Make this node the only member, if requested. Call this before starting the groups."""
-        if self._is_requested:
+        if self.is_requested:
             force_single_member(
                 journal,
                 snapshots,
@@ -74,7 +74,7 @@ class ForceNewCluster:
 
     async def finish(self, journal: Journal) -> None:
         """Delete the marker file once the change is on disk. The journal must be running."""
-        if self._is_requested:
+        if self.is_requested:
             await journal.wait_durable(journal.appended_count)
             self._disk.remove(FORCE_NEW_CLUSTER_FILE)
-            self._is_requested = False
+            self.is_requested = False

@@ -35,7 +35,7 @@ from leveret.broker.stream_keys import (
     STREAM_KEYS_FORMAT,
     parse_key_query,
 )
-from leveret.broker.vhost_ids import add_vhost_id_command, find_vhost_id
+from leveret.broker.vhost_ids import add_vhost_id_command, find_epoch, find_vhost_id
 from leveret.broker.wire_types import wire_type
 from leveret.consensus import Durability
 
@@ -173,7 +173,11 @@ async def _position_header(channel: ChannelState, queue: Queue, name: str) -> Po
     vhost_id = find_vhost_id(services.catalog.model, queue.vhost)
     if vhost_id is None:  # the virtual host was just deleted
         return None
-    return PositionHeader(name[:POSITION_NAME_MAX], f"{vhost_id}.{queue.uid}")
+    model = services.catalog.model
+    return PositionHeader(
+        name[:POSITION_NAME_MAX],
+        lambda: f"{vhost_id}{find_epoch(model, queue.vhost, vhost_id)}.{queue.uid}",
+    )
 
 
 async def _attach_consumer(

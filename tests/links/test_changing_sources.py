@@ -1,0 +1,125 @@
+"""A source that uses its positions again, or is defined anew, must not lose or add messages."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+import pytest
+import trio
+
+from leveret.links.link import REBIND_INTERVAL_S
+from leveret.links.shovel import SAVE_INTERVAL_S
+from leveret.node.members.force_new_cluster import request_force_new_cluster
+
+from .harness import Site, numbered, site
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+FROM_START = {"x-stream-offset": "first"}
+
+
+async def back_up(cluster: Site) -> dict[str, bytearray]:
+    await cluster.brokers.stop(1)
+    files = deepcopy(cluster.brokers._nodes[1].disk._files)
+    await cluster.brokers.start(1)
+    return files
+
+
+async def restore(cluster: Site, files: dict[str, bytearray], *, is_restored: bool = True) -> None:
+    await cluster.brokers.kill(1)
+    disk = cluster.brokers._nodes[1].disk
+    disk._files = files
+    await request_force_new_cluster(disk, is_restored=is_restored)
+    await cluster.brokers.start(1)
+
+
+async def replace_queue(cluster: Site, name: str, **arguments: object) -> None:
+    async with cluster.client.channel() as channel:
+        await channel.delete_queue(name)
+    await cluster.declare(name, **arguments)
+
+
+@pytest.mark.parametrize("is_restored", [True, False], ids=["restore", "survive"])
+async def test_new_messages_of_a_cluster_that_lost_data_are_no_repeats(is_restored: bool) -> None:
+    async with site(1, queues=("out",)) as here, site(2, queues=("in",)) as there:
+        await here.shovel(src_uri=there.uri, src_queue="in", dest_queue="out")
+        await here.wait_for_link()
+        files = await back_up(there)
+        await there.publish("in", *numbered(3))
+        assert await here.bodies("out", 3) == numbered(3)
+        await restore(there, files, is_restored=is_restored)
+        await there.publish("in", b"new")
+        assert await here.bodies("out", 1) == [b"new"]
+
+
+async def test_a_stream_that_is_restored_with_its_shovel_has_no_repeats() -> None:
+    async with site(1) as here, site(2, queues=("out",)) as there:
+        await here.shovel(
+            src_queue="log", src_consumer_args=FROM_START, dest_uri=there.uri, dest_queue="out"
+        )
+        await here.wait_for_link()
+        files = await back_up(here)
+        await here.publish("log", b"old")
+        assert await there.bodies("out", 1) == [b"old"]
+        await restore(here, files)
+        await here.publish("log", b"new")
+        assert await there.bodies("out", 1) == [b"new"]
+
+
+@pytest.mark.parametrize("count", [1, 3, 5], ids=["shorter", "as long", "longer"])
+async def test_a_stream_that_is_declared_again_is_read_from_its_start(count: int) -> None:
+    async with site(queues=("out",)) as here:
+        await here.declare("log", x_queue_type="stream")
+        await here.publish("log", *numbered(3))
+        await here.shovel(src_queue="log", src_consumer_args=FROM_START, dest_queue="out")
+        assert await here.bodies("out", 3) == numbered(3)
+        await trio.sleep(2 * SAVE_INTERVAL_S)
+        await replace_queue(here, "log", x_queue_type="stream")
+        await here.publish("log", *numbered(count, 100))
+        assert await here.bodies("out", count) == numbered(count, 100)
+
+
+async def test_an_idle_stream_is_not_read_again_after_a_restart() -> None:
+    async with site(queues=("out",)) as here:
+        await here.declare("log", x_queue_type="stream")
+        await here.publish("log", *numbered(3))
+        await here.shovel(src_queue="log", src_consumer_args=FROM_START, dest_queue="out")
+        await here.wait_for_link(lambda link: link.forwarded == 3)
+        await here.do("restart_shovel", vhost="/", name="s")
+        await trio.sleep(30)
+        link = await here.wait_for_link()
+        assert (link.forwarded, await here.bodies("out", 3)) == (0, numbered(3))
+
+
+@pytest.mark.parametrize("is_durable", [True, False])
+async def test_a_queue_that_is_declared_again_has_no_repeats(is_durable: bool) -> None:
+    async with site(1, queues=("out",)) as here, site(2) as there:
+        await here.shovel(src_uri=there.uri, src_queue="in", src_predeclared=True, dest_queue="out")
+        for body in (b"old", b"new"):
+            async with there.client.channel() as channel:
+                await channel.declare_queue("in", durable=is_durable)
+                await channel.publish(body, "in")
+                assert await here.bodies("out", 1) == [body]
+                if is_durable:
+                    await channel.delete_queue("in")
+            await there.brokers.restart(1)
+
+
+async def test_a_shovel_follows_changes_of_its_key_and_of_its_exchange() -> None:
+    async with site(queues=("out",)) as here, here.client.channel() as channel:
+        await channel.declare_exchange("events", "topic")
+        for key, arguments in (("old", {}), ("new", {"x-max-length": 9})):
+            await here.shovel(
+                src_exchange="events",
+                src_exchange_key=key,
+                src_queue_args=arguments,
+                dest_queue="out",
+            )
+            await trio.sleep(2)
+        for key in ("old", "new"):
+            await here.publish(key, key.encode(), exchange="events")
+        assert await here.bodies("out", 1) == [b"new"]
+        await channel.delete_exchange("events")
+        await channel.declare_exchange("events", "topic")
+        await trio.sleep(REBIND_INTERVAL_S)
+        await here.publish("new", b"again", exchange="events")
+        assert await here.bodies("out", 1) == [b"again"]
