@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from leveret.amqp import Properties
+from leveret.links import uris
 from leveret.links.definition import DefinitionError, parse_shovel
 
 from .harness import LOCAL, numbered, site
@@ -90,6 +91,41 @@ async def test_a_full_destination_is_asked_less_and_less_often() -> None:
         assert "a queue is full" in (await here.wait_for_link()).reason
         assert here.here.parts[1].counters.published < 3 + 2 + 15
         assert await here.bodies("out", 3) == numbered(3)
+
+
+async def test_a_destination_with_little_room_is_not_flooded_with_retries() -> None:
+    async with site(queues=("in",)) as here, here.client.channel() as channel:
+        await here.declare("out", x_max_length=3, x_overflow="reject-publish")
+        await here.publish("in", *numbered(60))
+        await here.shovel(src_queue="in", dest_queue="out")
+        async with channel.consume("out", prefetch=1) as messages:
+            for _ in range(60):
+                message = await anext(messages)
+                await trio.sleep(0.1)
+                await message.ack()
+        assert here.here.parts[1].counters.published < 60 * 8
+
+
+async def test_a_queue_that_stays_full_does_not_hold_up_messages_for_another() -> None:
+    async with site() as here:
+        await here.declare("in", "amq.topic", "#")
+        await here.declare("full", "amq.direct", "a", x_max_length=0, x_overflow="reject-publish")
+        await here.declare("free", "amq.direct", "b")
+        await here.shovel(src_queue="in", dest_exchange="amq.direct")
+        await here.publish("a", b"1", b"2", exchange="amq.topic")
+        await here.wait_for_link(lambda link: link.reason)
+        await here.publish("b", b"3", exchange="amq.topic")
+        assert await here.bodies("free", 1) == [b"3"]
+
+
+async def test_a_delayed_message_waits_only_once() -> None:
+    async with site(queues=("in", "out")) as here:
+        await here.shovel(src_queue="in", dest_queue="out")
+        await here.publish("in", b"later", headers={"x-delay": 20_000})
+        await here.wait_for_link(lambda link: link.forwarded)
+        assert (await here.counts("out")).messages_ready == 1
+        (message,) = await here.take("out", 1)
+    assert message.headers == {"x-delay": -20_000}
 
 
 async def test_a_message_that_closes_the_channel_is_set_aside_until_it_is_accepted() -> None:
@@ -176,6 +212,28 @@ async def test_a_shovel_says_why_it_does_not_run_and_never_shows_a_password(capl
     assert "hush" not in json.dumps(shown) + repr([vars(one) for one in caplog.records])
 
 
+async def test_an_imported_shovel_for_amqp10_says_why_it_does_not_run() -> None:
+    value = {"src-uri": LOCAL, "src-queue": "a", "dest-uri": "amqp://ann:hush@localhost"}
+    value |= {"dest-protocol": "amqp10", "dest-address": "b"}
+    shovel = {"component": "shovel", "vhost": "/", "name": "s", "value": value}
+    async with site() as here:
+        answer = await here.here.api.call("POST", "/api/definitions", {"parameters": [shovel]})
+        assert answer.status < 300
+        (link,) = await here.links()
+        assert "hush" not in json.dumps((await here.here.api.call("GET", "/api/parameters")).json)
+        assert (await here.do("export_definitions"))["parameters"] == [shovel]
+        await here.do("delete_shovel", vhost="/", name="s")
+    assert (link.state, "don't speak AMQP 1.0" in link.reason) == ("terminated", True)
+
+
+async def test_a_list_of_links_does_not_parse_their_uris_again(monkeypatch) -> None:
+    async with site(queues=("in", "out")) as here:
+        await here.shovel(src_queue="in", dest_queue="out")
+        await here.wait_for_link()
+        monkeypatch.delattr(uris, "parse_uri")
+        assert len(await here.links()) == 1
+
+
 async def test_a_shovel_cannot_reach_a_virtual_host_that_its_author_cannot() -> None:
     async with site() as here:
         await here.do("add_vhost", vhost="closed")
@@ -191,6 +249,8 @@ async def test_a_shovel_cannot_reach_a_virtual_host_that_its_author_cannot() -> 
         ({"src-queue": None}, "needs one source"),
         ({"dest-queue": "a"}, "the same queue"),
         ({"dest-queue": "b", "dest-exchange": "c"}, "not both"),
+        ({"dest-queue": "ü" * 128}, "dest-queue is longer than 255 bytes"),
+        ({"ack-mode": "On-Confirm"}, "choose from on-confirm, on-publish, no-ack"),
         ({"colour": 1}, "unknown field 'colour'"),
         ({"dest-protocol": "amqp10"}, "AMQP 1.0"),
         ({"dest-uri": "ann:hush@host"}, "must begin with amqp://"),

@@ -93,6 +93,8 @@ class Forwarder:
         self._status = status
         self._wake = wake
         self._window = window
+        self._in_flight_max = window
+        """After a refusal, it starts at 1 and grows with each confirm, as in TCP's slow start."""
         self._is_mandatory = is_mandatory
         self._acks_early = acks_early
         self.unfinished: dict[Transfer, None] = {}
@@ -145,6 +147,7 @@ class Forwarder:
                 not waiting
                 or self._is_suspect_in_flight
                 or (waiting[0].is_suspect and self.in_flight_count)
+                or self.in_flight_count >= self._in_flight_max
                 or self.in_flight_count + len(self._postponed) >= self._window
             ):
                 return self._retry_at_s if self._postponed else math.inf
@@ -232,6 +235,7 @@ class Forwarder:
         if not transfer.message.is_settled:
             transfer.message._ack()
         self._status.forwarded += 1
+        self._in_flight_max += 1
         if self._status.reason:
             if not self._returned:
                 self._pauses.reset()
@@ -251,4 +255,7 @@ class Forwarder:
 
     def _pause(self) -> None:
         if self._paused_until_s <= trio.current_time():
-            self._paused_until_s = trio.current_time() + self._pauses.next()
+            pause_s = self._pauses.next()
+            self._paused_until_s = trio.current_time() + pause_s
+            # If the first message stays refused, try all: others may be meant for other queues.
+            self._in_flight_max = 1 if pause_s < RETRY_DELAY_MAX_S / 2 else self._window

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import ssl
 from dataclasses import replace
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from leveret.client.address import ConnectionTarget, parse_url, split_url, without_password
@@ -64,6 +65,7 @@ def parse_uri(
     return LinkUri(replace(target, login=login), is_local)
 
 
+@lru_cache(maxsize=4_096)  # every list of links, and every new plan, asks about all URIs
 def local_vhost(uri: str, default_vhost: str = "/") -> str | None:
     """Return the virtual host of a URI that means this cluster, and None for other URIs.
 
