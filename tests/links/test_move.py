@@ -24,7 +24,7 @@ def test_queues_and_streams_move_once_their_consumers_have_left(tmp_path, monkey
     monkeypatch.setattr(move, "POLL_INTERVAL_S", 0.01)
     new, signed = node(tmp_path), Properties(user_id="guest", delivery_mode=2)
     with broker(settings={"management.listen": "127.0.0.1:0"}).in_thread() as old:
-        client = blocking.connect(old.url)
+        client = blocking.connect(old.url, name="packer")
         channel = client.channel()
         for name, arguments in (("orders", {}), ("log", {"x-queue-type": "stream"})):
             channel.declare_queue(name, arguments=arguments)
@@ -57,6 +57,8 @@ def test_queues_and_streams_move_once_their_consumers_have_left(tmp_path, monkey
             new.kill()
 
     assert "'orders' in '/': waits for its consumers to switch" in result.output
+    assert "connections to RabbitMQ: 1 (packer at 127.0.0.1)" in result.output
+    assert "0 messages moved, 3 left" in result.output
     assert "The move of 2 queues is complete" in result.output
     assert [one.routing_key for one in moved] == ["a", "b", "a", "b"]
     assert {(one.exchange, one.properties.user_id) for one in moved} == {("amq.topic", "guest")}

@@ -10,9 +10,9 @@ import base64
 import http.client
 import json
 from collections import defaultdict
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 from urllib.parse import quote, unquote, urlsplit
 
 import click
@@ -24,6 +24,7 @@ from rich.live import Live
 from rich.text import Text
 
 from leveret.amqp.fields import SHORTSTR_MAX
+from leveret.broker.stream_arguments import OFFSET_ARGUMENT
 from leveret.cli.ctl.definitions import import_file_contents
 from leveret.cli.ctl.tables import new_console, new_table
 from leveret.cli.ctl.target import CtlTarget, custom_command, flag_option
@@ -49,8 +50,10 @@ QUIET_POLLS: Final = 8
 """How often in a row RabbitMQ must look unused. It lists a new connection only after 5 s."""
 DEFINITIONS_POLLS: Final = 10
 """How many polls pass between two checks for new queues and bindings."""
-HTTP_TIMEOUT_S: Final = 60.0
+TIMEOUT_S: Final = 60.0
+STREAM_TIMEOUT_S: Final = 20.0
 ROWS_SHOWN_MAX: Final = 20
+CLIENTS_SHOWN_MAX: Final = 5
 _TOPOLOGY: Final = ("vhosts", "exchanges", "queues", "bindings")
 
 
@@ -101,7 +104,7 @@ class RabbitMq:
     def get(self, path: str) -> Any:  # noqa: ANN401 - any JSON
         """Return the answer of the management API."""
         kind = http.client.HTTPSConnection if self._is_secure else http.client.HTTPConnection
-        connection = kind(self._host, self._port, timeout=HTTP_TIMEOUT_S)
+        connection = kind(self._host, self._port, timeout=TIMEOUT_S)
         try:
             headers = {"Authorization": self._authorization}
             connection.request("GET", f"{self._prefix}/api/{path}", headers=headers)
@@ -120,19 +123,26 @@ class RabbitMq:
             connection.close()
         raise RabbitMqUnavailable(f"RabbitMQ's API at {self._host} doesn't answer: {problem}")
 
-    def count_clients(self) -> int:
-        """Return the number of connections that aren't part of the move."""
-        names = (
-            str(dict(one.get("client_properties") or {}).get("connection_name"))
-            for one in self.get("connections")
-            if not str(one.get("protocol")).startswith("Direct")  # RabbitMQ's own links
-        )
-        own = CONNECTION_NAME, f"Shovel {SHOVEL_PREFIX}"
-        return sum(not name.startswith(own) for name in names)
+    def list_clients(self) -> list[str]:
+        """Describe each connection that isn't part of the move."""
+        clients = []
+        for one in self.get("connections"):
+            name = str(dict(one.get("client_properties") or {}).get("connection_name") or "")
+            is_own_link = str(one.get("protocol")).startswith("Direct")
+            if not is_own_link and not name.startswith(
+                (CONNECTION_NAME, f"Shovel {SHOVEL_PREFIX}")
+            ):
+                client = f"{name or one.get('user')} at {one.get('peer_host')}"
+                clients.append(escape_invisible(client))
+        return clients
+
+    def count_delayed(self) -> int:
+        """Return how many messages wait in exchanges of the plug-in for delayed messages."""
+        return sum(int(one.get("messages_delayed") or 0) for one in self.get("exchanges"))
 
 
 class QueueProgress(NamedTuple):
-    """How far the move of one queue is. `left` is None for a stream, or if it is unknown."""
+    """How far the move of one queue is. `left` is None if it is unknown."""
 
     vhost: str
     queue: str
@@ -160,6 +170,9 @@ class Move:
         self._definitions: dict[str, Any] = {}
         self._queues: dict[tuple[str, str], bool] = {}
         """Whether each queue is a stream, by virtual host and name."""
+        self._stream_ends: dict[tuple[str, str], tuple[int, int]] = {}
+        """The length of each stream when it was last read, and the offset that was near its end."""
+        self._connections: dict[str, blocking.Connection] = {}
         self._channels: dict[str, blocking.Channel] = {}
         self._started: set[tuple[str, str]] = set()
         self._stacks: defaultdict[str, ExitStack] = defaultdict(ExitStack)
@@ -167,7 +180,13 @@ class Move:
     def close(self) -> None:
         """Close the connections to RabbitMQ."""
         for stack in self._stacks.values():
-            stack.close()
+            with suppress(ClientError):
+                stack.close()
+
+    @property
+    def has_delayed_exchanges(self) -> bool:
+        """Whether RabbitMQ may hold messages that aren't in any queue yet."""
+        return any(one["type"] == "x-delayed-message" for one in self._definitions["exchanges"])
 
     def copy_definitions(self) -> None:
         """Import everything at first, and later the topology that clients have added since."""
@@ -226,13 +245,18 @@ class Move:
         moved, is_stream = link.forwarded if link else 0, self._queues[vhost, queue]
         try:
             there = self._channel(vhost).declare_queue(queue, passive=True)
+            left = there.message_count
+            if is_stream and left:
+                offset = -1 if link is None or link.stream_offset is None else link.stream_offset
+                left = min(left, max(self._find_stream_end(vhost, queue, left) - offset, 0))
         except ClientError as error:
+            self._channels.pop(vhost, None)
+            with suppress(ClientError):
+                self._stacks[vhost].close()
             if isinstance(error, NotFound) and "no queue" in error.reply_text:
                 return progress(0, moved, "deleted at RabbitMQ", is_done=True)
-            self._channels.pop(vhost, None)
-            self._stacks[vhost].close()
             return progress(None, moved, " ".join(str(error).split()))
-        left = None if is_stream else there.message_count + (link.pending if link else 0)
+        left += link.pending if link else 0
         is_due = is_stream or self._is_eager or consumers_here or not there.consumer_count
         if link is None and not is_due:
             return progress(left, 0, "waits for its consumers to switch", is_done=not left)
@@ -242,14 +266,33 @@ class Move:
             return progress(left, moved, (link and link.reason) or "starting")
         if link.is_blocked:
             return progress(left, moved, "blocked by an alarm here")
-        if left or link.pending:
+        if left:
             return progress(left, moved, "moving")
         return progress(left, moved, "up to date", is_done=True)
 
+    def _find_stream_end(self, vhost: str, stream: str, length: int) -> int:
+        """Return an offset in a stream's last chunk, or -1 if the stream has no message.
+
+        Its length doesn't say where it ends: retention lowers it, and stored offsets raise it.
+        """
+        known_length, end = self._stream_ends.get((vhost, stream), (0, -1))
+        if length != known_length:
+            with self._connections[vhost].channel(confirms=False) as channel:
+                last = channel.consume(
+                    stream, prefetch=1, offset="last", timeout_s=STREAM_TIMEOUT_S
+                )
+                message = next(last, None)
+            end = -1 if message is None else cast("int", message.headers[OFFSET_ARGUMENT])
+            self._stream_ends[vhost, stream] = length, end
+        return end
+
     def _channel(self, vhost: str) -> blocking.Channel:
         if vhost not in self._channels:
-            connection = blocking.connect(self._rabbitmq.uri(vhost), name=CONNECTION_NAME)
-            self._stacks[vhost].enter_context(connection)
+            # A robust connection would wait for RabbitMQ in silence, and freeze the display.
+            connection = blocking.connect(
+                self._rabbitmq.uri(vhost), robust=False, name=CONNECTION_NAME, timeout_s=TIMEOUT_S
+            )
+            self._connections[vhost] = self._stacks[vhost].enter_context(connection)
             self._channels[vhost] = connection.channel(confirms=False)
         return self._channels[vhost]
 
@@ -306,11 +349,19 @@ def _added(old: list[Any], new: list[Any]) -> list[Any]:
     return [one for one in new if encode(one) not in known]
 
 
-def _summary(queues: list[QueueProgress], clients: int) -> str:
+def _summary(queues: list[QueueProgress], clients: list[str], delayed: int) -> str:
     done, left = sum(one.is_done for one in queues), sum(one.left or 0 for one in queues)
-    return (
+    text = (
         f"{done:,} of {len(queues):,} queues up to date; {sum(one.moved for one in queues):,} "
-        f"messages moved, {left:,} left; {clients:,} clients still use RabbitMQ"
+        f"messages moved, {left:,} left; "
+    )
+    if delayed:
+        text += f"{delayed:,} still delayed in RabbitMQ's exchanges; "
+    names = sorted(set(clients))
+    if len(names) > CLIENTS_SHOWN_MAX:
+        names[CLIENTS_SHOWN_MAX:] = ["…"]
+    return f"{text}connections to RabbitMQ: {len(clients):,}" + (
+        f" ({', '.join(names)})" if names else ""
     )
 
 
@@ -335,10 +386,13 @@ def _watch(target: CtlTarget, rabbitmq: RabbitMq, move: Move) -> list[QueueProgr
             try:
                 if polls % DEFINITIONS_POLLS == 0 or quiet_polls == QUIET_POLLS - 1:
                     move.copy_definitions()
+                # Ask the API first. If RabbitMQ is down, each queue would wait for its own timeout.
+                clients = rabbitmq.list_clients()
                 before, queues = queues, move.poll()
-                clients = rabbitmq.count_clients()
-                summary = _summary(queues, clients)
-                is_quiet = not clients and queues == before and all(one.is_done for one in queues)
+                delayed = rabbitmq.count_delayed() if move.has_delayed_exchanges else 0
+                summary = _summary(queues, clients, delayed)
+                is_done = queues == before and all(one.is_done for one in queues)
+                is_quiet = is_done and not clients and not delayed
             except RabbitMqUnavailable as error:
                 summary, is_quiet = str(error), False
             quiet_polls = quiet_polls + 1 if is_quiet else 0
@@ -377,11 +431,17 @@ def move_from_rabbitmq(target: CtlTarget, url: str, amqp: str | None, *, all_at_
     rabbitmq = RabbitMq(url, amqp)
     move = Move(target, rabbitmq, is_eager=all_at_once)
     move.copy_definitions()
-    with closing(move):
-        queues = _watch(target, rabbitmq, move)
+    try:
+        with closing(move):
+            queues = _watch(target, rabbitmq, move)
+    except KeyboardInterrupt:
+        target.warn(
+            "the move isn't complete. Messages keep moving; run the command again to finish"
+        )
+        raise
     move.delete_shovels()
     links = move.copy_links()
     text = f"The move of {len(queues):,} queues is complete. You can stop RabbitMQ"
     if links:
-        text += f" now: its {links} shovels and upstreams are set here, too"
+        text += " now: its shovels and upstreams are set here, too"
     target.print_result({"queues": len(queues), "links": links}, f"{text}.")
