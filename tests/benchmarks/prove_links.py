@@ -4,7 +4,8 @@
 
 It starts two clusters, `a` and `b`, and for the cases that need it RabbitMQ, `r`. A case such as
 `pull:r-a` names the kind of link, its source and its destination. Every link runs through a proxy,
-which cuts it. The exit code is 1 if a message is lost, or arrives twice between the two clusters.
+which cuts it three times. In between, a node at each end is killed, and so is RabbitMQ.
+The exit code is 1 if a message is lost, or arrives twice between the two clusters.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ KINDS = ("pull", "push", "exchange", "queue")
 """`push` is a shovel that runs at its source. The others run at their destination."""
 CASES = [f"{kind}:{ends}" for ends in ("a-b", "r-a", "a-r") for kind in KINDS]
 PLUGINS = ("rabbitmq_shovel", "rabbitmq_federation")
-SILENCE_S = 45
+SILENCE_S = 120
 
 
 class Broker:
@@ -38,6 +39,7 @@ class Broker:
 
     def __init__(self, urls: list[str], apis: list[int], nodes: list[LeveretProcess]) -> None:
         self.urls, self.apis, self.nodes = urls, apis, nodes
+        self.rabbitmq: RabbitMq | None = None
         self.proxy_uris: list[str] = []
         self.connections: set[trio.CancelScope] = set()
 
@@ -78,8 +80,11 @@ class Broker:
             self.connections.pop().cancel()
 
     async def kill(self, random: Random, link: str) -> None:
-        """Kill and restart the node that runs the link, or else any node."""
-        if self.nodes:
+        """Kill and restart RabbitMQ, or the node that runs the link, or else any node."""
+        if self.rabbitmq is not None:
+            await trio.to_thread.run_sync(self.rabbitmq.stop)  # by SIGKILL
+            await trio.to_thread.run_sync(self.rabbitmq.start)
+        else:
             links = await trio.to_thread.run_sync(self.call, "GET", "links")
             names = [one["node"] for one in links if one["name"] == link and one["node"]]
             node = self.nodes[int(names[0][-1]) - 1] if names else random.choice(self.nodes)
@@ -149,6 +154,7 @@ async def prove(case: str, brokers: dict[str, Broker], count: int) -> bool:
             for step, fault in enumerate(faults, 1):
                 while len(distinct) < count * step // 8:  # noqa: ASYNC110
                     await trio.sleep(0.01)
+                print(f"{case:14} fault {step} after {len(distinct)} messages", file=sys.stderr)
                 await fault()
 
         if kind != "exchange":
@@ -197,7 +203,9 @@ def start_rabbitmq(folder: Path, stack: ExitStack) -> Broker:
     rabbitmq = RabbitMq(folder, management_port=api, plugins=PLUGINS)
     stack.callback(rabbitmq.stop)
     rabbitmq.start()
-    return Broker([rabbitmq.url], [api], [])
+    broker = Broker([rabbitmq.url], [api], [])
+    broker.rabbitmq = rabbitmq
+    return broker
 
 
 async def prove_all(cases: list[str], brokers: dict[str, Broker], count: int) -> bool:
