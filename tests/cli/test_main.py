@@ -80,11 +80,10 @@ def test_the_reference_has_a_row_for_every_setting_with_its_default() -> None:
     page = reference_page()
 
     for name, described in SETTINGS.items():
-        (row,) = [
-            line
-            for line in page.splitlines()
-            if line.startswith(f"| `{name.partition('.')[2]}` |") and described.description in line
-        ]
+        section, _, key = name.partition(".")
+        table = page.partition(f"\n## {section}\n")[2].partition("\n## ")[0]
+        (row,) = [line for line in table.splitlines() if line.startswith(f"| `{key}` |")]
+        assert described.description in row
         assert described.display_default in row
         assert described.at_limit in row
         assert row.count("|") == 6
