@@ -76,7 +76,7 @@ def test_a_setting_is_converted(container, text, name, expected):
     ],
 )
 def test_erlang_terms_override_the_file(container, tmp_path, settings, name, expected):
-    (tmp_path / "advanced.config").write_text(f"% a comment\n[{{rabbit, [{settings}]}}].\n")
+    (tmp_path / "advanced.config").write_text(f"% a comment\r[{{rabbit, [{settings}]}}].\n")
     text = "listeners.tcp.a = 1\nauth_mechanisms.2 = PLAIN\ndisk_free_limit.absolute = 5GB"
 
     assert expected == shown(container(text), name)
@@ -118,7 +118,7 @@ def test_variables_override_the_file_and_our_own_settings_override_both(containe
 
 
 def test_a_first_user_with_a_secret_file_turns_anonymous_logins_off(tmp_path):
-    (tmp_path / "secret").write_text("hush\r\n")
+    (tmp_path / "secret").write_text("hush\r\n  \r\n")
     environment = {"LEVERET_NODE_DEFAULT_USER": "ada"}
     with pytest.raises(ConfigError, match="needs a password"):
         load_config(folder=tmp_path, environment=environment)

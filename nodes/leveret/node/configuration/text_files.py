@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import json
+import re
 from pathlib import Path
 
 
@@ -25,13 +26,13 @@ def decode_text_file(data: bytes) -> str:
 
 
 def read_secret(path: Path) -> str:
-    """Return the text of a secret's file, without its final line break.
+    """Return the text of a secret's file, without its final line break and blank lines.
 
     Raises:
         OSError: the file cannot be read.
         ValueError: it is empty, or not text.
     """
-    secret = decode_text_file(path.read_bytes()).rstrip("\r\n")
+    secret = re.sub(r"[\r\n]\s*\Z", "", decode_text_file(path.read_bytes()))
     if not secret:
         raise ValueError("the file is empty; write the secret into it")
     return secret

@@ -85,13 +85,13 @@ def read_plugins(path: Path) -> list[str] | None:
 
 
 def read_text(path: Path) -> str:
-    """Return a file's text.
+    """Return a file's text, in which every line ends with a line feed.
 
     Raises:
         RabbitmqFileError: the file is unreadable, or not text.
     """
     try:
-        return decode_text_file(path.read_bytes())
+        return re.sub(r"\r\n?", "\n", decode_text_file(path.read_bytes()))
     except OSError as error:
         advice = f"{error.strerror}; correct the path or the file's permissions"
     except ValueError as error:
