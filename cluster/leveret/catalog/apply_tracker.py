@@ -62,17 +62,20 @@ class ApplyTracker:
         links.on_down(self._on_link_down)
 
     async def wait(self) -> None:
-        """Wait until all connected nodes have reached this node's current applied index."""
+        """Wait until all connected nodes have reached this node's current applied index.
+
+        This is a trio checkpoint only if it waits.
+        """
         index = self._group.applied_index
         lagging_nodes = {
             int(n) for n in self._links.up_nodes if self._applied_by_node.get(n, 0) < index
         }
         for node in lagging_nodes:
             self._links.send(NodeId(node), CHANNEL, ("tell", index))
-        waiter = _Waiter(index, lagging_nodes - self._unresponsive_nodes)
-        if not waiter.lagging_nodes:
-            await trio.lowlevel.checkpoint()
+        lagging_nodes -= self._unresponsive_nodes
+        if not lagging_nodes:
             return
+        waiter = _Waiter(index, lagging_nodes)
         self._waiters.add(waiter)
         try:
             with trio.move_on_after(APPLY_TIMEOUT_S) as timeout:

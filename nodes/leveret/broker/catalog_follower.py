@@ -126,6 +126,8 @@ class CatalogFollower:
         state = self._logs.state(queue) if queue.shard else None
         if state is not None and (state.has_attributes or state.fencing_token):
             return True
+        if self._directory.system_queues.get(queue.uid) == "history":
+            return False  # it has no expiry or limit, and there may be very many
         features = self._directory.queue_features(queue)
         return features.has_idle_expiry or (state is not None and _is_over_limit(features, state))
 

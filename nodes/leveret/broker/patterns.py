@@ -63,6 +63,7 @@ class Pattern:
             )
         except pcre2.PatternError:
             raise ValueError(*_compile_error(text)) from None
+        self._matches_all = text == ".*"  # the usual permission, and PCRE2 is slow to call
         self._over_limit_names: set[str] = set()
         self._over_limit_characters = 0
 
@@ -71,6 +72,8 @@ class Pattern:
 
         Undecodable bytes (`surrogateescape`) count as characters that aren't letters.
         """
+        if self._matches_all:
+            return True
         if name in self._over_limit_names:
             return False
         subject = name if name.isascii() else _SURROGATE.sub("\ufffd", name)

@@ -44,6 +44,11 @@ class Amqp091Channel(Channel):
     _request_type: type[Method]
     """The class of the most recently started request. Errors name this request as their cause."""
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether all operations and publishes on this channel have finished."""
+        return not (self._is_operation_running or self.publish_handler.in_flight)
+
     # Each of the following three methods handles a request, or adds it to the backlog if an
     # operation is running. If they raise an `AmqpError`, the caller passes it to `fail`.
 

@@ -214,7 +214,10 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
             self.write(channel_number, spec.ChannelCloseOk())
         else:
             channel.flush()
-            self.start_background(self._close_channel_when_idle(channel))
+            if channel.is_idle:
+                self._send_channel_close_ok(channel)
+            else:
+                self.start_background(self._close_channel_when_idle(channel))
 
     async def _close_channel_when_idle(self, channel: Amqp091Channel) -> None:
         with trio.move_on_after(CLOSE_TIMEOUT_S):
