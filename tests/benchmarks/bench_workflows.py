@@ -34,8 +34,8 @@ from tests.benchmarks.bench_lists import Caller
 from tests.benchmarks.bench_tasks import ROOT, cpu_s
 from tests.support import nodes
 
-LOADS = ((1, 1000), (20, 100), (100, 10), (200, 1))
-"""Runs that are started together, and the steps of each."""
+LOADS = ((1, 1000, 1), (20, 100, 1), (100, 10, 1), (200, 1, 1), (1, 1, 200))
+"""Runs that are started together, the steps of each, and how often that is repeated."""
 DAY = 86_400
 PATHS = (
     "/metrics",
@@ -176,20 +176,21 @@ def compare(folder: Path, options: argparse.Namespace) -> None:
         contenders.update(filter(None, [start_dbos(stack, folder, options.dbos)]))
         print("| Runs | Steps of each | Engine | Steps a second | ms a step | CPU ms a step |")
         print("|---|---|---|---|---|---|")
-        for runs, steps in LOADS:
+        for runs, steps, repeats in LOADS:
             rounds = {name: [] for name in contenders}
             for _ in range(options.rounds):
                 for name, (load, pids) in contenders.items():
                     before_s = sum(map(cpu_s, pids)) + time.process_time()
                     began = time.perf_counter()
-                    load(runs, steps)
+                    for _ in range(repeats):
+                        load(runs, steps)
                     took_s = time.perf_counter() - began
                     time.sleep(0.3)  # for the work that follows a result
                     used_s = sum(map(cpu_s, pids)) + time.process_time() - before_s
                     rounds[name].append((took_s, used_s))
             for name, measured in rounds.items():
                 took_s, used_s = map(statistics.median, zip(*measured, strict=True))
-                total = runs * steps
+                total = runs * steps * repeats
                 print(
                     f"| {runs} | {steps:,} | {name} | {total / took_s:,.0f} "
                     f"| {1000 * took_s / total:.2f} | {1000 * used_s / total:.2f} |",

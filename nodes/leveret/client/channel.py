@@ -19,6 +19,7 @@ from . import tracing
 from .callbacks import check_sync
 from .connection_io import ConnectionIO
 from .core import confirmed_acks, stream_keys
+from .core.channel import ChannelCore
 from .core.consumer import DEFAULT_PREFETCH, consume_arguments
 from .core.content import header_template
 from .core.requests import REPLY_QUEUE, reply_destination
@@ -60,6 +61,16 @@ class Channel(ChannelDeclarations):
         self._publisher_identity = publisher
 
     async def __aenter__(self) -> Self:
+        core = self._open_nowait()
+        try:
+            await self._loop.wait_for(core.opened)
+        except BaseException:
+            await self.close()
+            raise
+        return self
+
+    def _open_nowait(self) -> ChannelCore:
+        """Open the channel without waiting. If that fails, the first request raises the error."""
         if self._open_core is not None:
             raise Misuse(
                 "a channel can be opened only once: call connection.channel() again to get a new "
@@ -70,12 +81,7 @@ class Channel(ChannelDeclarations):
             transactional=self._transactional,
             publisher=self._publisher_identity,
         )
-        try:
-            await self._loop.wait_for(self._open_core.opened)
-        except BaseException:
-            await self.close()
-            raise
-        return self
+        return self._open_core
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()

@@ -198,7 +198,7 @@ class Deliveries:
             if consumer.is_finished or unawaited_results:
                 self._message_wakeup.wake()
             else:
-                consumer.notify = drain
+                consumer.notify = drain  # noqa: F821 - it is deleted only after its last call
 
         drain()
         self._channel._connection._resume_reading()
@@ -207,6 +207,7 @@ class Deliveries:
                 await self._message_wakeup.wait()
         finally:
             consumer.notify = None
+            del drain  # it refers to itself, and would keep `take` alive until a garbage collection
         if unawaited_results:
             check_handler_result(unawaited_results[0], USE_DEF_ADVICE)
         if consumer.error is not None:

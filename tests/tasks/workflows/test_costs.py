@@ -6,7 +6,10 @@ from collections import Counter
 import pytest
 import trio
 
+from leveret.broker.connections.connection import ConnectionActor
 from leveret.client import Channel
+from leveret.client.core.wire import Wire
+from leveret.consensus.state.applier import EntryApplier
 from leveret.tasks.workflows import wakeup_consumer
 from leveret.tasks.workflows.activation import WorkflowActivation
 
@@ -81,3 +84,46 @@ async def test_one_disk_sync_stores_a_new_run_with_its_queue(
             counts.append(disk.sync_count - before)
 
     assert statistics.median(counts) == 1
+
+
+@pytest.mark.parametrize(
+    ("together", "budget"),
+    [
+        (1, {"methods": 6, "entries": 9, "node tasks": 3}),
+        (32, {"methods": 6, "entries": 3.6, "node tasks": 3}),
+    ],
+)
+async def test_a_run_of_one_step_stays_within_its_budget(
+    app, short, leveret_worker, monkeypatch, autojump_clock, together, budget
+):
+    counts = Counter()
+
+    def count(owner, name, label):
+        original = getattr(owner, name)
+
+        def counted(*args, **kwargs):
+            counts[label] += 1
+            return original(*args, **kwargs)
+
+        monkeypatch.setattr(owner, name, counted)
+
+    async def start_and_wait():
+        await (await short.send())
+
+    async def run_round():
+        async with trio.open_nursery() as nursery:
+            for _ in range(together):
+                nursery.start_soon(start_and_wait)
+        await trio.sleep(0.01)
+
+    async with leveret_worker(app):
+        await trio.sleep(5)  # until the node has agreed on its format
+        await run_round()
+        count(Wire, "write", "methods")
+        count(EntryApplier, "apply", "entries")
+        count(ConnectionActor, "start_background", "node tasks")
+        for _ in range(5):
+            await run_round()
+        each = {label: total / (5 * together) for label, total in counts.items()}
+
+    assert all(each[label] <= limit for label, limit in budget.items()), each

@@ -22,6 +22,7 @@ from leveret.client import (
     connect,
 )
 from leveret.client.core import stream_keys
+from leveret.client.core.connection import State
 from leveret.client.loops import current_loop
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.message import RESENT_HEADER
@@ -83,7 +84,7 @@ async def declare_bound_queue(channel: Channel, queue: Queue) -> DeclaredQueue:
 
 def is_closed(connection: Connection) -> bool:
     """Return whether a connection is closed permanently, and isn't just reconnecting."""
-    return connection.statistics().state == "CLOSED"
+    return connection._core.state is State.CLOSED
 
 
 async def retry_until_quorum(connection: Connection, request: Callable[[], Awaitable[T]]) -> T:

@@ -74,6 +74,8 @@ class WorkflowWorkerContext:
     """An event that is set when the worker stops. No new step begins after that."""
     has_waiting_runs: Callable[[], bool]
     """A function that returns whether other workflow runs may be waiting for this worker."""
+    leave_batch: Callable[[str], None]
+    """A function that stops the next batch of runs from waiting for the given run."""
 
 
 class WorkflowActivation:
@@ -503,6 +505,7 @@ class WorkflowActivation:
         assert history.start is not None
         for request in list(history.pending_requests.values()):
             await self._reply_with_outcome(request, meta)
+        self._worker.leave_batch(self._history_queue)  # the caller may start its next run now
         await self._set_listed_state(history.state)
         expiry = Record(records.EXPIRE, epoch=history.epoch, request=history.start.id)
         expiry.after = history.reopen_count

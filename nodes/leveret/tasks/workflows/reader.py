@@ -91,21 +91,21 @@ class HistoryReader:
         Raises:
             AccessRefused: another worker has the run. NotFound: the run doesn't exist.
         """
-        async with (
-            connection.channel(confirms=False) as self.channel,
-            self.channel.consume(
+        self.channel = connection.channel(confirms=False)
+        self.channel._open_nowait()  # shares a round trip with the consume
+        try:
+            deliveries = self.channel.consume(
                 run, prefetch=0, exclusive=True, arguments=NO_TIMEOUT_CONSUMER_ARGUMENTS
-            ) as deliveries,
-        ):
-            try:
-                async with trio.open_nursery() as self.nursery:
-                    self.nursery.start_soon(self._receive_records, deliveries)
-                    yield
-                    self.nursery.cancel_scope.cancel()
-            finally:
-                # Close the channel before the consumer is cancelled. Otherwise the next worker
-                # would miss the records that this channel still holds.
-                await self.channel.close()
+            )
+            await deliveries._start_consumer()
+            async with trio.open_nursery() as self.nursery:
+                self.nursery.start_soon(self._receive_records, deliveries)
+                yield
+                self.nursery.cancel_scope.cancel()
+        finally:
+            # Close the channel without cancelling the consumer first. Otherwise the next worker
+            # would miss the records that this channel still holds.
+            await self.channel.close()
 
     @property
     def must_release_run(self) -> bool:

@@ -118,14 +118,16 @@ class WakeupConsumer:
         self._workflow = workflow
         self._transport = transport
         self._stop = stop
-        self._worker = WorkflowWorkerContext(transport, in_thread, stop, self._has_backlog)
+        self._worker = WorkflowWorkerContext(
+            transport, in_thread, stop, self._has_backlog, self._leave_batch
+        )
         self._wakeups: dict[str, list[DeliveredRecord]] = {}
         """The pending wake-ups of each run, by the name of its history queue."""
         self._activations: dict[str, WorkflowActivation] = {}
         self._next_batch: list[str] = []
         """The woken runs that will be started in the next batch."""
         self._current_batch: set[str] = set()
-        """The runs of the most recently started batch that are still in this worker."""
+        """The runs of the most recently started batch that the next batch waits for."""
         self._batch_scope = trio.CancelScope()
         self._is_batching = False
 
@@ -224,6 +226,9 @@ class WakeupConsumer:
             # Drop stale wake-ups, because the broker redelivers them after a reconnect.
             wakeups[:] = [wakeup for wakeup in wakeups if not wakeup.message.is_stale]
         del self._wakeups[run]
+        self._leave_batch(run)
+
+    def _leave_batch(self, run: str) -> None:
         self._current_batch.discard(run)
         if not self._current_batch:
             self._batch_scope.cancel()
