@@ -172,6 +172,7 @@ POLICY = {**QUEUE, "pattern": "", "definition": {"max-length": 1}}
             [{"name": "a", "password_hash": HASH}],
         ),
         ("vhosts", {"name": "v", "metadata": {"tags": None}}, [{"name": "v", "metadata": {}}]),
+        ("vhosts", {"vhost": "v"}, [{"name": "v"}]),
         ("policies", {**POLICY, "priority": 0.5}, [{**POLICY, "priority": 1}]),
     ],
 )

@@ -134,6 +134,8 @@ def _tidy_row(section: str, row: dict[str, Any]) -> None:
                 del table[key]
     if row.get("arguments") == []:
         del row["arguments"]
+    if section == "vhosts" and "vhost" in row:
+        row.setdefault("name", row["vhost"])
     if section == "topic_permissions":
         row.setdefault("exchange", "")
     if isinstance(row.get("priority"), float):
