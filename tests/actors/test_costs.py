@@ -7,17 +7,14 @@ from __future__ import annotations
 
 import gc
 import tracemalloc
-from typing import TYPE_CHECKING
 
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from leveret.actors import Actor, TimerWheel, supervise
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 ACTORS = 200
+FRAMES = 10
 
 
 class Sink(Actor[int]):
@@ -25,31 +22,24 @@ class Sink(Actor[int]):
         pass
 
 
-class Bytes:
-    """Counts the bytes allocated since it was made, without what is garbage."""
+def held_bytes(*, caller: str = __file__) -> int:
+    """Return the live bytes that calls from the file `caller` have allocated.
 
-    def __init__(self) -> None:
-        gc.collect()
-        self.before = tracemalloc.get_traced_memory()[0]
-
-    def __call__(self) -> int:
-        gc.collect()
-        return tracemalloc.get_traced_memory()[0] - self.before
-
-
-def traced() -> Callable[[], int]:
-    tracemalloc.start()
-    return Bytes()
+    The threads of other tests allocate memory, too.
+    """
+    gc.collect()
+    only_caller = tracemalloc.Filter(inclusive=True, filename_pattern=caller, all_frames=True)
+    return sum(one.size for one in tracemalloc.take_snapshot().filter_traces([only_caller]).traces)
 
 
 async def test_an_idle_actor_holds_at_most_6_kib() -> None:
     async with supervise() as supervisor:
-        count = traced()
+        tracemalloc.start(FRAMES)
         try:
             for _ in range(ACTORS):
                 supervisor.spawn(Sink, "sink")
             await wait_all_tasks_blocked()
-            held = count()
+            held = held_bytes(caller="*")
         finally:
             tracemalloc.stop()
 
@@ -70,17 +60,17 @@ async def test_a_burst_costs_the_actor_one_step_and_a_told_message_no_object() -
         trio.lowlevel.add_instrument(steps)
         held = []
         for _ in range(3):
-            count = traced()
+            tracemalloc.start(FRAMES)
             try:
                 for _ in range(200):
                     ref.tell(1)
-                held.append(count())
+                held.append(held_bytes())
             finally:
                 tracemalloc.stop()
             await wait_all_tasks_blocked()
         trio.lowlevel.remove_instrument(steps)
 
-    # The deque's pointer, with its blocks' links; once a thread of an earlier test may add its own.
+    # The deque's pointer, with its blocks' links.
     assert min(held) / 200 <= 16
     assert steps.count == 3
 
@@ -89,11 +79,11 @@ async def test_cancelled_timers_leave_nothing_behind(autojump_clock: MockClock) 
     async with supervise() as supervisor:
         ref = supervisor.spawn(Sink, "sink")
         timers = TimerWheel()
-        count = traced()
+        tracemalloc.start(FRAMES)
         try:
             for number in range(5_000):
                 timers.send_after(60 + number, ref, 0).cancel()  # each in a slot of its own
-            held = count()
+            held = held_bytes()
         finally:
             tracemalloc.stop()
 

@@ -474,7 +474,7 @@ def test_a_frame_that_comes_octet_by_octet_is_kept_in_few_pieces() -> None:
 
 
 def test_a_large_body_is_copied_once_on_its_way_in_and_never_on_its_way_out() -> None:
-    body = bytes(range(256)) * 4096
+    body = bytes(range(256)) * 16384
     octets = client_with_channel().send_content(1, spec.BasicPublish(), header(len(body)), body)
     reads = [octets[at : at + 65536] for at in range(0, len(octets), 65536)]
     server, out = server_with_channel(), []
