@@ -384,11 +384,12 @@ async def _join_cluster(
     membership, replicas, catalog = stack.membership, stack.replicas, stack.catalog
     if stack.force_new_cluster.is_restored:
         await remove_other_nodes(context.config, membership, catalog)
-    if stack.force_new_cluster.is_requested:
-        await start_new_epochs(catalog, stack.environment)
+    may_have_lost_data = stack.force_new_cluster.is_requested
     # Finish a forced new cluster first. If a restart forced it a second time, nodes that had joined
     # in between would be cut off.
     await stack.force_new_cluster.finish(stack.journal)
+    if may_have_lost_data:
+        await start_new_epochs(catalog, stack.environment)
     is_founder = await bootstrap_if_new(
         membership,
         disk=stack.disk,
