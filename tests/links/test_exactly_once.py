@@ -95,6 +95,17 @@ async def test_each_message_arrives_once(seed, kind, monkeypatch, autojump_clock
     assert Counter(numbered(MESSAGES)) == await cross(kind, seed, monkeypatch)
 
 
+@pytest.mark.parametrize("durability", ["synced", "written"])
+async def test_only_a_queue_that_never_reuses_a_position_reports_it(durability, autojump_clock):
+    async with site(1, 1) as here, here.client.channel() as channel:
+        await channel.declare_queue("q", arguments={"x-durability": durability})
+        await here.publish("q", b"one")
+        async with channel.consume("q", arguments={"x-leveret-position-header": "at"}) as messages:
+            message = await anext(aiter(messages))
+
+    assert ("at" in (message.headers or {})) == (durability == "synced")
+
+
 async def test_messages_without_numbers_are_found_twice(monkeypatch, autojump_clock) -> None:
     monkeypatch.setattr(Forwarder, "_announce_number", lambda *_: None)
     assert max((await cross("push", 0, monkeypatch)).values()) > 1

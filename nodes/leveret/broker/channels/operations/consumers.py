@@ -164,10 +164,12 @@ async def consume(
 
 
 async def _position_header(channel: ChannelState, queue: Queue, name: str) -> PositionHeader | None:
-    """Return the header for a consumer's positions, or None until all nodes are upgraded."""
+    """Return the header for a consumer's positions, or None if they aren't reliable."""
     services = channel.services
     if not services.directory.supports_format(FEDERATION_FORMAT):
         return None
+    if services.directory.queue_features(queue).durability is Durability.WRITTEN:
+        return None  # After a crash, new messages may get the positions of delivered ones.
     if find_vhost_id(services.catalog.model, queue.vhost) is None:
         await change_catalog(channel, add_vhost_id_command(queue.vhost, services.random_bytes))
     vhost_id = find_vhost_id(services.catalog.model, queue.vhost)
