@@ -5,6 +5,7 @@ from __future__ import annotations
 from array import array
 from heapq import heappop
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -18,6 +19,7 @@ from leveret.broker.queues.leader.dispatch import (
 )
 from leveret.broker.queues.leader.tracker import WATERMARK_STEP
 from leveret.broker.queues.replicated.state import QueueState
+from tests.support.calls import calls_of
 
 
 def queue_with(messages: int, *, mark: int = 10_000) -> QueueState:
@@ -402,6 +404,53 @@ def test_a_purge_takes_ready_messages_only() -> None:
     assert ready(dispatcher) == {2, 4, 5, 6}
 
 
+def test_consumers_take_turns_although_a_higher_priority_is_served_in_between() -> None:
+    dispatcher = fresh_dispatcher(0)
+    messages, got = dispatcher.messages, []
+    for one in (consumer(1, prefetch=1, priority=5), consumer(2), consumer(3)):
+        dispatcher.add_consumer(one)
+
+    for _ in range(4):
+        for _ in range(2):
+            messages.state.append(messages.state.next_sequence, 0, array("I", [10]))
+            got += handed(dispatcher)
+        messages.mark_acked(range(messages.cursor))
+
+    assert [1, 2, 1, 3, 1, 2, 1, 3] == got
+
+
+@pytest.mark.parametrize("kind", ["busy", "priority", "single-active"])
+def test_a_dispatch_makes_no_call_for_each_consumer(kind: str) -> None:
+    def calls_with(count: int) -> int:
+        dispatcher = fresh_dispatcher(count if kind == "busy" else 1)
+        messages = dispatcher.messages
+        messages.set_features(QueueFeatures(single_active_consumer=kind == "single-active"))
+        for number in range(count):
+            dispatcher.add_consumer(consumer(number, prefetch=1, priority=int(kind == "priority")))
+        handed(dispatcher)
+        messages.mark_acked([1])
+        messages.state.append(messages.state.next_sequence, 0, array("I", [10]))
+        calls = calls_of(dispatcher.dispatch)
+        assert not messages.ready_count
+        return calls
+
+    assert calls_with(3) == calls_with(300)
+
+
+def test_the_size_of_the_ready_messages_is_known_without_visiting_the_held_ones() -> None:
+    def calls_with(count: int) -> int:
+        state = queue_with(0)
+        state.append(1, 0, array("I", [10] * count), {"body": array("I", [7] * count)})
+        dispatcher = new_dispatcher(state)
+        assert dispatcher.messages.ready_bytes == 7 * count
+        dispatcher.add_consumer(consumer(1, prefetch=count - 1))
+        handed(dispatcher)
+        assert dispatcher.messages.ready_bytes == 7
+        return calls_of(lambda: dispatcher.messages.ready_bytes)
+
+    assert calls_with(3) == calls_with(300)
+
+
 class DispatcherMachine(RuleBasedStateMachine):
     """Every live message is ready, held or settling, whatever happens."""
 
@@ -417,7 +466,8 @@ class DispatcherMachine(RuleBasedStateMachine):
 
     @rule(count=st.integers(1, 5))
     def publish(self, count: int) -> None:
-        self.state.append(self.state.next_sequence, 0, array("I", [1] * count))
+        sizes = {"body": array("I", range(1, count + 1))}
+        self.state.append(self.state.next_sequence, 0, array("I", [1] * count), sizes)
 
     @rule(prefetch=st.integers(0, 3))
     def consume(self, prefetch: int) -> None:
@@ -501,6 +551,8 @@ class DispatcherMachine(RuleBasedStateMachine):
         assert not free & self.settling
         assert live == free | set(held) | self.settling
         assert len(free) == self.dispatcher.messages.ready_count
+        ready_bytes = sum(self.state.attribute("body", sequence) for sequence in free)
+        assert ready_bytes == self.dispatcher.messages.ready_bytes
 
 
 TestDispatcher = DispatcherMachine.TestCase

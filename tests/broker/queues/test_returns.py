@@ -114,3 +114,29 @@ async def test_a_get_behind_a_return_of_what_is_gone_by_then_finds_nothing() -> 
         node.shard_group.release()
 
         assert [spec.BasicGetEmpty] == [type(method) for method in await client.hears_methods()]
+
+
+@pytest.mark.parametrize("is_single_active", [True, False])
+async def test_a_consumer_that_takes_over_gets_the_returned_messages_first(
+    is_single_active: bool,
+) -> None:
+    async with lab() as node:
+        first, second = await node.connect(), await node.connect()
+        arguments = {"x-queue-type": "quorum", "x-single-active-consumer": is_single_active}
+        consume = spec.BasicQos(prefetch_count=1), spec.BasicConsume(queue="q")
+        first.says(1, spec.QueueDeclare(queue="q", durable=True, arguments=arguments), *consume)
+        await first.hears()
+        first.publishes("q", count=2)
+        await first.hears()
+        node.shard_group.hold()
+
+        first.says(1, CLOSE)
+        await first.hears()
+        second.says(1, *consume)
+        heard = await second.hears()
+        node.shard_group.release()
+        heard += await second.hears()
+
+        assert [True] == [
+            event.method.redelivered for event in heard if isinstance(event, ContentReceived)
+        ]

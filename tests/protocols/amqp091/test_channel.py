@@ -17,6 +17,7 @@ from leveret.catalog.model import EMPTY_TABLE
 from leveret.transport import NodeId
 from tests.broker.connections.test_connection import declared, held
 from tests.broker.node_lab import Client, Lab, lab
+from tests.support.calls import calls_of
 
 
 async def consuming(node: Lab, *, no_ack: bool = False, prefetch: int = 0) -> Client:
@@ -327,6 +328,19 @@ async def test_holders_of_gotten_messages_go_with_their_queue() -> None:
             await client.hears()
 
         assert not client_channel(node, client).delivery_handler.basic_get_consumers
+
+
+async def test_a_cancelled_consumer_that_holds_many_messages_does_not_slow_its_channel() -> None:
+    async def calls_with(count: int) -> int:
+        async with lab() as node:
+            client = await consuming(node)
+            client.publishes("q", count=count)
+            await client.hears()
+            client.says(1, spec.BasicCancel(consumer_tag="c"))
+            await client.hears()
+            return calls_of(client_channel(node, client).flush)
+
+    assert await calls_with(3) == await calls_with(100)
 
 
 async def test_a_deleted_queue_cancels_its_consumer() -> None:

@@ -268,8 +268,12 @@ class AckHandler:
 
     def _detach_cancelled(self) -> None:
         """Detach the cancelled consumers that no longer hold any messages."""
-        holding = {unacked.consumer for unacked in self.unsettled()}
-        for consumer in [c for c in self.cancelled_consumers if c not in holding]:
+        idle = self.cancelled_consumers.copy()
+        for unacked in self.unsettled():  # Their messages are usually the oldest.
+            idle.pop(unacked.consumer, None)
+            if not idle:
+                return
+        for consumer in idle:
             send_to_queue(
                 self._connection, self.cancelled_consumers.pop(consumer), Detach(consumer)
             )

@@ -172,7 +172,7 @@ class PrefetchAllocator:
         """
         room = self.free_slots
         free = room - sum(consumer_share.granted_count for consumer_share in self._shares.values())
-        waiting = [
+        waiting = {
             consumer_share
             for consumer_share in self._shares.values()
             if consumer_share.is_waiting
@@ -180,7 +180,7 @@ class PrefetchAllocator:
                 consumer_share.own_prefetch
                 and consumer_share.unacked_count >= consumer_share.own_prefetch
             )
-        ]
+        }
         share = max(free // len(waiting), 1) if waiting else 0
         for consumer, consumer_share in self._shares.items():
             before = (consumer.prefetch, consumer_share.is_paused)

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable
-from operator import attrgetter
+from functools import partial
+from itertools import takewhile
+from operator import attrgetter, is_not
 from typing import Final
 
 from leveret.broker.queues.features import DEFAULT_FEATURES, QueueFeatures
@@ -35,12 +37,11 @@ class Dispatcher:
 
     def __init__(self, state: QueueState, *, features: QueueFeatures = DEFAULT_FEATURES) -> None:
         self.messages = MessageTracker(state, features=features)
-        self._round_robin: OrderedDict[Consumer, None] = OrderedDict()
-        """The subscribed consumers, in the order in which they are served.
+        self._subscribed: dict[Consumer, None] = {}
+        self._round_robins: dict[int, OrderedDict[Consumer, None]] = {}
+        """The subscribed consumers of each priority, in the order in which they are served.
 
-        This is an ordered dict, because there may be thousands."""
-        self._has_priorities = False
-        """Whether any subscribed consumer may have a priority."""
+        The highest priority comes first."""
         self._left_bytes = 0
         """How much the current round may still dispatch."""
         self.has_more_to_dispatch = False
@@ -58,18 +59,22 @@ class Dispatcher:
         self.consumers[consumer.key] = consumer
         if is_subscribed:
             left = self._departed_consumer
-            if not self._round_robin and left is not None and left.key != consumer.key:
+            if not self._subscribed and left is not None and left.key != consumer.key:
                 # If a consumer replaces the queue's only one, it inherits that one's delivery
                 # position.
                 consumer.newest_delivered = left.newest_delivered
-            self._has_priorities = bool(
-                consumer.priority or (self._has_priorities and self._round_robin)
-            )
-            self._round_robin[consumer] = None
+            self._subscribed[consumer] = None
+            if consumer.priority not in self._round_robins:
+                self._round_robins[consumer.priority] = OrderedDict()
+                self._round_robins = dict(sorted(self._round_robins.items(), reverse=True))
+            self._round_robins[consumer.priority][consumer] = None
 
     def unsubscribe(self, consumer: Consumer) -> None:
         """Stop delivering to a consumer. It keeps the messages that it holds."""
-        self._round_robin.pop(consumer, None)
+        if consumer in self._subscribed:
+            del self._subscribed[consumer], self._round_robins[consumer.priority][consumer]
+            if not self._round_robins[consumer.priority]:
+                del self._round_robins[consumer.priority]
         if consumer.selection is not None:
             self.messages.selections.release(consumer.selection)
             consumer.selection = None
@@ -87,19 +92,19 @@ class Dispatcher:
     @property
     def subscribed_count(self) -> int:
         """The number of subscribed consumers."""
-        return len(self._round_robin)
+        return len(self._subscribed)
 
     @property
     def only_consumer(self) -> Consumer | None:
         """The subscribed consumer if there is exactly one, otherwise None."""
-        return next(iter(self._round_robin)) if len(self._round_robin) == 1 else None
+        return next(iter(self._subscribed)) if len(self._subscribed) == 1 else None
 
     @property
     def wants_messages(self) -> bool:
         """Whether no message is ready, although a consumer of priority 0 or more has room."""
         return not self.messages.ready_count and any(
             one.priority >= 0 and one.available_credit() and not one.read_ahead_count
-            for one in self._round_robin
+            for one in self._subscribed
         )
 
     def has_exclusive_consumer(self) -> bool:
@@ -130,37 +135,37 @@ class Dispatcher:
         # The single active consumer must be chosen even while the queue is empty.
         elif ready_max <= 0 and not messages.features.single_active_consumer:
             return []
-        credits_left: dict[Consumer, int] = {}
-        for consumer in self._eligible_consumers():
-            if (room := consumer.available_credit()) and can_send_to(consumer.key[0]):
-                credits_left[consumer] = room
-                if is_in_order and len(credits_left) >= ready_max and not self._has_priorities:
-                    break  # the others wouldn't get a message
         assigned: dict[Consumer, list[Delivery]] = {}
         self._left_bytes = DISPATCH_ROUND_BYTES
-        rotation = self._next_rotation(credits_left)
-        last = None if messages.selections else self._deal_batches(rotation, credits_left, assigned)
-        if credits_left and (
-            not is_in_order
-            or messages.returned_heap
-            or messages.cursor < messages.state.next_sequence
-        ):
-            last = self._deal_singly(rotation, credits_left, assigned) or last
+        for consumers in self._eligible_consumers():
+            credits_left: dict[Consumer, int] = {}
+            for consumer in consumers:
+                if 0 < consumer.prefetch <= len(consumer.held_messages) - consumer.read_ahead_limit:
+                    continue  # This check is inlined, because thousands of consumers may be busy.
+                if (room := consumer.available_credit()) and can_send_to(consumer.key[0]):
+                    credits_left[consumer] = room
+                    if is_in_order and len(credits_left) >= ready_max:
+                        break  # the others wouldn't get a message
+            rotation, last = deque(credits_left), None
+            if not messages.selections:
+                last = self._deal_batches(rotation, credits_left, assigned)
+            has_more = (
+                not is_in_order
+                or messages.returned_heap
+                or messages.cursor < messages.state.next_sequence
+            )
+            if credits_left and has_more:
+                last = self._deal_singly(rotation, credits_left, assigned) or last
+            if last is not None and len(consumers) > 1:
+                self._rotate_past(last)
+            if credits_left or not has_more or self._left_bytes <= 0:
+                break  # nothing is left for lower priorities
         self.has_more_to_dispatch = self._left_bytes <= 0
         if messages.selections:
             self.has_more_to_dispatch |= any(
                 one.is_searching for one in messages.selections.values()
             )
-        if last is not None and len(self._round_robin) > 1:
-            self._rotate_past(last)
         return list(assigned.items())
-
-    def _next_rotation(self, consumers: Collection[Consumer]) -> deque[Consumer]:
-        """Return those of `consumers` that have the highest priority."""
-        if not self._has_priorities:
-            return deque(consumers)
-        top = max((consumer.priority for consumer in consumers), default=0)
-        return deque(consumer for consumer in consumers if consumer.priority == top)
 
     def _deal_batches(
         self,
@@ -208,7 +213,6 @@ class Dispatcher:
         messages, last = self.messages, None
         deliverable = messages.iter_deliverable()
         while credits_left and self._left_bytes > 0:
-            rotation = rotation or self._next_rotation(credits_left)
             selection = rotation[0].selection
             delivery = (
                 messages.next_selector_match(selection) if selection else next(deliverable, None)
@@ -228,17 +232,18 @@ class Dispatcher:
             self._left_bytes -= delivery.location.size + MESSAGE_COST_BYTES
         return last
 
-    def _eligible_consumers(self) -> Iterable[Consumer]:
-        """Return the consumers that may get messages: all, or the single active one."""
+    def _eligible_consumers(self) -> Iterable[Collection[Consumer]]:
+        """Return the consumers that may get messages, by priority: all, or the active one."""
         if not self.messages.features.single_active_consumer:
-            return self._round_robin
-        waiting = (one for one in self.consumers.values() if one in self._round_robin)
-        active = self.single_active.choose_active(waiting, self.messages.now_ms)
-        return () if active is None else (active,)
+            return self._round_robins.values()
+        active = self.single_active.active
+        if active not in next(iter(self._round_robins.values()), ()):
+            waiting = (one for one in self.consumers.values() if one in self._subscribed)
+            active = self.single_active.choose_active(waiting, self.messages.now_ms)
+        return () if active is None else ((active,),)
 
     def _rotate_past(self, last: Consumer) -> None:
         """Rotate the round-robin order so that the consumer after `last` is next."""
-        consumer = None
-        while consumer is not last:
-            consumer = next(iter(self._round_robin))
-            self._round_robin.move_to_end(consumer)
+        round_robin = self._round_robins[last.priority]
+        for consumer in (*takewhile(partial(is_not, last), round_robin), last):
+            round_robin.move_to_end(consumer)

@@ -9,7 +9,7 @@ measures whatever is still unknown.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final
 
@@ -24,12 +24,38 @@ MEASURE_MESSAGES_MAX: Final = 1_000
 Each message is read from the log, which blocks the queue."""
 
 
+class BodySizes:
+    """A set of messages with a running total of their body sizes."""
+
+    def __init__(self, state: QueueState) -> None:
+        self._state = state
+        self._sizes: dict[int, int] = {}
+        self._total_bytes = 0
+
+    def add(self, sequences: Iterable[int]) -> None:
+        """Add those of the messages that aren't in the set yet."""
+        for sequence in sequences:
+            if sequence not in self._sizes:
+                self._sizes[sequence] = size = self._state.attribute("body", sequence)
+                self._total_bytes += size
+
+    def remove(self, sequences: Iterable[int]) -> None:
+        """Remove those of the messages that are in the set."""
+        self._total_bytes -= sum(map(self._sizes.pop, self._sizes.keys() & sequences))
+
+    def total_without(self, sequences: Iterable[int]) -> int:
+        """Return the total size, except for the given messages."""
+        return self._total_bytes - sum(map(self._sizes.__getitem__, self._sizes.keys() & sequences))
+
+
 class BodySizeMeasurer:
     """Measures the body sizes of existing messages after a byte limit is added."""
 
-    def __init__(self, uid: int, log: QueueLog) -> None:
+    def __init__(self, uid: int, log: QueueLog, on_measured: Callable[[], None]) -> None:
+        """on_measured: called whenever the log has applied more sizes."""
         self._uid = uid
         self._log = log
+        self._on_measured = on_measured
         self._next_sequence = 0
         self._end_sequence = 0
         self._is_command_pending = False
@@ -61,6 +87,7 @@ class BodySizeMeasurer:
 
     def _on_applied(self, _: object) -> None:
         self._is_command_pending = False
+        self._on_measured()
 
 
 class LimitExemption:

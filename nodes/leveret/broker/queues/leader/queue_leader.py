@@ -107,13 +107,15 @@ class QueueLeader:
             self.dispatcher.single_active.grace_until_ms = log.now_ms() + REATTACH_GRACE_MS
         self._timeouts = ConsumerTimeouts(features.consumer_timeout_ms)
         self.auto_deleter = AutoDeleter(uid, features, self.dispatcher, log=log, context=context)
-        self._body_measurer = BodySizeMeasurer(uid, log)
+        self._body_measurer = BodySizeMeasurer(uid, log, self.messages.forget_body_sizes)
         if features.max_length_bytes is not None:
             self._body_measurer.start(self._state)
         self._timer = WakeTimer(context, ref)
         self.incremental_work = IncrementalWork()
         """Long jobs, such as a purge, that run in steps so that other queues aren't blocked."""
         self._pending_requeues = PendingRequeues()
+        self._requeues_before_successor = 0
+        """The number of pending requeues that the next consumer must wait for."""
         self._claimed_sequences: dict[ConsumerKey, list[int]] = {}
         """The unacknowledged messages reported for consumers whose `Attach` hasn't arrived yet."""
         self._gets_awaiting_acks: list[tuple[list[int], Callable[[], None]]] = []
@@ -244,6 +246,7 @@ class QueueLeader:
         """Whether pending work must finish before any message is delivered."""
         return (
             bool(self.incremental_work.pending_jobs or self._claimed_sequences)
+            or self._requeues_before_successor > 0
             or self.messages.is_catching_up
             or (self._may_read_ahead and self._read_ahead.is_recalling)
         )
@@ -296,8 +299,17 @@ class QueueLeader:
                     machine.count_requeue(self.uid, to_ranges(taken), retry),
                     partial(self._on_requeue_applied, taken),
                 )
+                # A consumer that takes over the whole queue must get these messages first.
+                if failed and (
+                    self._features.single_active_consumer or not self.dispatcher.subscribed_count
+                ):
+                    self._requeues_before_successor += 1
+                    self._pending_requeues.when_applied(self._release_successor)
         else:
             self.messages.requeue(consumer, sequences, delivered=delivered)
+
+    def _release_successor(self) -> None:
+        self._requeues_before_successor -= 1
 
     def _on_requeue_applied(self, sequences: Sequence[int], _: object) -> None:
         """Make requeued messages ready, now that the log has updated their delivery counts.

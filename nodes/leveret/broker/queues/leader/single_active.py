@@ -26,7 +26,7 @@ class SingleActiveConsumer:
     def __init__(self) -> None:
         self.grace_until_ms = 0
         """Until this time, only the previously active consumer can be chosen."""
-        self._active: Consumer | None = None
+        self.active: Consumer | None = None
         self._changed_consumers: list[Consumer] = []
         self._last_activation_stamp = 0
 
@@ -36,11 +36,11 @@ class SingleActiveConsumer:
         waiting: the subscribed consumers, oldest first.
         """
         candidates = list(waiting)
-        if self._active not in candidates:
-            self._active = None
+        if self.active not in candidates:
+            self.active = None
         if not candidates:
             return None
-        active = self._active
+        active = self.active
         if active is None:
             known = max(candidates, key=_activation_stamp)
             if known.activation_stamp:
@@ -64,7 +64,7 @@ class SingleActiveConsumer:
         return changed
 
     def _activate(self, consumer: Consumer, now_ms: int) -> Consumer:
-        self._active = consumer
+        self.active = consumer
         self._last_activation_stamp = consumer.activation_stamp = max(
             self._last_activation_stamp + 1, consumer.activation_stamp + 1, now_ms
         )

@@ -30,6 +30,7 @@ from leveret.broker.queues.replicated.state import QueueState, Range
 from .consumer import Consumer, Delivery, new_delivery
 from .groups import GroupScheduler
 from .incremental import STEP_MESSAGES_MAX
+from .limits import BodySizes
 from .selection import SelectorMatches, SelectorRegistry
 
 TAKEN_AHEAD_MAX: Final = 100
@@ -106,6 +107,8 @@ class MessageTracker:
         self._pending_requeues: dict[int, Consumer] = {}
         """For each message whose requeue is pending, the consumer whose prefetch slot it still
         uses."""
+        self._unready_sizes: BodySizes | None = None
+        """The sizes of the held, delayed and settling messages, once a limit has needed them."""
         self.now_ms = 0
         """The leader's current time, which is recorded with each delivery."""
 
@@ -113,6 +116,7 @@ class MessageTracker:
         """Switch to the replicated state, which the log creates with the queue's first command."""
         self.state = state
         self._scanned_until = 1
+        self.forget_body_sizes()
 
     def set_features(self, features: QueueFeatures) -> None:
         """Apply new features. Existing messages and consumers keep their priorities."""
@@ -120,6 +124,11 @@ class MessageTracker:
             self.groups = None  # the next scan starts over
             self.is_catching_up = self._is_scan_incomplete or self._has_overdue_timers
         self.features = features
+        self.forget_body_sizes()
+
+    def forget_body_sizes(self) -> None:
+        """Read the body sizes from the replicated state again, because they have changed."""
+        self._unready_sizes = None
 
     # Queries
 
@@ -135,9 +144,11 @@ class MessageTracker:
         return self.state.body_bytes - self.unready_bytes()
 
     def unready_bytes(self, without: AbstractSet[int] = frozenset()) -> int:
-        """Return the body bytes of the messages that aren't ready. The cost is linear."""
-        others = {*self._holders, *self._settling, *self._delayed} - without
-        return sum(self.state.attribute("body", s) for s in others)
+        """Return the body bytes of the messages that aren't ready."""
+        if self._unready_sizes is None:
+            self._unready_sizes = BodySizes(self.state)
+            self._unready_sizes.add((*self._holders, *self._settling, *self._delayed))
+        return self._unready_sizes.total_without(without)
 
     @property
     def unacked(self) -> int:
@@ -228,6 +239,8 @@ class MessageTracker:
                     heappush(self._timers, (due, sequence, False))
                     self._delayed.add(sequence)
                     self._taken_after_cursor.add(sequence)
+                    if self._unready_sizes is not None:
+                        self._unready_sizes.add((sequence,))
                 elif features.max_priority and sequence not in self._taken_after_cursor:
                     self._add_to_returned(sequence, delivered=False)
         self._scanned_until = scan_end
@@ -515,6 +528,8 @@ class MessageTracker:
             if needs_acks:
                 holders[sequence] = consumer
                 held[sequence] = now_ms
+        if needs_acks and self._unready_sizes is not None:
+            self._unready_sizes.add(delivery.sequence for delivery in deliveries)
         consumer.newest_delivered = newest
         consumer.unwritten_count += len(deliveries)
         consumer.unwritten_bytes += size_bytes
@@ -572,6 +587,8 @@ class MessageTracker:
     def _hold(self, consumer: Consumer, sequence: int) -> None:
         self._holders[sequence] = consumer
         consumer.held_messages[sequence] = self.now_ms
+        if self._unready_sizes is not None:
+            self._unready_sizes.add((sequence,))
 
     def _advance_cursor(self, sequence: int) -> None:
         """Move the cursor to `sequence`.
@@ -605,6 +622,8 @@ class MessageTracker:
             if self._returned.pop(sequence, None) is None and sequence >= self.cursor:
                 self._taken_after_cursor.add(sequence)
             self._settling[sequence] = SETTLED_BY_LEADER
+            if self._unready_sizes is not None:
+                self._unready_sizes.add((sequence,))
             if groups is not None:
                 (groups.on_taken if was_delivered else groups.on_withdrawn)(sequence)
 
@@ -700,6 +719,8 @@ class MessageTracker:
                 self._returned_undelivered.difference_update(removed)
             if self._redelivered_after_cursor:
                 self._redelivered_after_cursor.difference_update(removed)
+            if self._unready_sizes is not None:
+                self._unready_sizes.remove(removed)
             if self.selections:
                 self.selections.on_settled(removed)
             if self.groups is not None:
@@ -766,6 +787,8 @@ class MessageTracker:
 
     def _make_ready(self, sequence: int, *, delivered: bool) -> None:
         """Make a message that nobody holds ready again, at its original position."""
+        if self._unready_sizes is not None:
+            self._unready_sizes.remove((sequence,))
         if (
             "deadline" in self.state.attribute_names
             and not self.features.ignores_deadlines
