@@ -35,6 +35,21 @@ async def test_an_ask_returns_the_reply() -> None:
         assert ref.statistics().pending_requests == 0
 
 
+async def test_an_eager_ask_waits_only_if_the_actor_does_not_reply_at_once(
+    autojump_clock: MockClock,
+) -> None:
+    async with supervise() as supervisor:
+        ref = supervisor.spawn(Doubler, "doubler")
+        assert await ref.ask(Double(1), within_s=1, is_eager=True) == 2  # it has yet to start
+        await trio.testing.wait_all_tasks_blocked()
+
+        with trio.testing.assert_no_checkpoints():
+            assert await ref.ask(Double(21), within_s=1, is_eager=True) == 42
+        with pytest.raises(trio.TooSlowError):
+            await ref.ask(Double(-1), within_s=2, is_eager=True)
+        assert ref.statistics().pending_requests == 0
+
+
 async def test_an_ask_raises_what_the_request_was_failed_with_and_the_first_answer_wins() -> None:
     async with supervise() as supervisor:
         ref = supervisor.spawn(Doubler, "doubler")

@@ -24,6 +24,7 @@ MANY = Load(500, publishers=25, consumers=5, properties=TRACED, has_real_sockets
         (3, STEADY, 1.05, 2.8, 8.8, 430),
         (3, BATCHES, 0.2, 0.5, 1.2, 59),
         (1, ALONE, 1.2, 2.2, 5.6, 358),
+        (1, ALONE._replace(is_durable=False), 0.1, 2.2, 4.4, 220),
         (1, BATCHES, 0.1, 0.1, 0.5, 21),
         (1, HEADERS, 0.1, 0.1, 0.5, 25),
         (1, MANY, 0.1, 0.1, 0.4, 125),
@@ -34,6 +35,7 @@ MANY = Load(500, publishers=25, consumers=5, properties=TRACED, has_real_sockets
         "three-steady",
         "three-batches",
         "one-alone",
+        "one-transient",
         "one-batches",
         "one-headers",
         "one-many",
@@ -51,7 +53,7 @@ def test_a_message_costs_no_more(
 ) -> None:
     each, _ = costs_of_a_message(monkeypatch, load, nodes=nodes)
 
-    assert each["syncs"] < syncs, each
+    assert each.get("syncs", 0) < syncs, each
     assert each.get("sends", 0) < sends, each
     assert each["steps"] < steps, each
     assert each["calls"] < calls, each

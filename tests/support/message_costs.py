@@ -43,6 +43,7 @@ class Load(NamedTuple):
     publishers: they share the messages, and each has its own window.
     has_real_sockets: the clients' input arrives without delay, and the node's poller reads it.
         Writes to these sockets aren't counted.
+    is_durable: whether the queue is durable. A transient one needs a single node.
     """
 
     messages: int
@@ -52,6 +53,7 @@ class Load(NamedTuple):
     consumers: int = 1
     properties: Properties | None = None
     has_real_sockets: bool = False
+    is_durable: bool = True
 
 
 class Costs(trio.abc.Instrument):
@@ -215,7 +217,11 @@ def costs_of_a_message(
         await trio.sleep(8)  # the leaders are spread
         publishers = [await connect(ONE) for _ in range(load.publishers)]
         consumers = [await connect(consumed_at) for _ in range(load.consumers)]
-        queue = await declare_at_leader(world, publishers[0], leader)
+        if load.is_durable:
+            queue = await declare_at_leader(world, publishers[0], leader)
+        else:
+            queue = "transient"
+            await publishers[0].call(spec.QueueDeclare(queue=queue), spec.QueueDeclareOk)
         for consumer in consumers:
             await consumer.call(spec.BasicQos(prefetch_count=200), spec.BasicQosOk)
             await consumer.call(spec.BasicConsume(queue=queue), spec.BasicConsumeOk)

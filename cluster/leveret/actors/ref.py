@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar, cast
 
@@ -92,11 +93,20 @@ class Request(Generic[R]):
         """Complete the request with `error`, which is raised in the caller."""
         self.set_outcome(outcome.Error(error))
 
+    @property
+    def is_answered(self) -> bool:
+        """Whether the request has its reply or its error."""
+        return self._result is not None
+
+    def unwrap(self) -> R:
+        """Return the reply's value, or raise its error. The request must be answered."""
+        assert self._result is not None
+        return self._result.unwrap()
+
     async def wait_for_reply(self) -> R:
         """Wait for the reply and return its value. This is a trio checkpoint."""
         await self._replied.wait()
-        assert self._result is not None
-        return self._result.unwrap()
+        return self.unwrap()
 
 
 class _PendingRequest(Protocol):
@@ -190,15 +200,27 @@ class Ref(Generic[M_contra]):
         """Put `message` at the front of the mailbox. Actors use this for unfinished work."""
         self._queue.appendleft(message)
 
+    def take_if_all(self, kind: type[R]) -> list[R]:
+        """Remove and return the queued messages, unless any of them isn't a `kind`."""
+        taken = []
+        for message in self._queue:
+            if not isinstance(message, kind):
+                return []
+            taken.append(message)
+        self._queue.clear()
+        return taken
+
     def peek(self) -> Iterator[object]:
         """Iterate over the queued messages without removing them."""
         return iter(self._queue)
 
-    async def ask(self, request: Request[R], *, within_s: float) -> R:
+    async def ask(self, request: Request[R], *, within_s: float, is_eager: bool = False) -> R:
         """Send `request` and wait for its reply. Actors must not call this.
 
         This is a trio checkpoint. After a cancellation or timeout, the actor may still handle the
         request.
+
+        is_eager: run the actor in this task. If it replies at once, this is no checkpoint.
 
         Raises:
             ActorStopped: the actor is closed, or its instance crashed while handling the request.
@@ -208,8 +230,11 @@ class Ref(Generic[M_contra]):
         """
         self._pending_requests[request] = None
         try:
-            with trio.fail_after(within_s):
+            with self._turn if is_eager else nullcontext():
                 self.tell(cast("M_contra", request))
+            if is_eager and request.is_answered:
+                return request.unwrap()
+            with trio.fail_after(within_s):
                 return await request.wait_for_reply()
         finally:
             self._pending_requests.pop(request, None)

@@ -343,6 +343,26 @@ async def test_a_cancelled_consumer_that_holds_many_messages_does_not_slow_its_c
     assert await calls_with(3) == await calls_with(100)
 
 
+async def test_a_local_queue_answers_a_get_without_waking_any_actor() -> None:
+    class StepRecorder(trio.abc.Instrument):
+        def before_task_step(self, task: trio.lowlevel.Task) -> None:
+            stepped.append(task.name)
+
+    async with lab() as node:
+        client, stepped, recorder = await node.connect(), [], StepRecorder()
+        await declared(client)
+        client.says(1, spec.BasicGet(queue="q"))
+        await client.hears()
+
+        trio.lowlevel.add_instrument(recorder)
+        client.says(1, spec.BasicGet(queue="q"))
+        heard = await client.hears_methods()
+        trio.lowlevel.remove_instrument(recorder)
+
+        assert [spec.BasicGetEmpty()] == heard
+        assert len(stepped) == 3, stepped  # the reader, the operation and this test
+
+
 async def test_a_deleted_queue_cancels_its_consumer() -> None:
     async with lab() as node:
         client = await consuming(node)

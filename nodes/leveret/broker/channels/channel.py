@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeAlias
 
 import trio
 
-from leveret.actors import tell
+from leveret.actors import current_turn, tell
 from leveret.amqp import errors
 from leveret.amqp.events import split_route
 from leveret.broker.clients.permissions import PermissionPending
@@ -148,7 +148,8 @@ class Channel(ChannelState):
             outcome = await self._capture_outcome(operation)
             if outcome is not None:
                 await self.publish_handler.wait_for_responses()
-        tell(self.connection.ref, OperationDone(self, outcome))
+        with current_turn():  # The reply is written in this event loop iteration.
+            tell(self.connection.ref, OperationDone(self, outcome))
 
     async def _capture_outcome(
         self, operation: Awaitable[ReplyWriter | None]

@@ -342,6 +342,8 @@ class QueueActor(Actor[QueueMessage]):
             self._batcher.submit_acks(
                 self._leader if isinstance(self._leader, QueueLeader) else None
             )
+        if not self._log.is_durable:
+            self._receive_own_effects()
         if self._needs_leader_flush:
             self._needs_leader_flush = False
             if self._recovery_reporter.pending_requests:
@@ -353,6 +355,18 @@ class QueueActor(Actor[QueueMessage]):
                 queue_leader.flush()
                 if self._features.auto_delete and not self._has_announced_consumer:
                     self._announce_had_consumer(queue_leader)
+            if not self._log.is_durable:
+                self._receive_own_effects()
+                if self._needs_leader_flush:
+                    tell(self.ref, ResumeWork())
+
+    def _receive_own_effects(self) -> None:
+        """Handle the effects of the commands that a transient log has just applied.
+
+        An actor's messages to itself would wait for the next iteration of the event loop.
+        """
+        for message in self.ref.take_if_all(CommandsApplied):
+            self.receive(message)
 
     def _on_room_freed(self) -> None:
         """Flush after an acknowledgement, unless this node leads and nothing waits for one."""

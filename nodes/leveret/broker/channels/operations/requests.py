@@ -8,6 +8,7 @@ their outcome is decided by the queue's own log.
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 import trio
@@ -207,13 +208,13 @@ async def request_from_leader(
     """
     has_published = channel.publish_handler.in_flight > 0
     try:
-        with trio.fail_after(within_s):
+        with trio.fail_after(within_s) if has_published else nullcontext():
             await channel.publish_handler.wait_stored()
             ref = channel.services.directory.queue(queue.uid)
             if ref is None or channel.is_closed:
                 raise QueueGone
             asked = cast("Ref[QueueRequest[_Reply]]", ref)
-            return await asked.ask(request, within_s=within_s)
+            return await asked.ask(request, within_s=within_s, is_eager=True)
     except ActorStopped:
         raise QueueGone from None
     except trio.TooSlowError:
