@@ -88,6 +88,19 @@ async def test_output_that_fills_the_socket_arrives_whole(version: ssl.TLSVersio
     assert TEXT + b"end" == received
 
 
+async def test_a_close_ends_tls_properly(version: ssl.TLSVersion) -> None:
+    async with connected(version) as (stream, client):
+        await stream.send_all(b"bye")
+        client.socket.shutdown(socket.SHUT_WR)
+
+        await stream.close()
+
+        while data := await client.socket.recv(10_000):
+            client.incoming.write(data)
+        client.incoming.write_eof()
+        assert [b"bye", b""] == [client.tls.read(), client.tls.read()]
+
+
 @pytest.mark.parametrize("end", ["close_notify", "end of input", "damage"])
 async def test_the_poller_reads_all_input_before_its_end(version: ssl.TLSVersion, end: str) -> None:
     received = bytearray()

@@ -264,5 +264,10 @@ class TlsStream:
         return data
 
     async def close(self) -> None:
-        """Close the socket, allowing up to `LINGER_S` for the last bytes to arrive."""
+        """End TLS and close the socket, allowing up to `LINGER_S` for the last bytes to arrive."""
+        # Without this close_notify alert, OpenSSL 3 reports an unexpected EOF to the client.
+        with suppress(ssl.SSLError):
+            self._tls.unwrap()
+        with suppress(*DISCONNECT_ERRORS):
+            self._flush_now()
         await self._tcp.close()
