@@ -538,7 +538,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "group-passes-retry": Mutation(
         "an ordered group continues while its message waits for a retry",
         SourceEdit(_GROUP_SCHEDULER_TARGET + "_blocks_while_delayed", "limit == 1", "limit == 0"),
-        seeds=(294,),
+        seeds=(280, 294),
     ),
     "groups-forgotten": Mutation(
         "a snapshot doesn't say that a header has turned message groups on",
@@ -547,7 +547,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "len(wire) > _PAUSED_GROUPS_POSITION",
             "False",
         ),
-        seeds=(280,),
     ),
     "dead-consumer-stays-active": Mutation(
         "the single active consumer of a failed node stays in its group",

@@ -186,6 +186,15 @@ def test_what_two_leaders_deliver_is_marked_the_second_time() -> None:
         assert unmarked_twice() == {1, 2, 3}
 
 
+def test_a_snapshot_says_that_message_groups_are_on() -> None:
+    state = QueueState(1)
+    state.paused_groups = set()
+    assert QueueState.from_wire(state.to_wire()).paused_groups is not None
+
+    with mutated("groups-forgotten"):
+        assert QueueState.from_wire(state.to_wire()).paused_groups is None
+
+
 def test_a_reader_never_holds_more_than_its_prefetch_whoever_leads() -> None:
     check(StreamChaos(3, is_calm=False))
 
