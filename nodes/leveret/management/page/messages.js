@@ -61,12 +61,12 @@ export function Messages({ queue, apiPath }) {
   const [offset, setOffset] = useState(0);
   const [error, setError] = useState(null);
   const [selected, setSelected] = useState([]);
-  const load = async (start) => {
+  const load = async (start, { keepsSelection } = {}) => {
     try {
       const peeked = await get(`${apiPath}/peek?offset=${start}&count=${PAGE_SIZE}&body_bytes=${BODY_BYTES}`);
       setMessages(peeked);
       setOffset(start);
-      setSelected([]);
+      if (!keepsSelection) setSelected([]);
       setError(null);
     } catch (failure) {
       setError(failure);
@@ -80,7 +80,8 @@ export function Messages({ queue, apiPath }) {
   // Load messages automatically only while none are shown, so that the list doesn't change under the reader.
   const isQueueEmpty = isEmpty(queue);
   useEffect(() => {
-    if (!messages?.length) load(0);
+    // Two such loads can overlap, and the reader may already have selected from the first.
+    if (!messages?.length) load(0, { keepsSelection: true });
   }, [isQueueEmpty]);
   const select = (sequence, isSelected) =>
     setSelected((previous) => (isSelected ? [...previous, sequence] : previous.filter((item) => item !== sequence)));
