@@ -352,6 +352,24 @@ def test_a_threshold_suspends_only_the_rate_of_the_header(queue_rate, delivered)
     assert delivered == lab.delivered
 
 
+@pytest.mark.parametrize("priorities", [0, 2])
+def test_a_purge_spares_held_and_delayed_messages_and_their_order(priorities):
+    lab = GroupLab(1, max_priority=priorities)
+    lab.put("aaa")
+    lab.put("b", delay=1_000)
+    lab.put("aa")
+    counts = []
+    lab.lead.settler.purge(lab.lead.incremental_work, counts.append)
+    lab.run()
+    lab.put("a")
+    lab.requeue()
+    lab.run(1_000)
+    lab.drain()
+
+    assert ([4], [1, 1, 4, 7]) == (counts, lab.delivered)
+    assert not lab.lead.messages.groups.by_name
+
+
 def test_purging_an_ordered_group_removes_the_retry_that_holds_it_up():
     lab = GroupLab(1)
     lab.put("ab", delay=1_000, group_first=1)

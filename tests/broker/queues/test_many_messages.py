@@ -75,9 +75,14 @@ async def test_a_purge_goes_in_parts_and_says_how_many_there_were() -> None:
         assert await messages(client) == 0
 
 
-async def test_a_purge_visits_no_single_message_and_spares_the_held_one(monkeypatch) -> None:
+@pytest.mark.parametrize(
+    "arguments", [{}, {"x-message-ttl": 3_600_000}, {"x-max-priority": 2}, {"x-group-by": "g"}]
+)
+async def test_a_purge_visits_no_single_message_and_spares_the_held_one(
+    monkeypatch, arguments
+) -> None:
     async with lab() as node:
-        client = await filled(node)
+        client = await filled(node, **arguments)
         client.says(1, spec.BasicGet(queue="q"))
         await client.hears()
         visited: list[int] = []

@@ -157,8 +157,8 @@ class Settler:
         counts: list[int] = []
 
         def remove(sequences: Sequence[int]) -> None:
-            if isinstance(sequences, range):
-                ranges = self._messages.withdraw_fresh_range(sequences)
+            if only is None:
+                ranges = self._messages.withdraw_in_bulk(sequences)
                 if ranges is not None:
                     counts.append(self._purge_ranges(ranges))
                     return
@@ -171,10 +171,15 @@ class Settler:
                 self.prepare_removal_trace(removed).report("purged")
                 self.drop(removed)
 
+        def on_stored(_: object) -> None:
+            self._messages.forget_purged()
+            reply(sum(counts))
+
         def on_done() -> None:
+            self._messages.forget_purged()
             # An empty command acts as a barrier, because it is applied after the last removal.
-            if counts:
-                self._log.submit(machine.settle(self._uid, ()), lambda _: reply(sum(counts)))
+            if any(counts):
+                self._log.submit(machine.settle(self._uid, ()), on_stored)
             else:
                 reply(0)
 

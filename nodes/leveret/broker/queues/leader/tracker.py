@@ -627,17 +627,35 @@ class MessageTracker:
             if groups is not None:
                 (groups.on_taken if was_delivered else groups.on_withdrawn)(sequence)
 
-    def withdraw_fresh_range(self, sequences: range) -> list[Range] | None:
-        """Take the ready messages of a range out of delivery, by moving the cursor past them.
+    def withdraw_in_bulk(self, sequences: Sequence[int]) -> list[Range] | None:
+        """Take the ready messages among a slice of `purge_candidates` out of delivery.
 
         Return their ranges, or None if each message must be withdrawn separately.
         """
-        features = self.features
+        if self.features.publish_limit is not None or self.features.max_length_bytes is not None:
+            return None
+        if isinstance(sequences, range):
+            return self._withdraw_fresh(sequences)
+        ready = self._returned.keys() & sequences
+        # A message that may have been delivered occupies its group until the log has removed it.
+        if self.groups is not None and any(map(self._returned.get, ready)):
+            return None
+        for sequence in ready:
+            del self._returned[sequence]
+        return [live for bounds in to_ranges(ready) for live in self.state.live_ranges(*bounds)]
+
+    def _withdraw_fresh(self, sequences: range) -> list[Range] | None:
+        """Move the cursor past `sequences`, unless one may be delayed, or occupy its group."""
         if (
             self.cursor not in sequences
-            or self.has_attributes
-            or features.publish_limit is not None
-            or features.max_length_bytes is not None
+            or (self.has_attributes and self._scanned_until < sequences.stop)
+            or (
+                self.groups is not None
+                and (
+                    self.cursor < self._maybe_delivered_below
+                    or not self._redelivered_after_cursor.isdisjoint(sequences)
+                )
+            )
         ):
             return None
         if not self._taken_after_cursor or self._taken_after_cursor.isdisjoint(sequences):
@@ -646,6 +664,16 @@ class MessageTracker:
             ranges = to_ranges(self.ready_among(range(self.cursor, sequences.stop)))
         self._advance_cursor(sequences.stop)
         return ranges
+
+    def forget_purged(self) -> None:
+        """Drop the heap entries of purged messages, which would otherwise be popped one by one."""
+        if len(self.returned_heap) > 2 * len(self._returned):
+            has_ranks, attribute = self.features.max_priority, self.state.attribute
+            self.returned_heap = sorted(
+                (-attribute("priority", one) if has_ranks else 0, one) for one in self._returned
+            )
+        if not self.is_catching_up and not self.state.live_count:
+            self._timers.clear()
 
     def withdraw_delayed(self, sequences: Iterable[int]) -> None:
         """Take delayed messages out of delivery, because they are about to be removed."""
