@@ -1,5 +1,6 @@
 """Counts calls, so that a test can compare costs without a clock."""
 
+import gc
 import sys
 from collections.abc import Callable
 
@@ -12,10 +13,13 @@ def calls_of(work: Callable[[], object]) -> int:
         nonlocal count
         count += event in {"call", "c_call"}
 
-    before = sys.getprofile()
+    before, was_collecting = sys.getprofile(), gc.isenabled()
+    gc.disable()  # A collection would add the calls of finalizers and of Hypothesis's callback.
     sys.setprofile(note)
     try:
         work()
     finally:
         sys.setprofile(before)
+        if was_collecting:
+            gc.enable()
     return count
