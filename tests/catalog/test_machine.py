@@ -411,41 +411,6 @@ def test_durable_queues_spread_over_the_shards(machine: CatalogMachine) -> None:
     assert [queue.home for queue in queues] == [0, 0, 0, 0]
 
 
-def declare_packed(name: str) -> c.DeclareQueue:
-    return c.DeclarePackedQueue(*msgspec.structs.astuple(declare_queue(name)))
-
-
-def test_packed_queues_fill_the_shards_in_turns(machine: CatalogMachine) -> None:
-    shards = [do(machine, declare_packed(f"run{n}")).shard for n in range(100)]
-
-    assert shards == [3] * 31 + [2] * 32 + [1] * 32 + [3] * 5
-
-
-@pytest.mark.parametrize("is_restored", [False, True])
-def test_other_queues_spread_evenly_beside_packed_ones(
-    machine: CatalogMachine, is_restored: bool
-) -> None:
-    outcome(machine, c.UpgradeFormat(6, ()))
-    packed = [do(machine, declare_packed(f"run{n}")) for n in range(10)]
-    do(machine, c.DeleteQueue("/", "run0", packed[0].uid))
-    if is_restored:
-        snapshot, machine = machine.snapshot(), CatalogMachine()
-        machine.restore(snapshot)
-        assert machine.snapshot() == snapshot
-
-    assert [do(machine, declare_queue(f"q{n}")).shard for n in range(6)] == [1, 2, 3, 1, 2, 3]
-
-
-def test_only_a_snapshot_with_packed_queues_has_version_6(machine: CatalogMachine) -> None:
-    outcome(machine, c.UpgradeFormat(6, ()))
-    queue = do(machine, declare_packed("run"))
-    assert machine.snapshot()[0] == 6
-
-    do(machine, c.DeleteQueue("/", "run", queue.uid))
-
-    assert machine.snapshot()[0] == 4
-
-
 @pytest.mark.parametrize(
     "command",
     [

@@ -420,14 +420,6 @@ class DeclareAutoDeleteQueue(DeclareQueueOnPreferredShards, frozen=True, gc=Fals
     """
 
 
-class DeclarePackedQueue(DeclareQueue, frozen=True, gc=False, tag=34):
-    """Create a queue that usually shares its shard with the last queue of this kind.
-
-    Queues that are used at the same time then share log entries. They don't count as a shard's load
-    when other queues are placed.
-    """
-
-
 _REQUIRED_FORMATS: Final[dict[type, int]] = {
     ReportNodeVersion: 2,
     SetParameter: 3,
@@ -439,7 +431,6 @@ _REQUIRED_FORMATS: Final[dict[type, int]] = {
     DeclareQueueOnPreferredShards: 4,
     RehashPassword: 5,
     DeclareAutoDeleteQueue: 5,
-    DeclarePackedQueue: 6,
 }
 
 Outcome = Literal["created", "exists", "changed", "deleted", "absent"]

@@ -31,20 +31,18 @@ from leveret.catalog.model import (
     Policy,
     Queue,
     SnapshotV2,
-    SnapshotV3,
     User,
     VirtualHost,
 )
-from leveret.catalog.placement import pick_packed_shard, pick_shard
+from leveret.catalog.placement import pick_shard
 from leveret.catalog.users import UserCommandHandlers
 from leveret.storage import NewerFormat
 
-SNAPSHOT_VERSION: Final = 6
+SNAPSHOT_VERSION: Final = 5
 """The version of the catalog's snapshot encoding.
 
 Version 2 added incarnations and removed nodes, version 3 policies, version 4 format versions,
-version 5 parameters and placements, and version 6 packed queues. Fields that an older snapshot
-lacks get their defaults."""
+and version 5 parameters and placements. Fields that an older snapshot lacks get their defaults."""
 FIRST_RELEASE_SNAPSHOT_VERSION: Final = 3
 """The snapshot version that is written while the cluster uses format 1, so that the first release
 can read it."""
@@ -78,7 +76,6 @@ class CatalogMachine:
             c.DeclareQueue: self._declare_queue,
             c.DeclareQueueOnPreferredShards: self._declare_queue,
             c.DeclareAutoDeleteQueue: self._declare_queue,
-            c.DeclarePackedQueue: self._declare_queue,
             c.DeleteQueue: self._delete_queue,
             c.RegisterNode: self._register_node,
             c.AdmitNode: self._admit_node,
@@ -119,7 +116,6 @@ class CatalogMachine:
         version = (
             FIRST_RELEASE_SNAPSHOT_VERSION
             + isinstance(state, SnapshotV2)
-            + isinstance(state, SnapshotV3)
             + isinstance(state, CatalogSnapshot)
         )
         return bytes((version,)) + msgspec.msgpack.encode(state)
@@ -499,7 +495,12 @@ class CatalogMachine:
         # behaviour.
         is_transient = command.auto_delete and not isinstance(command, c.DeclareAutoDeleteQueue)
         if command.durable and not command.exclusive and not is_transient:
-            shard = self._pick_shard(command, cluster.shards)
+            shards = range(1, cluster.shards + 1)
+            loads = [len(self.model.queues_in_shard(node_id)) for node_id in shards]
+            preferred_shards = (
+                command.shards if isinstance(command, c.DeclareQueueOnPreferredShards) else ()
+            )
+            shard = pick_shard(loads, preferred_shards)
         queue = Queue(
             uid=self.model.next_queue_uid,
             vhost=command.vhost,
@@ -514,16 +515,9 @@ class CatalogMachine:
             owner=command.owner if command.exclusive else 0,
         )
         self.model.next_queue_uid += 1
-        self.model.add_queue(queue, is_packed=isinstance(command, c.DeclarePackedQueue))
+        self.model.add_queue(queue)
         self._events.append(c.Created(queue))
         return c.CommandResult("created", queue)
-
-    def _pick_shard(self, command: c.DeclareQueue, shard_count: int) -> int:
-        if isinstance(command, c.DeclarePackedQueue):
-            return pick_packed_shard(self.model.next_queue_uid, shard_count)
-        loads = [self.model.shard_load(shard) for shard in range(1, shard_count + 1)]
-        preferred = command.shards if isinstance(command, c.DeclareQueueOnPreferredShards) else ()
-        return pick_shard(loads, preferred)
 
     def _delete_queue(self, command: c.DeleteQueue) -> c.Reply:
         queue = self.model.queue(command.vhost, command.name)

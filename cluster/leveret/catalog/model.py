@@ -7,7 +7,6 @@ are dicts, never sets, so that all replicas iterate in the same order.
 from __future__ import annotations
 
 from collections.abc import Collection
-from itertools import chain
 from typing import Final, Literal
 
 import msgspec
@@ -276,19 +275,13 @@ class SnapshotV2(SnapshotV1, frozen=True, array_like=True):
     node_versions: tuple[NodeVersion, ...] = ()
 
 
-class SnapshotV3(SnapshotV2, frozen=True, array_like=True):
-    """The contents of a snapshot in formats 3 to 5."""
+class CatalogSnapshot(SnapshotV2, frozen=True, array_like=True):
+    """A snapshot in the current format. Older snapshots decode into this type too."""
 
     parameters: tuple[Parameter, ...] = ()
     placements: tuple[Placement, ...] = ()
     locations: tuple[NodeLocation, ...] = ()
     is_placement_paused: bool = False
-
-
-class CatalogSnapshot(SnapshotV3, frozen=True, array_like=True):
-    """A snapshot in the current format. Older snapshots decode into this type too."""
-
-    packed_uids: tuple[int, ...] = ()
 
 
 _NO_BINDINGS: dict[Binding, None] = {}
@@ -337,7 +330,6 @@ class CatalogModel:
         self._queues_by_uid: dict[int, Queue] = {}
         self._queues_by_shard: dict[int, dict[int, Queue]] = {}
         self._queues_by_home: dict[int, dict[int, Queue]] = {}
-        self._packed_uids_by_shard: dict[int, set[int]] = {}
         self._policies: dict[str, dict[tuple[bool, str], Policy]] = {}
         self._parameters = {(p.vhost, p.component, p.name): p for p in state.parameters}
         self.policy_version += 1
@@ -348,9 +340,8 @@ class CatalogModel:
             self.add_vhost(vhost)
         for exchange in state.exchanges:
             self.add_exchange(exchange)
-        packed_uids = set(state.packed_uids)
         for queue in state.queues:
-            self.add_queue(queue, is_packed=queue.uid in packed_uids)
+            self.add_queue(queue)
         for binding in state.bindings:
             self.add_binding(binding)
         for policy in state.policies:
@@ -379,18 +370,15 @@ class CatalogModel:
         if self.format == 1:
             return SnapshotV1(*v1_fields)
         v2_fields = *v1_fields, self.format, tuple(self._node_versions.values())
-        packed_uids = sorted(chain.from_iterable(self._packed_uids_by_shard.values()))
         needs_v3_fields = (
             self._parameters or self._placements or self._locations or self.is_placement_paused
         )
-        if not (needs_v3_fields or packed_uids):
+        if not needs_v3_fields:
             return SnapshotV2(*v2_fields)
         placements = tuple(Placement(*placed) for placed in self._placements.items())
         parameters, locations = self._parameters.values(), self._locations.values()
         v3_fields = tuple(parameters), placements, tuple(locations), self.is_placement_paused
-        if not packed_uids:
-            return SnapshotV3(*v2_fields, *v3_fields)
-        return CatalogSnapshot(*v2_fields, *v3_fields, tuple(packed_uids))
+        return CatalogSnapshot(*v2_fields, *v3_fields)
 
     # Reading.
 
@@ -474,10 +462,6 @@ class CatalogModel:
     def queues_in_shard(self, shard: int) -> Collection[Queue]:
         """Return the replicated queues that `shard` stores."""
         return self._queues_by_shard.get(shard, {}).values()
-
-    def shard_load(self, shard: int) -> int:
-        """Return the number of queues in `shard`, without those of `DeclarePackedQueue`."""
-        return len(self.queues_in_shard(shard)) - len(self._packed_uids_by_shard.get(shard, ()))
 
     def local_queues(self, node: int) -> Collection[Queue]:
         """Return the non-replicated queues that live on `node`."""
@@ -578,13 +562,11 @@ class CatalogModel:
     def remove_exchange(self, exchange: Exchange) -> None:
         del self._exchanges[exchange.vhost][exchange.name]
 
-    def add_queue(self, queue: Queue, *, is_packed: bool = False) -> None:
+    def add_queue(self, queue: Queue) -> None:
         self._queues[queue.vhost][queue.name] = queue
         self._queues_by_uid[queue.uid] = queue
         if queue.shard:
             self._queues_by_shard.setdefault(queue.shard, {})[queue.uid] = queue
-            if is_packed:
-                self._packed_uids_by_shard.setdefault(queue.shard, set()).add(queue.uid)
         else:
             self._queues_by_home.setdefault(queue.home, {})[queue.uid] = queue
 
@@ -593,7 +575,6 @@ class CatalogModel:
         del self._queues_by_uid[queue.uid]
         if queue.shard:
             del self._queues_by_shard[queue.shard][queue.uid]
-            self._packed_uids_by_shard.get(queue.shard, set()).discard(queue.uid)
         else:
             del self._queues_by_home[queue.home][queue.uid]
 

@@ -9,9 +9,6 @@ from typing import Final
 CATALOG_REPLICAS: Final = 5
 """The number of replicas of the catalog, if the cluster has enough nodes. It is high because all
 queues depend on the catalog."""
-PACKED_QUEUES_PER_TURN: Final = 32
-"""How many packed queues in a row go to one shard. It is part of a command's effect, so it must
-never change."""
 
 ReplicaPlacement = dict[int, tuple[int, ...]]
 """Maps each Raft group to the nodes that hold its replicas. The first node is the preferred
@@ -205,11 +202,3 @@ def pick_shard(queue_counts: Sequence[int], preferred_shards: Sequence[int] = ()
         range(1, len(queue_counts) + 1),
         key=lambda shard: (queue_counts[shard - 1], shard not in preferred_shards),
     )
-
-
-def pick_packed_shard(uid: int, shard_count: int) -> int:
-    """Return the shard for a queue that shares it with the queues declared around the same time.
-
-    The shards take turns, beginning with the last, because `pick_shard` begins with the first.
-    """
-    return shard_count - uid // PACKED_QUEUES_PER_TURN % shard_count

@@ -24,7 +24,7 @@ NEWEST_FORMAT: Final = 6
 for new queues; message notes.
 5: repair from other replicas; password rehashing; replicated auto-delete queues; confirmed
 acknowledgements; nodes report to new leaders; resumed and relayed links; key indexes of streams.
-6: message groups; shovels and federation; packed queues."""
+6: message groups; shovels and federation."""
 
 
 @dataclass(frozen=True, slots=True)

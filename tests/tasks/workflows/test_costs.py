@@ -90,7 +90,7 @@ async def test_one_disk_sync_stores_a_new_run_with_its_queue(
     ("together", "budget"),
     [
         (1, {"methods": 6, "entries": 9, "node tasks": 3}),
-        (32, {"methods": 6, "entries": 3.6, "node tasks": 3}),
+        (32, {"methods": 6, "entries": 4.2, "node tasks": 3}),
     ],
 )
 async def test_a_run_of_one_step_stays_within_its_budget(

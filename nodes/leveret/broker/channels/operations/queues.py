@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, cast
 
-from msgspec.structs import asdict, astuple
+from msgspec.structs import asdict
 
 from leveret.amqp import errors
 from leveret.amqp.fields import encode_table
@@ -20,13 +20,11 @@ from leveret.broker.arguments import (
 from leveret.broker.queues.messages import GetCounts, Purge, QueueFailed
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import (
-    DeclarePackedQueue,
     DeclareQueue,
     DeclareQueueOnPreferredShards,
     DeleteQueue,
 )
 from leveret.catalog.model import Queue
-from leveret.histories.records import is_history_queue
 
 from .names import (
     NO_ARGUMENTS,
@@ -67,16 +65,6 @@ async def declare_queue_passively(
     check_queue_owner(channel, queue)
     channel.last_declared_queue = queue.name
     return queue
-
-
-def _with_placement(channel: ChannelState, command: DeclareQueue) -> DeclareQueue:
-    """Return the variant of a declaration that finds the best shard for its queue."""
-    if is_history_queue(command.name) and not command.auto_delete:
-        # Runs that start together are executed together, so their records can share log entries.
-        packed = DeclarePackedQueue(*astuple(command))
-        if packed.required_format <= channel.services.catalog.model.format:
-            return packed
-    return _prefer_local_shard(channel, command)
 
 
 def _prefer_local_shard(channel: ChannelState, command: DeclareQueue) -> DeclareQueue:
@@ -145,7 +133,7 @@ async def declare_queue(
             channel.services.directory.boot,
             channel.connection.session.number if exclusive else 0,
         )
-        result = await submit_queue_declaration(channel, _with_placement(channel, command))
+        result = await submit_queue_declaration(channel, _prefer_local_shard(channel, command))
         current = cast("Queue", result.entity)
         if result.outcome == "created":
             channel.last_declared_queue = name
