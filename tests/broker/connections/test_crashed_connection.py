@@ -13,6 +13,7 @@ from leveret.broker.channels.ack_handler import AckHandler
 from leveret.broker.channels.channel import Channel
 from leveret.broker.channels.operations import queues
 from leveret.broker.clients.flow_control import FlowControl
+from leveret.protocols.amqp091.channel import Amqp091Channel
 from leveret.testing import blocking
 
 PLACES = {
@@ -70,6 +71,7 @@ def test_a_crash_returns_all_that_the_connection_held(
     with monkeypatch.context() as broken:
         for owner, name in PLACES[place]:
             broken.setattr(owner, name, crash)
+        broken.setattr(Amqp091Channel, "is_idle", False)  # An idle channel closes without a task.
 
         with pytest.raises(pika.exceptions.ConnectionClosedByBroker) as closed:
             poke(channel, place)

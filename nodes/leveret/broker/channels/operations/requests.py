@@ -181,7 +181,9 @@ async def submit_queue_declaration(
         channel.services.sync_barrier.expects_second_write = starts_run
         catalog.submit(command, on_result)
     if answers and starts_run:
-        await trio.lowlevel.cancel_shielded_checkpoint()  # lets the actor start
+        # Let the actor start. Its task may run after this one in the next event loop iteration.
+        await trio.lowlevel.cancel_shielded_checkpoint()
+        await trio.lowlevel.cancel_shielded_checkpoint()
     elif not answers:
         with trio.move_on_after(REQUEST_TIMEOUT_S):
             await answered.wait()
