@@ -547,6 +547,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "len(wire) > _PAUSED_GROUPS_POSITION",
             "False",
         ),
+        simulator="scene",
     ),
     "dead-consumer-stays-active": Mutation(
         "the single active consumer of a failed node stays in its group",
