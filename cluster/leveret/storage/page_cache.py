@@ -2,7 +2,7 @@
 
 Consumers that keep up get their messages from the command cache. The journal's pages would then
 only push out other data, and each write would need new memory. With pages that were just freed, a
-large write takes a fifth of the CPU time.
+large write takes as little as a fifth of the CPU time.
 
 A backlog stays in the page cache, because reading it from the disk would block the event loop.
 """
