@@ -10,6 +10,7 @@ import trustme
 
 from leveret.client import connect
 from leveret.management.operations.cluster.leave import cluster_leave
+from leveret.management.operations.table import OperationError
 from leveret.protocols.mqtt.packets import Publish, SubscriptionRequest
 from leveret.testing import broker, cluster
 from tests.management.test_server import call, port_of
@@ -129,3 +130,26 @@ async def test_a_node_leaves_through_another_one(autojump_clock):
         await trio.sleep(5)
 
         assert [1, 2] == sorted(node.id for node in here.parts[1].catalog.model.nodes())
+
+
+async def test_four_of_five_nodes_leave_at_once(autojump_clock):
+    """Kubernetes stops all surplus pods together."""
+
+    async def leave(node):
+        while True:
+            with suppress(OperationError):  # as the chart's pods repeat the command
+                if not (await cluster_leave.function(node)).groups:
+                    return
+            await trio.sleep(0.5)
+
+    async with managed(5, **{"consensus.shards": 8}) as here:
+        model = here.parts[1].catalog.model
+        async with trio.open_nursery() as nursery:
+            for number in (5, 4, 3, 2):
+                nursery.start_soon(leave, here.parts[number])
+            with trio.move_on_after(120):
+                while len(model.nodes()) > 1:  # noqa: ASYNC110 - there is no event to wait for
+                    await trio.sleep(0.5)
+            nursery.cancel_scope.cancel()
+
+        assert [1] == [node.id for node in model.nodes()]

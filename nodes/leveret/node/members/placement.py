@@ -260,7 +260,9 @@ class ReplicaPlacer:
             group.group_id
             for group in self._replicas.groups
             # A group that has lost its quorum must not hold up the others.
-            if group.leader is not None and not self._matches_placement(group.group_id)
+            if group.leader is not None
+            # A draining node never becomes a voter, so a move must not wait for it.
+            and not self._matches_placement(group.group_id, optional=self._replicas.draining_nodes)
         }
         moving |= self._groups_with_pending_change
         for group, nodes in self.plan_placement().items():
@@ -297,13 +299,16 @@ class ReplicaPlacer:
         rotation = group % max(len(voters), 1)
         return (*voters[rotation:], *voters[:rotation])
 
-    def _matches_placement(self, group: int) -> bool:
-        """Return whether a group's voters match its placement, as far as this node knows."""
+    def _matches_placement(self, group: int, *, optional: Collection[int] = ()) -> bool:
+        """Return whether a group's voters match its placement, as far as this node knows.
+
+        optional: nodes that may be missing among the voters.
+        """
         placed = self._catalog.model.replica_nodes(group)
-        configuration = self._replicas.groups[group].configuration
+        voters = self._replicas.groups[group].configuration.voters.keys()
         wanted = set(placed) & self._last_seen_s.keys()
         # If all its nodes were removed, a group has no target until it is placed again.
-        return not wanted or configuration.voters.keys() == wanted
+        return not wanted or wanted.difference(optional) <= voters <= wanted
 
     def _submit_placement(self, group: int, nodes: Sequence[int]) -> None:
         self._groups_with_pending_change.add(group)
