@@ -35,20 +35,20 @@ class PageCacheEviction:
         self.count_stored_bytes: Callable[[], int] = lambda: 0
         self.read_bytes = 0
         self._segment: ActiveSegment | None = None
-        self._stored_bytes = self._evicted_bytes = 0
+        self._stored_bytes = 0
         self._has_backlog = False
 
     def evict(self, segment: ActiveSegment) -> None:
         """Evict the older part of what is durable in the active segment, and plan the next call."""
         if segment is not self._segment:
             self._start_segment(segment)
+        start = _evicted_bytes(segment)
         step_count = segment.durable_bytes // EVICTION_BYTES
         segment.next_eviction_offset = (step_count + 1) * EVICTION_BYTES
-        start, stop = self._evicted_bytes, (step_count - 1) * EVICTION_BYTES
+        stop = _evicted_bytes(segment)
         if stop > start and not self._has_backlog:
             with suppress(OSError):  # A failed eviction only costs time.
                 self._files.open(segment.number).evict_from_page_cache(start, stop - start)
-            self._evicted_bytes = stop
 
     def _start_segment(self, segment: ActiveSegment) -> None:
         stored_bytes = self.count_stored_bytes()
@@ -57,4 +57,9 @@ class PageCacheEviction:
             limit_bytes = self._segment.durable_bytes * _BACKLOG_RATIO
             self._has_backlog = max(growth_bytes, self.read_bytes) > limit_bytes
         self._segment, self._stored_bytes = segment, stored_bytes
-        self.read_bytes = self._evicted_bytes = 0
+        self.read_bytes = 0
+
+
+def _evicted_bytes(segment: ActiveSegment) -> int:
+    """Return where eviction has got to: one step before the last full step that is durable."""
+    return max(segment.next_eviction_offset - 2 * EVICTION_BYTES, 0)
