@@ -191,7 +191,7 @@ def test_an_empty_pod_0_founds_a_cluster_only_if_the_other_pods_are_empty(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     port, scale = nodes.free_ports(2), tmp_path / "scale.json"
-    scale.write_text('{"spec": {"replicas": 2}}')  # stands in for the reply of Kubernetes
+    scale.write_text('{"spec": {"replicas": 2}}')  # a fake reply from Kubernetes
     (tmp_path / "token").write_text("of the service account")
     trustme.CA().cert_pem.write_to_path(tmp_path / "ca.crt")
     for name, value in {

@@ -20,7 +20,7 @@ def test_pods_join_and_leave_with_the_number_of_replicas(tmp_path: Path) -> None
     peers, ports, token = nodes.free_ports(2), nodes.free_ports(2), secrets.token_hex(32)
     (tmp_path / "token").write_text("of the service account")
     shutil.copy(certifi.where(), tmp_path / "ca.crt")
-    scale = tmp_path / "scale.json"  # stands in for the reply of Kubernetes
+    scale = tmp_path / "scale.json"  # a fake reply from Kubernetes
     scale.write_text('{"spec": {"replicas": 1}}')
     pods = []
     for number in range(2):

@@ -1,4 +1,4 @@
-"""A source that uses its positions again, or is defined anew, must not lose or add messages."""
+"""A link loses and adds no messages if its source reuses positions or is redefined."""
 
 from __future__ import annotations
 

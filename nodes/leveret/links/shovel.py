@@ -66,7 +66,7 @@ class Bookmark(msgspec.Struct, frozen=True):
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """What a shovel must remember when it moves to another node."""
+    """The state that a shovel stores in the catalog, so that another node can continue."""
 
     source: str
     """A hash of the settings for which this is valid."""

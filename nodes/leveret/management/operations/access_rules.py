@@ -60,13 +60,13 @@ def check_tag(principal: Principal, tag: Tag) -> None:
         raise OperationError(
             "forbidden",
             _REFUSAL_TEXTS[tag],
-            remedy=_outside_remedy(principal, f"the tag '{tag}'")
+            remedy=_auth_backend_remedy(principal, f"the tag '{tag}'")
             or f"an administrator can give the user the tag '{tag}' with this command: "
             f"leveret ctl set_user_tags NAME {tag}",
         )
 
 
-def _outside_remedy(principal: Principal, missing: str) -> str:
+def _auth_backend_remedy(principal: Principal, missing: str) -> str:
     """Return the advice for a user whose permissions come from a back end, or else ""."""
     user = principal.outside_user
     if user is None or user.link.authorizer is None:
@@ -134,7 +134,7 @@ class VhostAccess(AccessRule):
             raise OperationError(
                 "forbidden",
                 "User not authorised to access virtual host",
-                remedy=_outside_remedy(principal, f"access to '{vhost}'")
+                remedy=_auth_backend_remedy(principal, f"access to '{vhost}'")
                 or f"an administrator can allow it: leveret ctl set_permissions -p {vhost} …",
             )
 
