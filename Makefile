@@ -11,7 +11,7 @@ SHARED := -n auto --dist loadfile
 # Cluster tests that run in real time. They mostly wait, so two files run at a time.
 CLUSTERS := tests/chaos tests/foreign tests/cluster
 # Long tests with a simulated clock. They run at idle priority.
-SIMULATED := tests/chaos/test_simulation.py tests/chaos/test_mutations.py \
+SIMULATED := tests/chaos/test_simulation.py tests/chaos/test_mutations.py tests/chaos/test_model.py \
 	tests/consensus/test_simulation.py tests/consensus/test_idle_groups.py
 # .ci/stages.py sets REPORT, to count the tests.
 PYTEST = -m pytest -q $(REPORT)
@@ -21,7 +21,7 @@ NOT_UNIT := $(shell grep '^tests/' tests/not-unit.txt)
 NEWER := 3.12 3.13 3.14
 # Tests that newer Pythons skip: real processes, third-party clients and long simulations.
 NOT_NEWER := tests/conformance tests/cluster tests/foreign tests/chaos/test_real_cluster.py \
-	tests/chaos/test_simulation.py tests/chaos/test_mutations.py \
+	tests/chaos/test_simulation.py tests/chaos/test_mutations.py tests/chaos/test_model.py \
 	$(patsubst %,tests/test_%.py,deploying docs layout package typing) \
 	$(patsubst %,tests/client/test_%.py,against_brokers blocking docstrings failover tls)
 # A one-minute selection that exercises every dependency, for testing other versions of them.
@@ -32,7 +32,7 @@ QUICK := tests/actors tests/catalog tests/cli tests/storage tests/testing tests/
 NODE := docs/examples/amqplib tests/management/page
 
 .DEFAULT_GOAL := help
-.PHONY: help cluster unit test check chaos bench docs site release upgrade lint unit-tests \
+.PHONY: help cluster unit test soak soak-tests check chaos bench docs site release upgrade lint unit-tests \
 	packages clusters simulated quick quick-oldest client-oldest
 
 help: ## list the targets
@@ -45,9 +45,15 @@ cluster: ## start a demo cluster of three nodes on this machine; pass options by
 unit: $(VENV)/.installed ## in two minutes: lints, and the quick tests of every package
 	@$(BIN)/python .ci/stages.py lint unit-tests
 
-test: $(VENV)/.installed ## everything: check, all tests, some with old dependencies and newer Pythons
-	@$(BIN)/python .ci/stages.py --background simulated \
-		check site packages clusters quick-oldest client-oldest $(NEWER:%=unit-%)
+test: $(VENV)/.installed ## everything: check, all tests, some with old dependencies
+	@$(BIN)/python .ci/stages.py --background clusters --background simulated \
+		check packages site quick-oldest client-oldest
+
+soak: $(VENV)/.installed ## for hours: long ranges of seeds, RabbitMQ 4.2 from the PATH, newer Pythons
+	@$(BIN)/python .ci/stages.py soak-tests $(NEWER:%=unit-%)
+
+soak-tests: $(VENV)/.installed
+	$(BIN)/python $(PYTEST) $(SHARED) $(SLOWEST) -o faulthandler_timeout=0 --soak -m soak
 
 check: lint ## what needs no broker: format, lints, types, import rules, layout
 	$(BIN)/mypy --strict cluster nodes chaos
@@ -57,12 +63,15 @@ lint: $(VENV)/.installed
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports
+	$(BIN)/python .ci/check_pins.py .ci/requirements.txt $(VENV)
 
 unit-tests: $(VENV)/.installed
 	$(BIN)/python $(PYTEST) $(SHARED) tests $(NOT_UNIT:%=--ignore=%)
 
+# Many of these tests wait, so there is one more worker than cores. They yield to the clusters.
 packages: $(VENV)/.proton $(NODE:%=%/node_modules/.installed)
-	$(BIN)/python $(PYTEST) $(SHARED) $(SLOWEST) --ignore=tests/test_layout.py \
+	nice -n 5 $(BIN)/python $(PYTEST) -n $$(($$(nproc) + 1)) --dist loadfile $(SLOWEST) \
+		--ignore=tests/test_layout.py \
 		$(CLUSTERS:%=--ignore=%) $(SIMULATED:%=--ignore=%)
 
 # In this order, the longest files come first.
@@ -82,17 +91,20 @@ chaos: $(VENV)/.installed ## faults against a cluster; pass options by ARGS="...
 bench: ## measure Leveret beside RabbitMQ in 7 minutes, and save table and plot in the docs
 	.ci/prepare .venv-system $(or $(wildcard /usr/bin/python3),python3)
 	.venv-system/bin/python tests/benchmarks/bench_brokers.py --save docs/reference/figures.md $(ARGS)
+	.venv-system/bin/python -m tests.support.write_readme
 
 # Without Debian's chromium, the screenshots aren't updated.
 docs: $(VENV)/.installed $(NODE:%=%/node_modules/.installed) ## write the reference's tables, take the pictures, record the demo, check the pages, run their examples
 	$(BIN)/leveret config reference > docs/reference/configuration.md
 	$(BIN)/python -m tests.support.write_reference
+	$(BIN)/python -m tests.support.write_readme
 	$(BIN)/python -m tests.support.draw_architecture
 	$(BIN)/python -m tests.support.take_pictures
 	$(BIN)/python -m tests.support.record_demo
 	$(BIN)/python -m pytest tests/test_docs.py tests/conformance/test_examples.py
 
 site: .venv-site/.installed ## build the manual as a searchable site, and check its links
+	.venv-site/bin/python .ci/check_pins.py .ci/requirements-site.txt .venv-site
 	.venv-site/bin/python .ci/build_site.py
 	@echo "To read it, run: python3 -m http.server --bind 127.0.0.1 --directory build/site"
 
@@ -146,9 +158,9 @@ $(VENV)/.installed: pyproject.toml .ci/requirements.txt .ci/prepare .ci/compile.
 	@.ci/prepare $(VENV)
 
 # The site generator has a separate environment, since it needs neither Leveret nor test packages.
-.venv-site/.installed: .ci/requirements-site.txt
+.venv-site/.installed: .ci/requirements-site.txt | $(VENV)/.installed
 	@echo "Installing the site generator into $(@D)"
-	python3 -m venv $(@D)
+	$(BIN)/python -m venv $(@D)
 	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --requirement $<
 	touch $@
 

@@ -1,73 +1,90 @@
 """Runs Makefile targets in order, even after a failure, and summarizes their test results.
 
-    python .ci/stages.py [--background TARGET] TARGET...
+    python .ci/stages.py [--background TARGET,TARGET...]... TARGET...
 
-The background target runs in parallel with the others, and its output is shown after theirs.
+Each list of background targets runs in parallel with the others, and its output is shown last.
 The last line counts all tests. The exit code is 1 if any target failed.
 """
 
 from __future__ import annotations
 
 import argparse
+import signal
 import subprocess
 import sys
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import IO
+from tempfile import TemporaryDirectory, TemporaryFile
+from typing import NamedTuple, TextIO
 from xml.etree import ElementTree as ET
 
 
-class Stage:
-    """A running target, whose pytest writes a report into `folder`."""
+class Result(NamedTuple):
+    """How many tests of a target passed and were skipped, and what failed."""
 
-    def __init__(self, target: str, folder: Path, output: IO[bytes] | None = None) -> None:
-        self.target = target
-        self._report = folder / f"{target}.xml"
-        command = ["make", "--no-print-directory", target, f"REPORT=--junitxml={self._report}"]
-        self._process = subprocess.Popen(command, stdout=output, stderr=output)
+    counts: Counter[str]
+    failures: list[str]
 
-    def wait(self) -> tuple[Counter[str], list[str]]:
-        """Return how many tests passed and were skipped, and what failed."""
-        code = self._process.wait()
-        counts, failures = Counter[str](), []
-        if self._report.exists():
-            for case in ET.parse(self._report).iter("testcase"):  # noqa: S314 - pytest wrote it
-                results = {child.tag for child in case}
-                if results & {"failure", "error"}:
-                    failures.append(f"{self.target}: {case.get('classname')}::{case.get('name')}")
-                else:
-                    counts["skipped" if "skipped" in results else "passed"] += 1
-        if code and not failures:  # a linter failed, or pytest itself
-            failures.append(f"{self.target}: see the output of `make {self.target}` above")
-        return counts, failures
+
+def run_target(target: str, folder: Path, output: TextIO) -> Result:
+    """Run a target, whose pytest writes a report into `folder`."""
+    report = folder / f"{target}.xml"
+    command = ["make", "--no-print-directory", target, f"REPORT=--junitxml={report}"]
+    code = subprocess.run(command, stdout=output, stderr=output, check=False).returncode
+    if code == -signal.SIGINT:  # Only the main thread gets the exception by itself.
+        raise KeyboardInterrupt
+    counts, failures = Counter[str](), []
+    if report.exists():
+        for case in ET.parse(report).iter("testcase"):  # noqa: S314 - pytest wrote it
+            results = {child.tag for child in case}
+            if results & {"failure", "error"}:
+                failures.append(f"{target}: {case.get('classname')}::{case.get('name')}")
+            else:
+                counts["skipped" if "skipped" in results else "passed"] += 1
+    if code and not failures:  # a linter failed, or pytest itself
+        failures.append(f"{target}: see the output of `make {target}` above")
+    return Result(counts, failures)
 
 
 def main() -> int:
     """Run the targets of the command line, and return the exit code."""
     parser = argparse.ArgumentParser()
-    parser.add_argument("--background")
+    parser.add_argument("--background", action="append", default=[])
     parser.add_argument("targets", nargs="+")
     options = parser.parse_args()
     start = datetime.now(UTC)
 
-    def announce(text: str) -> None:
+    def announce(text: str, output: TextIO = sys.stdout) -> None:
         minutes, seconds = divmod((datetime.now(UTC) - start).seconds, 60)
-        print(f"\n[{minutes}:{seconds:02}] {text}", flush=True)
+        print(f"\n[{minutes}:{seconds:02}] {text}", file=output, flush=True)
 
-    with TemporaryDirectory() as name, Path(name, "output").open("w+b") as output:
-        folder = Path(name)
-        background = Stage(options.background, folder, output) if options.background else None
+    def run_in_order(targets: list[str], output: TextIO) -> list[Result]:
         results = []
-        for target in options.targets:
-            announce(f"make {target}")
-            results.append(Stage(target, folder).wait())
-        if background is not None:
-            announce(f"make {background.target}, which has been running in the background")
-            results.append(background.wait())
+        for target in targets:
+            announce(f"make {target}", output)
+            results.append(run_target(target, folder, output))
+        return results
+
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(TemporaryDirectory()))
+        outputs = {
+            targets: stack.enter_context(TemporaryFile("a+", errors="replace"))
+            for targets in options.background
+        }
+        threads = stack.enter_context(ThreadPoolExecutor())
+        running = {
+            targets: threads.submit(run_in_order, targets.split(","), output)
+            for targets, output in outputs.items()
+        }
+        results = run_in_order(options.targets, sys.stdout)
+        for targets, output in outputs.items():
+            announce(f"waiting for what started in the background: {targets.replace(',', ', ')}")
+            results += running[targets].result()
             output.seek(0)
-            print(output.read().decode(errors="replace"))
+            print(output.read())
 
     counts = sum((counts for counts, _ in results), Counter[str]())
     failures = [failure for _, failures in results for failure in failures]

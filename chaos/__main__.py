@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections import Counter
 
 import click
 
 from chaos.command import check, replay, run
-from chaos.simulation.command import mutations, sim
+from chaos.hit_rates import mutations
+from chaos.model.command import model
+from chaos.simulation.command import sim
 from chaos.simulation.raft import SimulationFailed, run_seed
 
 
@@ -16,6 +19,8 @@ from chaos.simulation.raft import SimulationFailed, run_seed
 @click.pass_context
 def chaos(context: click.Context) -> None:
     """Faults against Leveret. Without a command: a short round of each."""
+    # Debian keeps nft and tc off an ordinary user's PATH, but they work in the user's namespaces.
+    os.environ["PATH"] = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
     if context.invoked_subcommand is None:
         context.invoke(engines, first=0, seeds=20)
         context.invoke(sim, seeds="0-9")
@@ -23,6 +28,7 @@ def chaos(context: click.Context) -> None:
 
 
 chaos.add_command(sim)
+chaos.add_command(model)
 chaos.add_command(mutations)
 chaos.add_command(run)
 chaos.add_command(replay)

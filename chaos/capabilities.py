@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from chaos.machine.delayed_wire import TUN_DEVICE, open_tap
+from chaos.machine.firewall import Drop, add_rules
 from chaos.machine.hosts import CommandFailed, run_command
 from chaos.nemesis.kinds import FAULT_KINDS, Capability
 
@@ -166,6 +167,15 @@ def _make_command_probe(*commands: tuple[str, ...]) -> Callable[[], str]:
     return probe
 
 
+def _probe_firewall() -> str:
+    try:
+        for command in add_rules((), [Drop("input", "192.0.2.1", share=0.5)]):
+            run_command(*command)
+    except CommandFailed as failure:
+        return f"neither nftables nor iptables works: {failure}"
+    return ""
+
+
 def _probe_ss() -> str:
     """Return why `ss -K` can't kill connections here, or "" if it can."""
     with (
@@ -196,10 +206,7 @@ def _probe_fuse() -> str:
 
 _PROBES: Final[dict[Capability, Callable[[], str]]] = {
     "hosts": _make_command_probe(("ip", "-V"), ("setsid", "true")),
-    "iptables": _make_command_probe(
-        ("iptables", "-A", "INPUT", "-s", "192.0.2.1", "-j", "DROP"),
-        ("iptables", "-F", "INPUT"),
-    ),
+    "firewall": _probe_firewall,
     "tc": _make_command_probe(
         ("tc", "qdisc", "add", "dev", "lo", "root", "tbf", "rate", "1gbit", "burst", "1mb",
          "latency", "50ms"),

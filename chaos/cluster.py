@@ -12,6 +12,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+import trustme
+
 from chaos.checkers.confirm_gaps import REPLICA_COUNT
 from chaos.machine.hosts import Host, LoopbackHosts, NamespaceHosts, run_command
 from chaos.machine.lossy_mount import LossyMount
@@ -22,14 +24,6 @@ from leveret.transport import CertificateAuthority, NodeId
 from leveret.transport.security import new_token, write_private
 
 CLUSTER_NAME: Final = "chaos"
-SETTINGS: Final = (
-    f"node.cluster_name={CLUSTER_NAME}",
-    # These values are small, so that even a short run deletes log segments and transfers snapshots.
-    "storage.segment_bytes=4MiB",
-    "storage.reserve_bytes=8MiB",
-    "consensus.snapshot_entries=2000",
-    "amqp.heartbeat_s=10s",
-)
 DISK_BYTES: Final = 1 << 30
 
 
@@ -49,6 +43,7 @@ class LeveretCluster(ProcessCluster):
         mutation: str = "",
         has_all_listeners: bool = False,
         host_count: int | None = None,
+        has_tls: bool = False,
     ) -> None:
         """Prepare `count` nodes below `folder`, without starting them.
 
@@ -58,6 +53,7 @@ class LeveretCluster(ProcessCluster):
         mutation: a bug from `chaos/simulation/mutations.py` to plant in all nodes.
         has_all_listeners: also serve the management API and MQTT.
         host_count: the number of hosts to spread the nodes over; None gives each node its own.
+        has_tls: let the clients connect with TLS.
         """
         super().__init__()
         self._folder = folder
@@ -67,9 +63,14 @@ class LeveretCluster(ProcessCluster):
         self._has_all_listeners = has_all_listeners
         self._has_lossy_disks = has_lossy_disks
         self._has_small_disks = has_small_disks
-        self._settings = [part for setting in (*SETTINGS, *settings) for part in ("--set", setting)]
+        self._settings = [
+            part
+            for setting in (f"node.cluster_name={CLUSTER_NAME}", *settings)
+            for part in ("--set", setting)
+        ]
         self._token = new_token().hex().encode()
         self._authority = CertificateAuthority.create(CLUSTER_NAME, now=datetime.now(UTC))
+        self._client_authority = trustme.CA() if has_tls else None
         self._created_node_count = count
         self._host_count = host_count or count
         node_hosts = [hosts.new_host() for _ in range(count)]
@@ -96,7 +97,7 @@ class LeveretCluster(ProcessCluster):
         self._make_disk(node_number)
         http_address = f"{host.address}:{host.http_port}" if self._has_all_listeners else ""
         mqtt_address = f"{host.address}:{host.mqtt_port}" if self._has_all_listeners else ""
-        return NodeProcess(
+        node = NodeProcess(
             node_number,
             host,
             self._folder,
@@ -107,12 +108,34 @@ class LeveretCluster(ProcessCluster):
                 *("--set", f"management.listen={http_address}"),
                 *("--set", f"mqtt.listen={mqtt_address}"),
                 *("--set", f"node.host=host-{host_number}"),
+                *self._client_tls_flags(node_number, host),
                 *self._settings,
             ],
             command_prefix=self._command_prefix(node_number),
             mutation=self._mutation,
             host_number=host_number,
         )
+        if self._client_authority is not None:
+            node.ca_file = self._folder / "servers.pem"
+            if not node.ca_file.exists():
+                self._client_authority.cert_pem.write_to_path(node.ca_file)
+        return node
+
+    def _client_tls_flags(self, node_number: int, host: Host) -> list[str]:
+        """Issue a node's certificate for clients, and return the flags that configure it."""
+        if self._client_authority is None:
+            return []
+        folder, issued = (
+            self._secrets_dir(node_number),
+            self._client_authority.issue_cert(host.address),
+        )
+        issued.cert_chain_pems[0].write_to_path(folder / "server.pem")
+        write_private(folder / "server.key", issued.private_key_pem.bytes())
+        return [
+            *("--set", f"amqp.tls_listen={host.address}:{host.amqps_port}"),
+            *("--set", f"amqp.tls_certificate={folder / 'server.pem'}"),
+            *("--set", f"amqp.tls_key={folder / 'server.key'}"),
+        ]
 
     def _make_disk(self, node_number: int) -> None:
         """Mount the file systems for a node's data: a small tmpfs, a lossy one, or both."""

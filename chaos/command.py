@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import secrets
 import sys
 from collections.abc import Sequence
@@ -22,6 +23,7 @@ from chaos.capabilities import (
     sandbox_dir,
     supported_faults,
 )
+from chaos.checkers.confirm_gaps import REPLICA_COUNT
 from chaos.cluster import LeveretCluster
 from chaos.history import Event
 from chaos.machine.hosts import CommandFailed, LoopbackHosts, NamespaceHosts
@@ -36,11 +38,10 @@ from chaos.runner import HISTORY_FILE, ChaosRun, RunPlan, check_run
 from chaos.simulation.mutations import MUTATIONS
 from chaos.workspace import workspace
 
-FAST_REPLACE_SETTING: Final = "consensus.replace_after_s=10s"
-"""Makes the cluster replace lost nodes quickly, for runs that lose hosts permanently.
+FAST_REPLACE: Final = {"consensus.replace_after_s=10s": "so that a spare node replaces a lost host"}
+"""The setting for runs that lose hosts permanently, and have more nodes than a queue has replicas.
 
 A node that is only killed normally restarts before this timeout."""
-WRITTEN_DURABILITY_SETTING: Final = "storage.durability=written"
 
 
 def _parse_fault_kinds(
@@ -84,6 +85,7 @@ def _parse_fault_kinds(
     help="Plant a known mistake into the nodes; PASS means that the run is too weak for it.",
 )
 @click.option("--strict", is_flag=True, help="Judge silence (3 s) and recovery (10 s), too.")
+@click.option("--tls", is_flag=True, help="Let the clients connect with TLS.")
 @click.option(
     "--broker",
     type=click.Choice(["leveret", "rabbitmq"]),
@@ -103,6 +105,7 @@ def run(
     keep: Path | None,
     mistake: str | None,
     strict: bool,
+    tls: bool,
     broker: str,
 ) -> None:
     """Break a real cluster while clients work, and judge whether it kept its promises.
@@ -115,12 +118,19 @@ def run(
       python -m chaos run --seconds 300 --seed 7 --nodes 5
       python -m chaos run --nodes 5 --hosts 3 --faults host,lost-host
       python -m chaos run --faults kill,stop,partition
-      python -m chaos run --profile nightly
+      python -m chaos run --profile all --tls
       python -m chaos run --broker rabbitmq --faults kill,stop
     """  # noqa: D301 - click's mark for lines that are kept as they are
     preset = PROFILES[profile]
     fault_kinds = preset.kinds if kinds is None else kinds
+    limits, settings = STRICT_LIMITS if strict else preset.limits, dict(preset.settings)
+    if "lost-host" in fault_kinds and int(nodes) > REPLICA_COUNT:
+        settings |= FAST_REPLACE
     if broker == "rabbitmq":
+        if tls:
+            raise click.BadParameter("only Leveret is tested with TLS", param_hint="--tls")
+        # RabbitMQ promises neither a time for a failover nor fresh deliveries after a freeze.
+        limits, settings = replace(limits, wait_s=math.inf, stale_s=math.inf), {}
         fault_kinds = tuple(kind for kind in fault_kinds if kind in rabbitmq.SUPPORTED_FAULTS)
         if not fault_kinds:
             raise click.BadParameter(
@@ -135,13 +145,16 @@ def run(
             preset.seconds if seconds is None else seconds,
             fault_kinds,
             preset.rate if rate is None else rate,
-            STRICT_LIMITS if strict else preset.limits,
+            limits,
             mutation=mistake or "",
             broker=broker,
             pause_range_s=preset.pause_range_s,
             is_soak=preset.is_soak,
             hosts=hosts,
             is_written=preset.is_written,
+            is_exhaustive=preset.is_exhaustive,
+            has_tls=tls,
+            settings=settings,
         ),
         keep,
     )
@@ -210,6 +223,7 @@ def _execute_plan_in(
         print(f"not injected here: {kind:13} {reason}")
     if not supported:
         raise click.ClickException("nothing that was asked for can be broken on this machine")
+    plan = replace(plan, left_out=unsupported)
     if plan.steps is None:
         plan = replace(plan, kinds=tuple(supported))
     else:
@@ -221,7 +235,11 @@ def _execute_plan_in(
         flush=True,
     )
     # Lost connections are expected, so send the client libraries' logs to a file.
-    logging.basicConfig(filename=work_dir / "clients.log", level=logging.WARNING)
+    logging.basicConfig(
+        filename=work_dir / "clients.log",
+        level=logging.WARNING,
+        format="%(asctime)s %(levelname)s %(name)s: %(message)s",
+    )
     screen = ProgressDisplay()
     chaos_run = ChaosRun(plan, work_dir, screen.print_line)
     try:
@@ -233,10 +251,15 @@ def _execute_plan_in(
         )
     except CommandFailed as failure:
         raise click.ClickException(str(failure)) from None
+    except BaseExceptionGroup as group:
+        if group.split(KeyboardInterrupt)[1] is not None:
+            raise
+        raise click.Abort from None
     events = kept.sort_by_time(read_history(work_dir / HISTORY_FILE))
     verdict = check_run(plan, events, chaos_run.failures)
     screen.print_summary(chaos_run, verdict)
-    print(f"kept: {kept.save_run(chaos_run, verdict, events, parent=save_dir)}")
+    folder = kept.save_run(chaos_run, verdict, events, parent=save_dir)
+    print(f"report: {(folder / kept.REPORT_FILE).resolve().as_uri()}\nkept: {folder}")
     print(verdict.summary_line(plan.seed))
     if not verdict.is_pass:
         sys.exit(1)
@@ -253,13 +276,13 @@ def _make_cluster(
         LoopbackHosts(plan.nodes) if no_sandbox_reason else NamespaceHosts(),
         count=plan.nodes,
         command_prefix=partial(_command_prefix, work_dir, has_clock_faults="clock" in supported),
-        has_small_disks="full-disk" in supported,
+        has_small_disks=any("tmpfs" in FAULT_KINDS[kind].requires for kind in supported),
         has_lossy_disks=any("fuse" in FAULT_KINDS[kind].requires for kind in supported),
         mutation=plan.mutation,
         has_all_listeners=plan.is_soak,
         host_count=plan.hosts,
-        settings=[FAST_REPLACE_SETTING] * ("lost-host" in supported)
-        + [WRITTEN_DURABILITY_SETTING] * plan.is_written,
+        settings=plan.settings,
+        has_tls=plan.has_tls,
     )
 
 

@@ -24,6 +24,14 @@ class MessageId(NamedTuple):
     number: int
 
 
+ORDER_KEYS_PER_CONNECTION = 4
+
+
+def order_key(id_: MessageId) -> str:
+    """Return the key within which an ordered queue must keep a message's position."""
+    return f"{id_.publisher}/{id_.epoch}/{id_.number % ORDER_KEYS_PER_CONNECTION}"
+
+
 @dataclass(frozen=True, slots=True)
 class Publish:
     """Records that a message was published to `queues`, through `node` (0 if unknown)."""
@@ -49,6 +57,7 @@ class Deliver:
 
     session: identifies one subscription of the consumer.
     id: None if the body is damaged, or belongs to another run or queue.
+    token: the fencing token of an ordered delivery.
     """
 
     t: float
@@ -57,6 +66,7 @@ class Deliver:
     redelivered: bool
     id: MessageId | None
     tag: int
+    token: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,6 +198,7 @@ class Fault:
     nodes: tuple[int, ...]
     is_down: bool = True
     hosts: tuple[int, ...] = ()
+    blocks_publishers: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,6 +238,15 @@ class Called:
 
 
 @dataclass(frozen=True, slots=True)
+class Waited:
+    """Records that a worker or a caller of tasks waited from time `t` to time `until`."""
+
+    t: float
+    until: float
+    client: str
+
+
+@dataclass(frozen=True, slots=True)
 class Replica:
     """A hash of a replica's state, taken when all replicas had applied the same entries."""
 
@@ -253,6 +273,7 @@ Event = (
     | Recovered
     | Level
     | Called
+    | Waited
     | Replica
 )
 _EVENT_TYPES: dict[str, type[Event]] = {kind.__name__: kind for kind in get_args(Event)}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from chaos.checkers import cluster, growth, messages, queues
@@ -17,7 +17,9 @@ from chaos.checkers.confirm_gaps import (
 from chaos.checkers.delays import check_confirm_delays
 from chaos.checkers.linearizability import check_linearizable
 from chaos.checkers.redeliveries import check_maintenance_redeliveries
-from chaos.history import Event, Fault, Recovered, count_messages
+from chaos.checkers.stale_deliveries import check_fencing_tokens, check_stale_deliveries
+from chaos.checkers.waits import Wait, check_waits, longest_waits
+from chaos.history import Deliver, Event, Fault, Recovered, count_messages
 
 _VIOLATION_COUNT_PATTERN = re.compile(r"[a-z ]+: (\d+), such as ")
 
@@ -30,12 +32,16 @@ class LivenessLimits:
     recovery_s: the maximum time from the end of a fault until all nodes serve all queues.
     grace_s: how long after a fault a client may still wrongly believe that it has exclusive access.
     may_grow: whether the nodes' resource usage is allowed to grow, which is normal in a short run.
+    wait_s: the longest wait of an application while a majority of the nodes is up.
+    stale_s: how much later than another delivery a delivery must be to count as stale.
     """
 
     silence_s: float = 30.0
     recovery_s: float = 60.0
     grace_s: float = 20.0
     may_grow: bool = True
+    wait_s: float = 5.0
+    stale_s: float = 2.0
 
 
 @dataclass
@@ -56,6 +62,14 @@ class Verdict:
     """For each queue, the longest time without a confirm, including times without a majority."""
     recoveries_s: list[float] = field(default_factory=list)
     """How long the cluster took to recover after each step of faults, in ascending order."""
+    waits: list[Wait] = field(default_factory=list)
+    """Each client's longest wait."""
+    left_out: Mapping[str, str] = field(default_factory=dict)
+    """The faults that were asked for but aren't possible on this machine, with the reasons."""
+    not_drawn: Sequence[str] = ()
+    """The possible faults that didn't happen in this run."""
+    settings: Mapping[str, str] = field(default_factory=dict)
+    """The nodes' settings that differ from the defaults, with the reasons."""
 
     @property
     def slowest_recovery_s(self) -> float | None:
@@ -72,6 +86,7 @@ class Verdict:
         gap = max((gap.duration_s for gap in self.gaps), default=0.0)
         counts, violation_counts = self.counts, self.violation_counts
         slowest_s = self.slowest_recovery_s
+        waits_s = [wait.duration_s for wait in self.waits if wait.is_application]
         return (
             f"{'PASS' if self.is_pass else 'FAIL'} seed={seed} faults={self.faults.total()}"
             f" confirmed={counts['confirmed']:,} lost={violation_counts['lost']} "
@@ -81,6 +96,8 @@ class Verdict:
             f"depth={violation_counts['depth'] + violation_counts['accounts']} "
             f"other={_count_other_violations(violation_counts)} gap={gap:.1f}s "
             f"recovery={'-' if slowest_s is None else f'{slowest_s:.1f}s'}"
+            + (f" wait={max(waits_s):.1f}s" if waits_s else "")
+            + (f" left-out={','.join(self.left_out)}" if self.left_out else "")
         )
 
 
@@ -107,21 +124,32 @@ def check_history(
     limits: LivenessLimits,
     single_consumer_queues: Sequence[str],
     single_active_queues: Sequence[str] = (),
+    ordered_queues: Sequence[str] = (),
     failures: Sequence[str] = (),
 ) -> Verdict:
     """Run all checkers on a history.
 
     single_consumer_queues: queues that never had two consumers at once.
     single_active_queues: queues with a single active consumer.
+    ordered_queues: queues that keep the order of each key, and only that.
     failures: the process failures that the runner observed.
     """
+    waits = longest_waits(events, node_count=node_count)
+    without_keys = [
+        event
+        for event in events
+        if not (isinstance(event, Deliver) and event.queue in ordered_queues)
+    ]
     violations = [
         *messages.check_lost(events),
         *messages.check_refused(events),
         *messages.check_phantoms(events),
         *messages.check_unmarked_duplicates(events),
         *check_maintenance_redeliveries(events),
-        *messages.check_order(events, single_consumers=single_consumer_queues),
+        *messages.check_order(without_keys, single_consumers=single_consumer_queues),
+        *check_stale_deliveries(events, ordered_queues=ordered_queues, margin_s=limits.stale_s),
+        *check_fencing_tokens(events, ordered_queues=ordered_queues),
+        *check_waits(waits, within_s=limits.wait_s),
         *queues.check_message_counts(events),
         *queues.check_exclusive_queues(events, grace_s=limits.grace_s),
         *queues.check_single_active_consumers(
@@ -149,6 +177,7 @@ def check_history(
         longest_gaps(events, node_count=node_count),
         longest_gaps_overall(events),
         _recovery_durations(events),
+        waits,
     )
 
 

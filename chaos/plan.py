@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from random import Random
 from typing import Any, Final, Literal
 
@@ -31,12 +31,23 @@ class FaultParameters:
     weight: int = 4
 
 
+LONG_RANGE_S: Final = (8.0, 12.0)
+"""The duration of a fault that applications must work around, instead of waiting for its end."""
+_ALARM: Final = FaultParameters(
+    "one",
+    is_down=False,
+    blocks_publishers=True,
+    duration_range_s=LONG_RANGE_S,
+    can_overlap=False,
+    weight=1,
+)
 FAULT_PARAMETERS: Final[dict[str, FaultParameters]] = {
     # Faults of processes.
     "kill": FaultParameters(weight=6),
     "kill-majority": FaultParameters("majority", weight=1),
     "outage": FaultParameters("all", duration_range_s=(0.1, 2.0), can_overlap=False, weight=2),
     "stop": FaultParameters(weight=6),
+    "long-stop": FaultParameters("one", duration_range_s=LONG_RANGE_S, weight=2),
     "starve": FaultParameters(),
     "host": FaultParameters("host"),
     "restart": FaultParameters("one", duration_range_s=(0.0, 1.0)),
@@ -48,6 +59,8 @@ FAULT_PARAMETERS: Final[dict[str, FaultParameters]] = {
     # Faults of the network between separate hosts.
     "cut-off": FaultParameters(),
     "partition": FaultParameters(),
+    "silent-host": FaultParameters("host", duration_range_s=LONG_RANGE_S, weight=2),
+    "long-partition": FaultParameters("one", duration_range_s=LONG_RANGE_S, weight=2),
     "one-way": FaultParameters("one"),
     "bridge": FaultParameters("all"),
     "broken-link": FaultParameters(
@@ -55,14 +68,17 @@ FAULT_PARAMETERS: Final[dict[str, FaultParameters]] = {
     ),
     "loss": FaultParameters("all"),
     "slow-link": FaultParameters("one"),
+    "burst": FaultParameters(
+        "one", is_down=False, duration_range_s=(0.5, 2.0), can_overlap=False, weight=2
+    ),
     "delay": FaultParameters("any"),
     "reorder": FaultParameters("any", is_down=False),
     "reset": FaultParameters("all", is_down=False, duration_range_s=(0.0, 0.1)),
     # Faults in a process's clock, disk space and other resources.
     "clock": FaultParameters("one", is_down=False),
-    "full-disk": FaultParameters(
-        "one", blocks_publishers=True, duration_range_s=(3.0, 6.0), can_overlap=False, weight=2
-    ),
+    "full-disk": FaultParameters("one", duration_range_s=LONG_RANGE_S, can_overlap=False, weight=2),
+    "disk-alarm": replace(_ALARM, scope="all"),
+    "memory-alarm": _ALARM,
     "descriptors": FaultParameters("one", is_down=False),
     "storm": FaultParameters("one", is_down=False),
     # Damage to stored data.
@@ -73,6 +89,9 @@ FAULT_PARAMETERS: Final[dict[str, FaultParameters]] = {
     "blackout": FaultParameters("all", duration_range_s=(0.1, 2.0), can_overlap=False),
     "sync-fails": FaultParameters("one", duration_range_s=(0.5, 3.0)),
     "slow-disk": FaultParameters("minority", duration_range_s=(0.5, 5.0)),
+    "slow-syncs": FaultParameters(
+        "one", is_down=False, duration_range_s=LONG_RANGE_S, can_overlap=False, weight=2
+    ),
     "hanging-disk": FaultParameters(
         "one", duration_range_s=(4.0, 9.0), can_overlap=False, weight=2
     ),
@@ -130,18 +149,21 @@ def generate_steps(
     pause_range_s: tuple[float, float] = PAUSE_RANGE_S,
     hosts: int | None = None,
     overlap_probability: float = OVERLAP_PROBABILITY,
+    is_exhaustive: bool = False,
 ) -> Iterator[FaultStep]:
     """Yield an endless schedule of faults for `seed`.
 
     hosts: the number of hosts that the nodes are spread over; None gives each node its own.
     overlap_probability: how often two faults happen together.
+    is_exhaustive: begin with each kind once, in random order.
     """
     hosts = hosts or nodes
     rng = Random(f"chaos/{seed}/{nodes}/{','.join(kinds)}")
     weights = [FAULT_PARAMETERS[kind].weight for kind in kinds]
     overlapping_kinds = [kind for kind in kinds if FAULT_PARAMETERS[kind].can_overlap]
+    unused = rng.sample(kinds, len(kinds)) if is_exhaustive else []
     while True:
-        kind = rng.choices(kinds, weights)[0]
+        kind = unused.pop() if unused else rng.choices(kinds, weights)[0]
         first = _generate_fault(rng, kind, nodes=nodes, hosts=hosts, delay_s=0.0)
         faults = [first]
         if FAULT_PARAMETERS[first.kind].can_overlap and rng.random() < overlap_probability:

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
+from urllib.parse import urlencode
 
 import trio
 
@@ -62,6 +63,8 @@ class NodeProcess(LeveretProcess):
         self.host = host
         self.host_number = number if host_number is None else host_number
         self.folder = data
+        self.ca_file: Path | None = None
+        """The authority of the node's certificate for clients, or None if they don't use TLS."""
         self.is_expected_up = False
         self.is_initial_member = True
         """Whether the node's command line lets it rejoin after losing its data."""
@@ -70,10 +73,25 @@ class NodeProcess(LeveretProcess):
         return f"node {self.number}"
 
     @property
-    def url(self) -> str:
-        """The node's URL, with a short heartbeat so that clients notice a silent node soon."""
+    def address(self) -> str:
+        """The host and port to which the run's clients connect."""
         host = self.host
-        return f"amqp://{USER}:{USER}@{host.address}:{host.amqp_port}/?heartbeat=5"
+        return f"{host.address}:{host.amqp_port if self.ca_file is None else host.amqps_port}"
+
+    @property
+    def url(self) -> str:
+        """The node's URL for Leveret's client."""
+        return self._make_url({"cacertfile": self.ca_file})
+
+    @property
+    def pika_url(self) -> str:
+        """The node's URL for pika."""
+        return self._make_url({"ssl_options": {"ca_certs": str(self.ca_file)}})
+
+    def _make_url(self, tls_parameters: Mapping[str, object]) -> str:
+        if self.ca_file is None:
+            return f"amqp://{USER}:{USER}@{self.address}/"
+        return f"amqps://{USER}:{USER}@{self.address}/?{urlencode(tls_parameters)}"
 
     def launch(self) -> None:
         super().launch()
@@ -143,9 +161,7 @@ class ProcessCluster:
     def node_number_for(self, address: str | None) -> int:
         """Return the number of the node with this client address, or 0 if there is none."""
         for node in self.nodes:
-            if address is not None and address.endswith(
-                f"{node.host.address}:{node.host.amqp_port}"
-            ):
+            if address is not None and address.endswith(node.address):
                 return node.number
         return 0
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from chaos.judge import LivenessLimits
@@ -16,9 +17,10 @@ class Profile:
 
     rate: messages per second for each of the two main publishers.
     pause_range_s: the range of the fault-free time between steps.
-    is_soak: add tasks, MQTT sensors and open management pages.
-    is_written: set `storage.durability=written`. Queues then confirm before syncing, so only one
-        fault is injected at a time.
+    is_soak: add MQTT sensors and open management pages.
+    is_written: inject only one fault at a time, because queues confirm before they sync.
+    is_exhaustive: begin with each kind of fault once.
+    settings: the nodes' settings that differ from the defaults, with the reasons.
     """
 
     seconds: float
@@ -28,22 +30,41 @@ class Profile:
     pause_range_s: tuple[float, float] = PAUSE_RANGE_S
     is_soak: bool = False
     is_written: bool = False
+    is_exhaustive: bool = False
+    settings: Mapping[str, str] = field(default_factory=dict)
 
 
 STRICT_LIMITS: Final = LivenessLimits(silence_s=3.0, recovery_s=10.0, grace_s=20.0)
 """The limits for an otherwise idle machine."""
 LENIENT_LIMITS: Final = LivenessLimits()
-"""Generous time limits for a busy machine. Safety is still checked strictly."""
+"""Generous limits for the cluster's recovery. Safety and the applications' waits stay strict."""
+BUSY_LIMITS: Final = replace(LENIENT_LIMITS, wait_s=60.0, stale_s=30.0)
+"""Limits that hold however busy the machine is."""
+SMALL_STORAGE: Final = {
+    "storage.segment_bytes=4MiB": "so that a short run deletes log segments",
+    "storage.reserve_bytes=8MiB": "so that nodes start quickly",
+    "consensus.snapshot_entries=2000": "so that a short run transfers snapshots",
+}
 DISK_FAULTS: Final = tuple(kind for kind in FAULT_KINDS if "fuse" in FAULT_KINDS[kind].requires)
 """The faults that need a FUSE file system under every node, which slows down all syncs."""
 NON_DISK_FAULTS: Final = tuple(kind for kind in FAULT_KINDS if kind not in DISK_FAULTS)
 PROFILES: Final = {
     "default": Profile(60.0, 60.0, NON_DISK_FAULTS, LENIENT_LIMITS),
     # The test suite uses this profile. It needs neither root, nor extra tools, nor an idle machine.
-    "short": Profile(30.0, 40.0, ("kill", "stop", "restart", "wipe"), LENIENT_LIMITS),
-    "power": Profile(60.0, 60.0, (*DISK_FAULTS, "kill", "stop"), LENIENT_LIMITS),
+    "short": Profile(
+        30.0, 40.0, ("kill", "stop", "restart", "wipe"), BUSY_LIMITS, settings=SMALL_STORAGE
+    ),
+    "all": Profile(1800.0, 60.0, tuple(FAULT_KINDS), LENIENT_LIMITS, is_exhaustive=True),
+    "power": Profile(
+        60.0, 60.0, (*DISK_FAULTS, "kill", "stop"), LENIENT_LIMITS, settings=SMALL_STORAGE
+    ),
     "written": Profile(
-        60.0, 60.0, ("kill", "stop", "restart", "cut-off", "power"), LENIENT_LIMITS, is_written=True
+        60.0,
+        60.0,
+        ("kill", "stop", "restart", "cut-off", "power"),
+        LENIENT_LIMITS,
+        is_written=True,
+        settings={"storage.durability=written": "this profile tests that mode"},
     ),
     # This profile has only planned maintenance, so no message may be delivered twice.
     "planned": Profile(60.0, 60.0, ("rolling-restart", "restart", "transfer"), LENIENT_LIMITS),
@@ -58,5 +79,6 @@ PROFILES: Final = {
         replace(LENIENT_LIMITS, may_grow=False),
         pause_range_s=(40.0, 60.0),
         is_soak=True,
+        settings=SMALL_STORAGE,
     ),
 }

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import traceback
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
+from random import Random
 from typing import Final
 
 import trio
@@ -24,13 +26,13 @@ from chaos.workloads import (
     mqtt_sensors,
     pika_clients,
     probes,
-    tasks,
 )
+from chaos.workloads.applications import Applications
 from chaos.workloads.clients import (
     ALL_ROUTES,
     BACKLOG_ROUTES,
+    ORDERED_QUEUE,
     ORDERS_QUEUE,
-    QUEUES,
     ROUTES,
     SINGLE_ACTIVE_QUEUE,
     SINGLE_CONSUMER_QUEUES,
@@ -46,6 +48,7 @@ CLIENT_STOP_TIMEOUT_S: Final = 90.0
 """The timeout for clients to stop cleanly."""
 DRAIN_STALL_TIMEOUT_S: Final = 120.0
 """Stop draining the queues if none of the undelivered messages arrives for this long."""
+FINAL_DELIVERY_WAIT_S: Final = 0.5
 FINAL_ACK_WAIT_S: Final = 2.0
 DEPTH_TIMEOUT_S: Final = 20.0
 CONSUMERS: Final = {
@@ -76,9 +79,13 @@ class RunPlan:
     mutation: the name of a bug to plant in the nodes, if any.
     broker: "leveret" or "rabbitmq".
     pause_range_s: the range of the fault-free time between steps.
-    is_soak: add tasks, MQTT sensors and open management pages.
-    is_written: run with `storage.durability=written`.
+    is_soak: add MQTT sensors and open management pages.
+    is_written: inject only one fault at a time, because queues confirm before they sync.
     hosts: how many hosts the nodes share; None for one each.
+    is_exhaustive: begin with each kind of fault once.
+    has_tls: the clients use TLS.
+    settings: the nodes' settings that differ from the defaults, with the reasons.
+    left_out: the faults that were asked for but aren't possible on this machine, with the reasons.
     """
 
     seed: int
@@ -94,6 +101,10 @@ class RunPlan:
     is_soak: bool = False
     hosts: int | None = None
     is_written: bool = False
+    is_exhaustive: bool = False
+    has_tls: bool = False
+    settings: Mapping[str, str] = field(default_factory=dict)
+    left_out: Mapping[str, str] = field(default_factory=dict)
 
     def fault_steps(self) -> Iterable[FaultStep]:
         """Return the fixed steps, or else an endless random schedule."""
@@ -106,6 +117,7 @@ class RunPlan:
             pause_range_s=self.pause_range_s,
             hosts=self.hosts,
             overlap_probability=0.0 if self.is_written else OVERLAP_PROBABILITY,
+            is_exhaustive=self.is_exhaustive,
         )
 
 
@@ -176,17 +188,23 @@ class ChaosRun:
         """Run the clients while faults are injected, then stop them cleanly."""
         clients = self.clients
         self.phase = "faults"
+        applications = Applications(clients)
         async with self._client_nursery("consumers") as consuming:
             for name, queue in CONSUMERS.items():
                 consuming.start_soon(self._consume_forever, name, queue)
             for node_index in range(self.plan.nodes):
-                consuming.start_soon(self._consume_on_node, f"v{node_index}", node_index)
+                on_node = partial(self._consume_on_node, node_index)
+                consuming.start_soon(on_node, leveret_clients.consume, f"v{node_index}", WORK_QUEUE)
+                if ORDERED_QUEUE in clients.queues:
+                    consuming.start_soon(
+                        on_node, pika_clients.consume, f"e{node_index}", ORDERED_QUEUE
+                    )
+            applications.start_receivers(consuming)
             if self.plan.is_soak:
                 consuming.start_soon(mqtt_sensors.consume_forever, clients, "d0")
-                for name in ("t0", "t1"):
-                    consuming.start_soon(tasks.run_worker_forever, clients, name)
             async with self._client_nursery("publishers") as publishing:
                 self._start_publishers(publishing)
+                applications.start_senders(publishing)
                 for name in ("o0", "o1", "o2"):
                     publishing.start_soon(metadata.run_queue_operations_forever, clients, name)
                 for name in ("x0", "x1"):
@@ -194,6 +212,7 @@ class ChaosRun:
                 await self.nemesis.run(self.plan.fault_steps(), duration_s=self.plan.seconds)
                 self.phase = "calm"
                 clients.is_publishing = False
+            await trio.sleep(FINAL_DELIVERY_WAIT_S)
             clients.is_consuming = False
         # Give the last acknowledgements time to reach the log.
         await trio.sleep(FINAL_ACK_WAIT_S)
@@ -218,8 +237,6 @@ class ChaosRun:
                 node_index,
             )
         if plan.is_soak:
-            for name in ("t0", "t1"):
-                start(tasks.call_tasks_forever, clients, f"{name}.calls")
             for name in ("m0", "m1", "m2"):
                 start(mqtt_sensors.publish_forever, clients, name)
             for node_index in range(plan.nodes):
@@ -247,15 +264,19 @@ class ChaosRun:
             consume = rng.choice((leveret_clients.consume, pika_clients.consume))
             await consume(clients, f"{name}.{session}", queue, rng)
 
-    async def _consume_on_node(self, name: str, node_index: int) -> None:
-        """Consume through one fixed node, so that every node has acknowledgements in flight."""
+    async def _consume_on_node(
+        self,
+        node_index: int,
+        consume: Callable[[ClientContext, str, str, Random, int], Awaitable[None]],
+        name: str,
+        queue: str,
+    ) -> None:
+        """Consume through one fixed node, so that every node has deliveries and acks in flight."""
         rng = self.clients.rng(name)
         session = 0
         while self.clients.is_consuming:
             session += 1
-            await leveret_clients.consume(
-                self.clients, f"{name}.{session}", WORK_QUEUE, rng, node_index
-            )
+            await consume(self.clients, f"{name}.{session}", queue, rng, node_index)
 
     async def _drain(self) -> None:
         """Consume all remaining messages, and check that the queues are empty on every node."""
@@ -263,7 +284,7 @@ class ChaosRun:
         self.phase = "draining"
         clients.is_consuming = clients.is_draining = True
         async with self._client_nursery("the last consumers") as consuming:
-            for queue in QUEUES:
+            for queue in clients.queues:
                 consuming.start_soon(self._consume_forever, f"drain-{queue}", queue)
             if self.plan.is_soak:
                 consuming.start_soon(mqtt_sensors.consume_forever, clients, "drain-readings")
@@ -294,11 +315,14 @@ class ChaosRun:
 
 def check_run(plan: RunPlan, events: Sequence[Event], failures: Sequence[str]) -> Verdict:
     """Run all checkers on a run's events, with the plan's limits."""
-    return check_history(
+    verdict = check_history(
         events,
         node_count=plan.nodes,
         limits=plan.limits,
         single_consumer_queues=SINGLE_CONSUMER_QUEUES,
         single_active_queues=(SINGLE_ACTIVE_QUEUE,),
+        ordered_queues=(ORDERED_QUEUE,),
         failures=failures,
     )
+    not_drawn = [kind for kind in plan.kinds if kind not in verdict.faults]
+    return replace(verdict, left_out=plan.left_out, not_drawn=not_drawn, settings=plan.settings)

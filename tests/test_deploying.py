@@ -11,6 +11,7 @@ import shlex
 import shutil
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 from pathlib import Path
@@ -166,6 +167,12 @@ def test_the_image_runs_a_node_from_rabbitmqs_variables_and_answers_its_tools(
             assert 0 == run("rabbitmqctl set_permissions_globally ada a b c")[0]
             listed = "Listing permissions ...\nuser\tconfigure\twrite\tread\nada\ta\tb\tc\n"
             assert (0, listed) == run("rabbitmqctl --vhost shop list_permissions")
+            # Ansible's modules parse these.
+            assert run("rabbitmqctl -q status")[1].startswith("RabbitMQ version: 3.13.7\n")
+            assert (0, "{}\n") == run("rabbitmqctl -q -p shop list_vhost_limits")
+            assert (0, "{}\n") == run("rabbitmqctl -q list_user_limits --user ada")
+            assert (0, 'cluster_name\t"leveret"\n') == run("rabbitmqctl -s list_global_parameters")
+            assert "\nquorum_queue\tenabled\n" in run("rabbitmqctl list_feature_flags -q")[1]
             with connect(f"amqp://ada:secret@127.0.0.1:{port}/shop"):
                 closed = run("rabbitmqctl close_all_user_connections ada bye --formatter json")
             assert {"connections": 1} == json.loads(closed[1])
@@ -209,6 +216,28 @@ def test_an_empty_pod_0_founds_a_cluster_only_if_the_other_pods_are_empty(
         assert is_cluster_new()
         scale.unlink()
         assert not is_cluster_new()
+
+
+def test_a_pod_verifies_kubernetes_without_demanding_a_key_usage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    context = ssl.create_default_context()
+    context.verify_flags |= ssl.VERIFY_X509_STRICT  # as in Python 3.13
+    monkeypatch.setattr(ssl, "create_default_context", lambda **_: context)
+    (tmp_path / "token").write_text("of the service account")
+    (tmp_path / "scale").write_text('{"spec": {"replicas": 2}}')
+    for name, value in {
+        "LEVERET_NODE_NAME": "hares-0",
+        "LEVERET_NODE_DATA_DIR": str(tmp_path),
+        "LEVERET_PEERS_LISTEN": "127.0.0.1:2",
+        "SERVICE_ACCOUNT": str(tmp_path),
+        "SCALE_URL": (tmp_path / "scale").as_uri(),
+    }.items():
+        monkeypatch.setenv(name, value)
+
+    assert 2 == runpy.run_path(str(DEPLOY / "chart/files/run_pod.py"))["read_replicas"]()
+    assert not context.verify_flags & ssl.VERIFY_X509_STRICT
+    assert (ssl.CERT_REQUIRED, True) == (context.verify_mode, context.check_hostname)
 
 
 def started_together(members: list[nodes.LeveretProcess], folder: Path) -> dict[str, Any]:

@@ -27,7 +27,7 @@ from leveret.cli.config import reference_page
 from leveret.cli.main import cli
 from leveret.node.configuration.sources import load_config
 from leveret.tasks.config.settings import SETTINGS
-from tests.support import draw_architecture, nodes, write_reference
+from tests.support import draw_architecture, nodes, write_readme, write_reference
 
 ROOT = Path(__file__).parents[1]
 PAGES = sorted(
@@ -224,6 +224,16 @@ def test_the_reference_of_the_configuration_is_what_the_command_prints() -> None
 @pytest.mark.parametrize(("page", "written"), write_reference.pages().items(), ids=str)
 def test_the_reference_of_commands_and_routes_is_up_to_date(page: Path, written: str) -> None:
     assert written == page.read_text(encoding="utf-8"), "run: make docs"
+
+
+def test_the_readme_compares_by_the_measured_figures() -> None:
+    assert write_readme.README.read_text(encoding="utf-8") == write_readme.page(), "run: make docs"
+
+
+def test_the_figures_compare_with_one_version_of_rabbitmq() -> None:
+    figures = write_readme.FIGURES.read_text(encoding="utf-8")
+
+    assert len(set(re.findall(r"RabbitMQ (\d+\.\d+)", figures))) == 1
 
 
 def test_the_picture_of_the_architecture_shows_the_import_rules() -> None:

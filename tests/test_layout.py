@@ -19,6 +19,7 @@ from hatchling.builders.wheel import WheelBuilder
 from leveret.cli.ctl.command import commands_by_subject
 from leveret.management.http.app import all_routes
 from leveret.management.operations.registry import OPERATIONS
+from tests.support.draw_architecture import UPWARD_IMPORTS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -178,6 +179,40 @@ def test_only_amqp091_knows_the_frames_and_methods_of_its_protocol() -> None:
     assert guilty == []
 
 
+def test_only_the_broker_builds_batches_and_attaches_consumers() -> None:
+    # Other packages use a `Channel`, or the broker's `InProcessChannel`.
+    internal = re.compile(r"leveret\.broker\..*\.(PublishBatch|Attach|LeaderChanged)")
+    whole_modules = re.compile(r"leveret\.broker\.(publishing\.batch|queues\.messages)")
+    guilty = [
+        name(path)
+        for path in PRODUCT
+        if not module(path).startswith("leveret.broker.")
+        for found in [imports(path)]
+        if any(map(internal.fullmatch, found))
+        or any(
+            whole_modules.fullmatch(one) and not any(other.startswith(f"{one}.") for other in found)
+            for one in found
+        )
+    ]
+    assert guilty == []
+
+
+def test_the_only_upward_imports_by_name_are_those_that_the_architecture_lists() -> None:
+    rules = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    layers = rules["tool"]["importlinter"]["contracts"]
+    order = list(dict.fromkeys(re.findall(r"leveret\.(\w+)", "".join(layers[2]["layers"]))))
+    by_name = re.compile(r'(?:import_module|import_by_name)\(\s*f?"leveret\.(\w+)')
+    upward = {
+        (lower, higher)
+        for path in PRODUCT
+        for lower in [module(path).split(".")[1]]
+        for higher in by_name.findall(path.read_text(encoding="utf-8"))
+        if order.index(higher) < order.index(lower)
+    }
+
+    assert upward == {(lower, one) for lower, higher in UPWARD_IMPORTS.items() for one in higher}
+
+
 def test_the_actor_kernel_imports_trio_and_outcome_alone() -> None:
     paths = [path for path in PRODUCT if "actors" in path.parts]
     foreign = set().union(*map(top_level, paths)) - set(sys.stdlib_module_names)
@@ -193,7 +228,14 @@ def test_no_module_outside_consensus_imports_pickle_or_pysyncobj() -> None:
         if not {"consensus", "tasks"} & set(path.parts)
         and top_level(path) & {"pickle", "pysyncobj", "marshal", "shelve", "dill", "cloudpickle"}
     ]
-    assert guilty == []
+    # Loading is what is unsafe. This module only dumps a value, to check its types.
+    assert guilty == ["nodes/leveret/client/type_tags.py"]
+    uses = [
+        line for line in (ROOT / guilty[0]).read_text().splitlines() if "import" in line.split()
+    ]
+    assert [line for line in uses if re.search("pickle|pysyncobj|marshal|shelve|dill", line)] == [
+        "from marshal import dumps as marshal_dumps"
+    ]
 
 
 def test_the_broker_runs_on_trio_only() -> None:

@@ -44,7 +44,9 @@ def longest_gaps(events: Iterable[Event], *, node_count: int) -> list[ConfirmGap
     return _find_longest_gaps(
         events,
         ignored_messages=_published_through_down_nodes(events),
-        ignored_periods=_Intervals(periods_without_majority(events, node_count=node_count)),
+        ignored_periods=Intervals(
+            periods_without_majority(events, node_count=node_count) + alarm_periods(events)
+        ),
     )
 
 
@@ -56,11 +58,11 @@ def longest_gaps_overall(events: Iterable[Event]) -> list[ConfirmGap]:
     events = list(events)
     answered = {event.id for event in events if isinstance(event, Outcome)}
     never = {event.id for event in events if isinstance(event, Publish)} - answered
-    return _find_longest_gaps(events, ignored_messages=never, ignored_periods=_Intervals([]))
+    return _find_longest_gaps(events, ignored_messages=never, ignored_periods=Intervals([]))
 
 
 def _find_longest_gaps(
-    events: Sequence[Event], *, ignored_messages: set[MessageId], ignored_periods: _Intervals
+    events: Sequence[Event], *, ignored_messages: set[MessageId], ignored_periods: Intervals
 ) -> list[ConfirmGap]:
     outstanding: dict[str, set[MessageId]] = {}
     queues: dict[MessageId, tuple[str, ...]] = {}
@@ -100,7 +102,7 @@ def _published_through_down_nodes(events: Iterable[Event]) -> set[MessageId]:
     for begin, end, node, _ in _down_periods(events):
         down.setdefault(node, []).append((begin, end))
     times = defaultdict(
-        lambda: _Intervals([]), {node: _Intervals(spans) for node, spans in down.items()}
+        lambda: Intervals([]), {node: Intervals(spans) for node, spans in down.items()}
     )
     answered = {event.id: event.t for event in events if isinstance(event, Outcome)}
     return {
@@ -137,6 +139,16 @@ def periods_without_majority(
     return periods
 
 
+def alarm_periods(events: Sequence[Event]) -> list[tuple[float, float]]:
+    """Return the periods in which an alarm was allowed to block all publishers."""
+    recovery_times = sorted(event.t for event in events if isinstance(event, Recovered))
+    return [
+        (event.t, _first_time_from(recovery_times, event.until))
+        for event in events
+        if isinstance(event, Fault) and event.blocks_publishers
+    ]
+
+
 def _down_periods(events: Iterable[Event]) -> list[tuple[float, float, int, int]]:
     """Return (start, end, node, host) for each period in which a node was down.
 
@@ -158,7 +170,7 @@ def _first_time_from(times: list[float], t: float) -> float:
     return times[at] if at < len(times) else t
 
 
-class _Intervals:
+class Intervals:
     """A set of time intervals, merged and sorted for fast lookups."""
 
     def __init__(self, spans: Iterable[tuple[float, float]]) -> None:
@@ -175,3 +187,11 @@ class _Intervals:
         """Return whether any interval overlaps the one from `begin` to `end`."""
         at = bisect_right(self._ends, begin)
         return at < len(self._starts) and self._starts[at] < end
+
+    def longest_outside(self, begin: float, end: float) -> tuple[float, float]:
+        """Return the longest part of the time from `begin` to `end` that no interval covers."""
+        parts, at = [(begin, begin)], bisect_right(self._ends, begin)
+        while at < len(self._starts) and self._starts[at] < end:
+            parts.append((begin, self._starts[at]))
+            begin, at = self._ends[at], at + 1
+        return max([*parts, (begin, end)], key=lambda part: part[1] - part[0])

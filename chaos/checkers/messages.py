@@ -6,7 +6,7 @@ be delivered.
 
 The first delivery by an old leader can arrive after a redelivery by the new leader. So across all
 consumer sessions, any one delivery of a message may lack the redelivered flag. Within one session,
-only the first delivery may lack it.
+only the first delivery may lack it. `stale_deliveries` limits how late the unmarked one may be.
 """
 
 from __future__ import annotations

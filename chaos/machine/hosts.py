@@ -21,6 +21,7 @@ SUBNET_PREFIX: Final = "10.77.0"
 CLIENT_ADDRESS: Final = f"{SUBNET_PREFIX}.254"
 """The address of the runner and its clients."""
 AMQP_PORT: Final = 5672
+AMQPS_PORT: Final = 5671
 PEER_PORT: Final = 25672
 HTTP_PORT: Final = 15672
 MQTT_PORT: Final = 1883
@@ -57,6 +58,7 @@ class Host:
     http_port: int
     mqtt_port: int
     namespace: str | None = None
+    amqps_port: int = AMQPS_PORT
 
     @property
     def bridge_port(self) -> str:
@@ -75,7 +77,7 @@ class LoopbackHosts:
     uses_namespaces: Final = False
 
     def __init__(self, count: int) -> None:
-        self._first_ports = [free_ports(count) for _ in range(4)]
+        self._first_ports = [free_ports(count) for _ in range(5)]
         self._count = count
         self._created_count = 0
 
@@ -84,10 +86,10 @@ class LoopbackHosts:
         index = self._created_count
         self._created_count += 1
         if index < self._count:
-            amqp, peer, http, mqtt = (first + index for first in self._first_ports)
+            amqp, peer, http, mqtt, amqps = (first + index for first in self._first_ports)
         else:
-            amqp, peer, http, mqtt = (free_port() for _ in self._first_ports)
-        return Host("127.0.0.1", amqp, peer, http, mqtt)
+            amqp, peer, http, mqtt, amqps = (free_port() for _ in self._first_ports)
+        return Host("127.0.0.1", amqp, peer, http, mqtt, amqps_port=amqps)
 
 
 class NamespaceHosts:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 import trio
 
@@ -55,14 +55,19 @@ async def fail_syncs(target: FaultTarget) -> AsyncIterator[None]:
         node.is_expected_up = True
 
 
+def slow_syncs(target: FaultTarget) -> AbstractAsyncContextManager[None]:
+    """Make every sync so slow that the node should hand over its leaders."""
+    return slow_disk(target, (SLOW_SYNC_RANGE_MS[1], SLOW_SYNC_RANGE_MS[1]))
+
+
 @asynccontextmanager
-async def slow_disk(target: FaultTarget) -> AsyncIterator[None]:
+async def slow_disk(
+    target: FaultTarget, range_ms: tuple[int, int] = SLOW_SYNC_RANGE_MS
+) -> AsyncIterator[None]:
     """Make every sync slow."""
     disks = lossy_disks_of(target, target.nodes)
     for disk in disks:
-        await trio.to_thread.run_sync(
-            disk.send_command, f"slow {target.rng.randint(*SLOW_SYNC_RANGE_MS)}"
-        )
+        await trio.to_thread.run_sync(disk.send_command, f"slow {target.rng.randint(*range_ms)}")
     yield
     for disk in disks:
         await trio.to_thread.run_sync(disk.send_command, "slow 0")

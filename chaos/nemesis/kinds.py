@@ -16,7 +16,7 @@ from chaos.nemesis import (
 )
 from chaos.nemesis.fault import FaultInjector
 
-Capability = Literal["hosts", "iptables", "tc", "tun", "ss", "faketime", "tmpfs", "fuse"]
+Capability = Literal["hosts", "firewall", "tc", "tun", "ss", "faketime", "tmpfs", "fuse"]
 
 
 class FaultKind(NamedTuple):
@@ -31,24 +31,30 @@ FAULT_KINDS: Final[dict[str, FaultKind]] = {
     "kill-majority": FaultKind(processes.kill),
     "outage": FaultKind(processes.kill),
     "stop": FaultKind(processes.pause),
+    "long-stop": FaultKind(processes.pause),
     "starve": FaultKind(processes.starve_cpu),
     "host": FaultKind(processes.kill),
     "restart": FaultKind(processes.restart),
     "wipe": FaultKind(processes.wipe),
     "transfer": FaultKind(processes.transfer_leadership),
     "rolling-restart": FaultKind(maintenance.rolling_restart),
-    "cut-off": FaultKind(network.cut_off, ("hosts", "iptables")),
-    "partition": FaultKind(network.partition, ("hosts", "iptables")),
-    "one-way": FaultKind(network.partition_one_way, ("hosts", "iptables")),
-    "bridge": FaultKind(network.partition_with_bridge, ("hosts", "iptables")),
-    "broken-link": FaultKind(network.break_link, ("hosts", "iptables")),
-    "loss": FaultKind(network.lose_packets, ("hosts", "iptables")),
+    "cut-off": FaultKind(network.cut_off, ("hosts", "firewall")),
+    "partition": FaultKind(network.partition, ("hosts", "firewall")),
+    "silent-host": FaultKind(network.silence_host, ("hosts", "firewall", "ss")),
+    "long-partition": FaultKind(network.partition, ("hosts", "firewall")),
+    "one-way": FaultKind(network.partition_one_way, ("hosts", "firewall")),
+    "bridge": FaultKind(network.partition_with_bridge, ("hosts", "firewall")),
+    "broken-link": FaultKind(network.break_link, ("hosts", "firewall")),
+    "loss": FaultKind(network.lose_packets, ("hosts", "firewall")),
     "slow-link": FaultKind(network.slow_link, ("hosts", "tc")),
+    "burst": FaultKind(network.burst_on_slow_link, ("hosts", "tc")),
     "delay": FaultKind(network.delay_packets, ("hosts", "tun")),
     "reorder": FaultKind(network.reorder_packets, ("hosts", "tun")),
     "reset": FaultKind(network.reset_connections, ("hosts", "ss")),
     "clock": FaultKind(resources.jump_clock, ("faketime",)),
     "full-disk": FaultKind(resources.fill_disk, ("tmpfs",)),
+    "disk-alarm": FaultKind(resources.raise_disk_alarm, ("tmpfs",)),
+    "memory-alarm": FaultKind(resources.raise_memory_alarm),
     "descriptors": FaultKind(resources.exhaust_descriptors),
     "storm": FaultKind(resources.connection_storm),
     "flipped-bits": FaultKind(damage.flip_bits),
@@ -57,8 +63,9 @@ FAULT_KINDS: Final[dict[str, FaultKind]] = {
     "blackout": FaultKind(disks.cut_power, ("fuse",)),
     "sync-fails": FaultKind(disks.fail_syncs, ("fuse",)),
     "slow-disk": FaultKind(disks.slow_disk, ("fuse",)),
+    "slow-syncs": FaultKind(disks.slow_syncs, ("fuse",)),
     "hanging-disk": FaultKind(disks.hang_disk, ("fuse",)),
-    "lone-copy": FaultKind(sequences.lose_only_replica, ("hosts", "iptables", "fuse")),
+    "lone-copy": FaultKind(sequences.lose_only_replica, ("hosts", "firewall", "fuse")),
     "lost-settler": FaultKind(sequences.lose_acking_node, ("fuse",)),
     "replace": FaultKind(membership.replace_node),
     "lost-host": FaultKind(membership.lose_host),

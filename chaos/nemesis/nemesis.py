@@ -58,6 +58,11 @@ class Nemesis:
                 for fault in step.faults:
                     nursery.start_soon(self._inject_fault, fault)
             await self._measure_recovery(step.faults)
+            hit = {index for fault in step.faults for index in fault.nodes}
+            # Clients also leave a healthy node that has lost its majority.
+            self._clients.recoveries_by_node.update(
+                hit if len(hit) == 1 else range(self._clients.node_count)
+            )
 
     async def _inject_fault(self, planned: PlannedFault) -> None:
         await trio.sleep(planned.delay_s)
@@ -84,15 +89,15 @@ class Nemesis:
             self.affected_nodes -= set(numbers)
         until = clients.now()
         parameters = FAULT_PARAMETERS[planned.kind]
-        affected = cluster.nodes if parameters.blocks_publishers else nodes
         clients.history.add(
             FaultEvent(
                 started_at,
                 until,
                 planned.kind,
-                tuple(node.number for node in affected),
+                numbers,
                 parameters.is_down,
-                tuple(node.host_number for node in affected),
+                tuple(node.host_number for node in nodes),
+                parameters.blocks_publishers,
             )
         )
         self._report(

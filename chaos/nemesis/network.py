@@ -12,12 +12,20 @@ import trio
 
 from chaos.machine.delay_route import DelayRoute
 from chaos.machine.delayed_wire import DelaySpec
+from chaos.machine.firewall import Drop, add_rules
 from chaos.machine.hosts import CLIENT_ADDRESS, CommandFailed, run_command
 from chaos.nemesis.fault import FaultNotApplicable, FaultTarget
 from chaos.process_cluster import NodeProcess
+from leveret.client import ClientError, connect
 
 LOSS_RANGE: Final = (0.02, 0.3)
 SLOW_RATE_RANGE_KBIT: Final = (256, 4000)
+BURST_RATE_KBIT: Final = 20_000
+BURST_MESSAGES: Final = 48
+BURST_MESSAGE_BYTES: Final = 64 * 1024
+"""With two other replicas, a burst fills the link for about 2.5 s."""
+BURST_QUEUE: Final = "burst"
+BURST_TIMEOUT_S: Final = 60.0
 DELAY_RANGE_S: Final = (0.02, 0.4)
 """The range of the one-way delay between two nodes, including jitter.
 
@@ -40,36 +48,32 @@ async def run_on_host(node: NodeProcess, *command: str) -> None:
     await trio.to_thread.run_sync(partial(run_command, *[*node.host.command_prefix, *command]))
 
 
-FirewallRule = tuple[NodeProcess, tuple[str, ...]]
-"""A node, and an iptables rule for its host."""
+FirewallRule = tuple[NodeProcess, Drop]
+"""A node, and the packets that its host drops."""
 
 
 @asynccontextmanager
-async def _firewall_rules(rules: Iterable[FirewallRule]) -> AsyncIterator[None]:
-    """Add iptables rules for the duration of the block."""
-    added: list[FirewallRule] = []
+async def _firewall_rules(rules: Sequence[FirewallRule]) -> AsyncIterator[None]:
+    """Drop packets for the duration of the block."""
+    undo: list[list[str]] = []
     try:
-        for node, rule in rules:
+        for host in dict.fromkeys(node.host for node, _ in rules):
+            drops = [drop for node, drop in rules if node.host == host]
             try:
-                await run_on_host(node, "iptables", "-w", "-A", *rule)
+                undo += await trio.to_thread.run_sync(add_rules, host.command_prefix, drops)
             except CommandFailed as failure:
                 raise FaultNotApplicable(str(failure)) from None
-            added.append((node, rule))
         yield
     finally:
-        for node, rule in reversed(added):
-            await run_on_host(node, "iptables", "-w", "-D", *rule)
+        for command in reversed(undo):
+            await trio.to_thread.run_sync(run_command, *command)
 
 
 def _drop_incoming_rules(
     nodes: Iterable[NodeProcess], sources: Sequence[NodeProcess]
 ) -> list[FirewallRule]:
     """Return the rules that make `nodes` drop all packets from `sources`."""
-    return [
-        (node, ("INPUT", "-s", other.host.address, "-j", "DROP"))
-        for node in nodes
-        for other in sources
-    ]
+    return [(node, Drop("input", other.host.address)) for node in nodes for other in sources]
 
 
 def _partition_rules(target: FaultTarget) -> list[FirewallRule]:
@@ -88,9 +92,24 @@ def cut_off(target: FaultTarget) -> AbstractAsyncContextManager[None]:
     """Partition the target nodes from the other nodes and from the clients."""
     rules = _partition_rules(target)
     for node in target.nodes:
-        rules.append((node, ("INPUT", "-s", CLIENT_ADDRESS, "-j", "DROP")))
-        rules.append((node, ("OUTPUT", "-d", CLIENT_ADDRESS, "-j", "DROP")))
+        rules.append((node, Drop("input", CLIENT_ADDRESS)))
+        rules.append((node, Drop("output", CLIENT_ADDRESS)))
     return _firewall_rules(rules)
+
+
+@asynccontextmanager
+async def silence_host(target: FaultTarget) -> AsyncIterator[None]:
+    """Kill the nodes as a power cut would: nobody gets a reset, or any other packet."""
+    nodes = target.nodes
+    async with _firewall_rules(
+        [(node, Drop(direction)) for node in nodes for direction in ("input", "output")]
+    ):
+        for node in nodes:
+            node.kill()
+            # A kernel that has lost power doesn't send its buffers later.
+            await run_on_host(node, "ss", "-K", "-t", "state", "connected")
+        yield
+    target.cluster.launch(nodes)
 
 
 def partition_one_way(target: FaultTarget) -> AbstractAsyncContextManager[None]:
@@ -124,22 +143,39 @@ def break_link(target: FaultTarget) -> AbstractAsyncContextManager[None]:
 
 def lose_packets(target: FaultTarget) -> AbstractAsyncContextManager[None]:
     """Drop a random share of the packets that the nodes receive."""
-    probability = f"{target.rng.uniform(*LOSS_RANGE):.3f}"
-    random_match = "-m", "statistic", "--mode", "random", "--probability", probability
-    return _firewall_rules(
-        [(node, ("INPUT", *random_match, "-j", "DROP")) for node in target.nodes]
-    )
+    share = target.rng.uniform(*LOSS_RANGE)
+    return _firewall_rules([(node, Drop("input", share=share)) for node in target.nodes])
+
+
+def slow_link(target: FaultTarget) -> AbstractAsyncContextManager[None]:
+    """Limit the bandwidth with which the nodes send."""
+    return _limited_bandwidth(target.nodes, target.rng.randint(*SLOW_RATE_RANGE_KBIT))
 
 
 @asynccontextmanager
-async def slow_link(target: FaultTarget) -> AsyncIterator[None]:
-    """Limit the bandwidth with which the nodes send."""
-    nodes = target.nodes
-    rate = f"{target.rng.randint(*SLOW_RATE_RANGE_KBIT)}kbit"
+async def burst_on_slow_link(target: FaultTarget) -> AsyncIterator[None]:
+    """Publish a burst of large messages through a node whose link is slow."""
+    [node] = target.nodes
+    async with _limited_bandwidth([node], BURST_RATE_KBIT):
+        try:
+            with trio.fail_after(BURST_TIMEOUT_S):
+                async with connect(node.url) as connection, connection.channel() as channel:
+                    await channel.declare_queue(BURST_QUEUE)
+                    async with channel.publisher(BURST_QUEUE) as publisher:
+                        for _ in range(BURST_MESSAGES):
+                            await publisher.send(bytes(BURST_MESSAGE_BYTES))
+                    await channel.delete_queue(BURST_QUEUE)
+        except (ClientError, trio.TooSlowError) as error:
+            target.cluster.failures.append(f"a burst through {node} failed: {error!r}")
+        yield
+
+
+@asynccontextmanager
+async def _limited_bandwidth(nodes: Sequence[NodeProcess], rate_kbit: int) -> AsyncIterator[None]:
     for node in nodes:
         await run_on_host(
             node,
-            *("tc", "qdisc", "add", "dev", "eth0", "root", "tbf", "rate", rate),
+            *("tc", "qdisc", "add", "dev", "eth0", "root", "tbf", "rate", f"{rate_kbit}kbit"),
             *("burst", "32kb", "latency", "400ms"),
         )
     yield

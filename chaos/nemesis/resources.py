@@ -1,4 +1,4 @@
-"""Resource faults: full disks, too few descriptors, connection storms and clock jumps."""
+"""Resource faults: full disks, alarms, too few descriptors, connection storms and clock jumps."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import contextlib
 import errno
 import resource
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -15,11 +16,15 @@ import trio
 
 from chaos.nemesis.fault import FaultNotApplicable, FaultTarget
 from chaos.process_cluster import NodeProcess
+from leveret.cli.control_client import call_node
+from leveret.cli.exits import CommandError
+from leveret.management.operations.cluster.node import MemoryLimit
 
 BALLAST_FILE: Final = "ballast"
 FILL_CHUNK_SIZES: Final = (1 << 20, 1 << 12)
 NEARLY_FULL_FREE_BYTES: Final = 20 << 20
 """The free space that remains on a nearly full disk."""
+DEFAULT_WATERMARK: Final = "0.6"
 STORM_CONNECTIONS: Final = 200
 SPARE_DESCRIPTORS: Final = 2
 """How many more descriptors a node may open during `exhaust_descriptors`."""
@@ -27,11 +32,32 @@ CLOCK_JUMP_MAX_S: Final = 10 * 3600.0
 """The largest clock jump. The TLS certificates tolerate a clock error of up to a day."""
 
 
-@asynccontextmanager
-async def fill_disk(target: FaultTarget) -> AsyncIterator[None]:
+def fill_disk(target: FaultTarget) -> AbstractAsyncContextManager[None]:
     """Fill a node's disk completely or almost completely."""
+    return _filled_disks(target, target.rng.choice((0, NEARLY_FULL_FREE_BYTES)))
+
+
+def raise_disk_alarm(target: FaultTarget) -> AbstractAsyncContextManager[None]:
+    """Leave less free space on the nodes' disks than their limit."""
+    return _filled_disks(target, NEARLY_FULL_FREE_BYTES)
+
+
+@asynccontextmanager
+async def raise_memory_alarm(target: FaultTarget) -> AsyncIterator[None]:
+    """Lower a node's memory watermark below its usage."""
+    [node] = target.nodes
+    set_watermark = partial(call_node, node.folder, "set_vm_memory_high_watermark", MemoryLimit)
+    try:
+        await set_watermark(watermark="0")
+    except CommandError as failure:
+        raise FaultNotApplicable(str(failure)) from None
+    yield
+    await set_watermark(watermark=DEFAULT_WATERMARK)
+
+
+@asynccontextmanager
+async def _filled_disks(target: FaultTarget, free_bytes: int) -> AsyncIterator[None]:
     ballasts = [target.cluster.small_disks[node.number] / BALLAST_FILE for node in target.nodes]
-    free_bytes = target.rng.choice((0, NEARLY_FULL_FREE_BYTES))
     for ballast in ballasts:
         await trio.to_thread.run_sync(_fill_ballast_file, ballast, free_bytes)
     yield

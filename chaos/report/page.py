@@ -7,6 +7,7 @@ from html import escape
 from statistics import median
 
 from chaos.checkers.confirm_gaps import ConfirmGap
+from chaos.checkers.waits import Wait
 from chaos.history import Event, Fault
 from chaos.judge import Verdict
 from chaos.report.timeline import render_timeline
@@ -28,8 +29,24 @@ def summary_lines(verdict: Verdict) -> list[str]:
         ),
         ("", f"{_format_gaps(verdict.overall_gaps)}, longest at all"),
         ("recovery", _format_recoveries(verdict.recoveries_s)),
+        *_wait_rows(verdict.waits),
+        *(("left out", f"{kind}: {reason}") for kind, reason in verdict.left_out.items()),
+        *([("not drawn", ", ".join(verdict.not_drawn))] if verdict.not_drawn else []),
+        *(("setting", f"{setting}: {reason}") for setting, reason in verdict.settings.items()),
     ]
     return [f"  {name:10} {value}" for name, value in rows]
+
+
+def _wait_rows(waits: Sequence[Wait]) -> list[tuple[str, str]]:
+    """Return a row for each kind of application, and one for the other clients."""
+    rows: dict[str, list[str]] = {}
+    for wait in sorted(waits, key=lambda one: not one.is_application):
+        role = wait.client.partition("-")[0] if wait.is_application else ""
+        rows.setdefault(role, []).append(f"{wait.client} {wait.duration_s:.1f} s")
+    return [
+        ("" if at else "waits", "  ".join(cells) + ("" if role else ", not judged"))
+        for at, (role, cells) in enumerate(rows.items())
+    ]
 
 
 def _format_gaps(gaps: Sequence[ConfirmGap]) -> str:

@@ -18,13 +18,14 @@ from chaos.history import Event, Operation, Replica
 from chaos.judge import LivenessLimits, Verdict
 from chaos.plan import steps_from_json, steps_to_json
 from chaos.recorder import read_history
-from chaos.report.page import render_page
+from chaos.report.page import render_page, summary_lines
 from chaos.report.timeline import render_timeline
 from chaos.report.usage_chart import render_usage_chart
 from chaos.runner import HISTORY_FILE, ChaosRun, RunPlan
 from leveret.node.version import version
 
 RUN_FILE: Final = "run.json"
+REPORT_FILE: Final = "report.html"
 COMPRESSED_HISTORY_FILE: Final = "history.jsonl.gz"
 ROOT: Final = Path(__file__).parents[1]
 FAILURES_DIR: Final = ROOT / "failures"
@@ -80,6 +81,9 @@ def save_run(
         "broker": plan.broker,
         "soak": plan.is_soak,
         "written": plan.is_written,
+        "tls": plan.has_tls,
+        "settings": plan.settings,
+        "left_out": plan.left_out,
         "limits": asdict(plan.limits),
         "failures": run.failures,
         "trouble": dict(run.clients.client_errors),
@@ -105,11 +109,13 @@ def write_verdict(target: Path, plan: RunPlan, verdict: Verdict, events: Sequenc
     title = (
         f"Chaos run against {plan.broker}, seed {plan.seed}, {plan.nodes} nodes, {current_commit()}"
     )
-    text = "\n".join([*verdict.violations, verdict.summary_line(plan.seed)])
+    text = "\n".join(
+        [*summary_lines(verdict), *verdict.violations, verdict.summary_line(plan.seed)]
+    )
     (target / "verdict.txt").write_text(text + "\n")
     (target / "timeline.svg").write_text(render_timeline(events, title=title, nodes=plan.nodes))
     (target / "levels.svg").write_text(render_usage_chart(events, title=title))
-    (target / "report.html").write_text(
+    (target / REPORT_FILE).write_text(
         render_page(events, verdict, title=title, seed=plan.seed, nodes=plan.nodes)
     )
 
@@ -134,6 +140,9 @@ def load_run(folder: Path) -> tuple[RunPlan, list[str], list[Event]]:
             is_soak=saved.get("soak", False),
             is_written=saved.get("written", False),
             hosts=saved.get("hosts"),
+            has_tls=saved.get("tls", False),
+            settings=saved.get("settings", {}),
+            left_out=saved.get("left_out", {}),
         )
         return plan, saved["failures"], sort_by_time(read_history(folder / COMPRESSED_HISTORY_FILE))
     except (OSError, ValueError, KeyError, TypeError, ValidationError) as error:

@@ -1,4 +1,4 @@
-"""The commands `python -m chaos sim` and `mutations`, which run simulated clusters."""
+"""The command `python -m chaos sim`, which runs simulated clusters."""
 
 from __future__ import annotations
 
@@ -6,8 +6,6 @@ import os
 import sys
 import time
 from collections import Counter
-from collections.abc import Sequence
-from contextlib import closing
 
 import click
 
@@ -15,20 +13,13 @@ from chaos.simulation import gray_failures, maintenance
 from chaos.simulation.faults import FAULT_KINDS
 from chaos.simulation.mutations import MUTATIONS, mutated
 from chaos.simulation.scenario import simulate
-from chaos.simulation.seed_runner import (
-    SeedJob,
-    SeedSummary,
-    run_job,
-    run_seeds,
-    run_with_and_without_mutation,
-)
+from chaos.simulation.seed_runner import SeedJob, SeedSummary, run_job, run_seeds
 
-FALLBACK_SEED_COUNT = 20
-"""The number of other seeds to try when a planted bug's known seeds no longer detect it."""
 PROGRESS_BAR_WIDTH = 40
 
 
-def _parse_seeds(text: str) -> range:
+def parse_seeds(text: str) -> range:
+    """Parse a seed, or a range such as 0-299."""
     first, _, last = text.partition("-")
     try:
         seeds = range(int(first), int(last or first) + 1)
@@ -109,7 +100,7 @@ def sim(
         for problem in result.problems:
             print(f"  {problem}")
         sys.exit(1 if result.problems else 0)
-    chosen = _parse_seeds(seeds) if seed is None else range(seed, seed + 1)
+    chosen = parse_seeds(seeds) if seed is None else range(seed, seed + 1)
     seed_jobs = [SeedJob(number, kinds, nodes, mutation, simulator) for number in chosen]
     processes = max(1, min(jobs, len(seed_jobs)))
     began_s = time.monotonic()
@@ -142,96 +133,6 @@ def sim(
     )
     if failed:
         sys.exit(1)
-
-
-@click.command()
-@click.option("--only", default="", help="These mistakes only, such as no-sync,two-votes.")
-@click.option("--hunt", is_flag=True, help="Look for seeds that find them, in place of the known.")
-@click.option("--seeds", default="0-299", show_default=True, help="Where to hunt.")
-@click.option("--jobs", default=os.cpu_count() or 1, show_default=True, help="Processes at a time.")
-def mutations(only: str, hunt: bool, seeds: str, jobs: int) -> None:  # noqa: FBT001 - click's
-    """Plant known mistakes one at a time, and see that the simulation finds each.
-
-    Replays for each the seeds that are known to find it, until one does, and then some others.
-    """
-    names = only.split(",") if only else list(MUTATIONS)
-    unknown = [name for name in names if name not in MUTATIONS]
-    if unknown:
-        raise click.BadParameter(f"{', '.join(unknown)}: there are {', '.join(MUTATIONS)}")
-    found = set[str]() if hunt else _replay_known_seeds(names, jobs=jobs)
-    for name in names:
-        mutation = MUTATIONS[name]
-        if mutation.simulator == "scene":
-            print(f"{name:<26} by a test of its own", flush=True)
-            found.add(name)
-        elif name not in found:
-            # A code change can alter the run that a seed produces, so try some other seeds, too.
-            others = (
-                _parse_seeds(seeds) if hunt else (*mutation.seeds[1:], *range(FALLBACK_SEED_COUNT))
-            )
-            if _search_seeds(name, others, jobs=jobs):
-                found.add(name)
-    missed = [name for name in names if name not in found]
-    print(
-        f"{'FAIL' if missed else 'PASS'} mistakes={len(names)} found={len(names) - len(missed)}"
-        f" missed={','.join(missed) or 'none'}"
-    )
-    if missed:
-        sys.exit(1)
-
-
-def _replay_known_seeds(names: list[str], *, jobs: int) -> set[str]:
-    """Run each mutation (planted bug) with the fastest seed that is known to detect it.
-
-    Return the names of the mutations that were detected.
-    """
-    known = [name for name in names if MUTATIONS[name].seeds]
-    seed_jobs = [_mutation_job(name, MUTATIONS[name].seeds[0]) for name in known]
-    runs = run_seeds(run_with_and_without_mutation, seed_jobs, processes=min(jobs, len(seed_jobs)))
-    return {
-        name
-        for name, (mutated_run, clean_run) in zip(known, runs, strict=True)
-        if _is_detected(name, mutated_run, clean_run, cpu_s=mutated_run.cpu_s)
-    }
-
-
-def _search_seeds(name: str, seeds: Sequence[int], *, jobs: int) -> bool:
-    """Search for a seed that fails with the mutation and passes without it."""
-    seed_jobs = [_mutation_job(name, seed) for seed in seeds]
-    cpu_s = 0.0
-    with closing(
-        run_seeds(run_with_and_without_mutation, seed_jobs, processes=min(jobs, len(seed_jobs)))
-    ) as runs:
-        for mutated_run, clean_run in runs:
-            cpu_s += mutated_run.cpu_s
-            if _is_detected(name, mutated_run, clean_run, cpu_s=cpu_s):
-                return True
-    print(f"{name:<26} not found in {len(seed_jobs)} seeds, {cpu_s:.0f} s", flush=True)
-    return False
-
-
-def _mutation_job(name: str, seed: int) -> SeedJob:
-    mutation = MUTATIONS[name]
-    return SeedJob(seed, mutation.kinds, mutation=name, simulator=mutation.simulator)
-
-
-def _is_detected(
-    name: str, mutated_run: SeedSummary, clean_run: SeedSummary | None, *, cpu_s: float
-) -> bool:
-    """Return whether a seed fails with the mutation but passes without it, and print the result."""
-    if clean_run is None:
-        return False
-    problem = mutated_run.problems[0]
-    if any(word in problem for word in ("NameError", "StaleEditError")):
-        raise click.ClickException(f"{name} is not a mistake but nonsense: {problem}")
-    if clean_run.problems:
-        print(
-            f"{name:<26} seed {mutated_run.seed} fails without it: {clean_run.problems[0]}",
-            flush=True,
-        )
-        return False
-    print(f"{name:<26} seed {mutated_run.seed:<4} {cpu_s:5.0f} s  {problem[:90]}", flush=True)
-    return True
 
 
 def _show_progress(done: int, total: int, failed: int, elapsed_s: float) -> None:

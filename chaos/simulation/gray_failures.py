@@ -19,10 +19,7 @@ if TYPE_CHECKING:
 
 GRAY_FAILURE_KINDS: Final = ("hanging-disk", "crawling-disk", "all-disks-slow", "broken-link")
 ONE_IN_N_SEEDS: Final = 10
-FIRST_SEED: Final = 100
-"""The first seed that may have a gray failure.
-
-From this seed on, one in `ONE_IN_N_SEEDS` seeds has a gray failure instead of other faults."""
+"""One in this many seeds has a gray failure instead of other faults."""
 CONFIRM_DEADLINE_S: Final = 3.0
 """The time within which each queue must confirm a publish on every node during a failure."""
 FAILURE_DURATION_S: Final = 7.0
@@ -34,7 +31,7 @@ WARM_UP_S: Final = 4.0
 def choose_gray_failure(seed: int, kinds: tuple[str, ...], *, is_default: bool) -> str:
     """Return the kind of gray failure for a seed, or "" if it has none."""
     rng = Random(f"gray/{seed}")
-    if is_default and seed >= FIRST_SEED and not rng.randrange(ONE_IN_N_SEEDS):
+    if is_default and not rng.randrange(ONE_IN_N_SEEDS):
         kinds = GRAY_FAILURE_KINDS
     wanted = [kind for kind in kinds if kind in GRAY_FAILURE_KINDS]
     return rng.choice(wanted) if wanted else ""

@@ -14,8 +14,10 @@ from typing import Any
 import trio
 
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess
+from leveret.actors.pacing import Steps
 from leveret.consensus import Replicas, StateMachine
 from leveret.consensus.membership import Members
+from leveret.consensus.state.applier import HasLongCommands
 from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.table import OperationTable
 from leveret.server import boot, consensus_stack
@@ -124,27 +126,44 @@ class InstrumentedClusterRpc(ClusterRpc):
         process.cluster_rpc = self
 
 
+_ApplyArguments = tuple[int, int, bytes | memoryview, int]
+
+
 def _record_applies(
     machine: StateMachine, group: int, node_name: str, apply_recorder: ApplyRecorder
 ) -> None:
-    apply = machine.apply
-
-    def apply_and_record(
-        index: int, timestamp_ms: int, command: bytes | memoryview, offset: int
-    ) -> object:
-        try:
-            reply = apply(index, timestamp_ms, command, offset)
-        except Exception as error:
-            apply_recorder.problems.append(
-                f"group {group} entry {index}+{offset}: {node_name} raised {error!r}"
-            )
-            raise
+    def record(arguments: _ApplyArguments, reply: object) -> object:
+        index, timestamp_ms, command, offset = arguments
         apply_recorder.record(
             node_name, group, (index, offset), timestamp_ms, bytes(command), repr(reply)
         )
         return reply
 
-    machine.apply = apply_and_record  # type: ignore[method-assign]
+    def report(arguments: _ApplyArguments, error: Exception) -> None:
+        apply_recorder.problems.append(
+            f"group {group} entry {arguments[0]}+{arguments[3]}: {node_name} raised {error!r}"
+        )
+
+    def apply_and_record(*arguments: *_ApplyArguments) -> object:
+        try:
+            return record(arguments, apply(*arguments))
+        except Exception as error:
+            report(arguments, error)
+            raise
+
+    def apply_in_steps_and_record(*arguments: *_ApplyArguments) -> Steps[object]:
+        try:
+            return record(arguments, (yield from apply_in_steps(*arguments)))
+        except Exception as error:
+            report(arguments, error)
+            raise
+
+    if isinstance(machine, HasLongCommands):
+        apply_in_steps = machine.apply_in_steps
+        machine.apply_in_steps = apply_in_steps_and_record  # type: ignore[method-assign, assignment]
+    else:
+        apply = machine.apply
+        machine.apply = apply_and_record  # type: ignore[method-assign, assignment]
 
 
 def _count_snapshot_installs(machine: StateMachine, apply_recorder: ApplyRecorder) -> None:

@@ -18,17 +18,14 @@ if TYPE_CHECKING:
 
 MAINTENANCE_KINDS: Final = ("rolling-restart", "rebalance")
 ONE_IN_N_SEEDS: Final = 10
-FIRST_SEED: Final = 100
-"""The first seed that may have planned maintenance.
-
-From this seed on, one in `ONE_IN_N_SEEDS` seeds has maintenance instead of faults."""
+"""One in this many seeds has planned maintenance instead of other faults."""
 RESTART_TIMEOUT_S: Final = 30.0
 
 
 def choose_maintenance(seed: int, kinds: tuple[str, ...], *, is_default: bool) -> tuple[str, ...]:
     """Return the maintenance steps for a seed; empty if it has faults instead."""
     rng = Random(f"planned/{seed}")
-    if is_default and seed >= FIRST_SEED and not rng.randrange(ONE_IN_N_SEEDS):
+    if is_default and not rng.randrange(ONE_IN_N_SEEDS):
         kinds = MAINTENANCE_KINDS
     wanted = [kind for kind in kinds if kind in MAINTENANCE_KINDS]
     return (*wanted, rng.choice(wanted)) if wanted else ()
@@ -44,7 +41,7 @@ async def run_maintenance(
         for node in world.nodes:
             await trio.sleep(rng.uniform(0.2, 1.0))
             if kind == "rebalance":
-                _move_leaders(world, node)
+                move_leaders(world, node)
             elif not await _restart_node(world, node):
                 return [f"node {node} does not serve clients after a restart"]
         history.add(Fault(began, trio.current_time(), kind, world.nodes, is_down=False))
@@ -60,7 +57,8 @@ async def _restart_node(world: SimulatedCluster, node: NodeId) -> bool:
     )
 
 
-def _move_leaders(world: SimulatedCluster, target: NodeId) -> None:
+def move_leaders(world: SimulatedCluster, target: NodeId) -> None:
+    """Transfer the leadership of all Raft groups to `target`."""
     for number in range(world.group_count):
         leader = world.leader(number)
         replicas = None if leader is None or leader == target else world.replicas(leader)

@@ -27,13 +27,11 @@ from leveret.amqp.fields import Table
 
 GROUP_COUNT: Final = 3
 CONSUMERS_PER_QUEUE: Final = 2
-FIRST_SEED: Final = 280
-"""Lower seeds have no message groups, because mutations depend on their exact course."""
 
 
 def uses_message_groups(seed: int) -> bool:
     """Return whether the run with this seed may have clients of message groups."""
-    return seed >= FIRST_SEED and seed % 2 == 0
+    return seed % 2 == 0
 
 
 class GroupedQueue:

@@ -21,6 +21,8 @@ from chaos.simulation.faults import FAULT_KINDS
 from chaos.simulation.maintenance import MAINTENANCE_KINDS as PLANNED_WORK
 from chaos.simulation.replica_moves import PLACEMENT_KINDS as PLACED
 
+SCRIPTED: Final = "scripted"
+
 
 @dataclass(frozen=True)
 class SourceEdit:
@@ -40,8 +42,10 @@ class Mutation:
 
     kinds: the kinds of faults that expose the bug fastest.
     simulator: "nodes" for whole nodes; "amqp10" for nodes with AMQP 1.0 clients; "engines" for the
-        faster consensus-only simulator; or "scene" if only a scripted test finds the bug.
-    seeds: seeds that are known to find the bug, fastest first.
+        faster consensus-only simulator; "model" for the scripts of `chaos.model`; or `SCRIPTED` if
+        only a scripted test finds the bug.
+    needs: the attribute of `SimulationPlan` for the clients or scenario that reach the bug. Seeds
+        whose plan lacks it are skipped. For "model", it lists some of `Script.features`.
     """
 
     def __init__(
@@ -50,10 +54,10 @@ class Mutation:
         *edits: SourceEdit,
         simulator: str = "nodes",
         kinds: tuple[str, ...] = FAULT_KINDS,
-        seeds: tuple[int, ...] = (),
+        needs: str = "",
     ) -> None:
         self.description, self.edits = description, edits
-        self.simulator, self.kinds, self.seeds = simulator, kinds, seeds
+        self.simulator, self.kinds, self.needs = simulator, kinds, needs
 
 
 _SYNCOBJ_TARGET: Final = "pysyncobj.syncobj:SyncObj."
@@ -65,7 +69,8 @@ _LEADER_BALANCER_TARGET: Final = "leveret.consensus.replicas.leadership:LeaderBa
 _COALESCED_HEARTBEATS_TARGET: Final = "leveret.consensus.raft.quiescence:CoalescedHeartbeats."
 _SESSIONS_MODULE: Final = "leveret.consensus.state.sessions:"
 _QUEUES_PACKAGE: Final = "leveret.broker.queues."
-_MESSAGE_TRACKER_TARGET: Final = "leveret.broker.queues.leader.tracker:MessageTracker."
+_READY_MESSAGES_TARGET: Final = "leveret.broker.queues.leader.ready:ReadyMessages."
+_ARRIVAL_ORDER_TARGET: Final = "leveret.broker.queues.leader.order:ArrivalOrder."
 _GROUP_SCHEDULER_TARGET: Final = "leveret.broker.queues.leader.groups:GroupScheduler."
 _ENQUEUE_BATCHER_TARGET: Final = "leveret.broker.queues.enqueue_batcher:EnqueueBatcher."
 _STREAM_LEADER_TARGET: Final = "leveret.broker.queues.leader.stream_leader:StreamLeader."
@@ -82,7 +87,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             _STORAGE_PACKAGE + "segments:ActiveSegment.sync", "await self._file.sync()", "pass"
         ),
         kinds=("outage", "power", "kill"),
-        seeds=(1,),
     ),
     "vote-forgotten": Mutation(
         "a vote is not written to disk, the term is",
@@ -91,7 +95,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "self._log.save_vote(term, votedForNodeId)",
             "self._log.save_vote(term, None)",
         ),
-        simulator="scene",
+        simulator="engines",
     ),
     "promise-before-durable": Mutation(
         "votes and acknowledgements leave before they are durable",
@@ -100,7 +104,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "while awaiting_sync and awaiting_sync[0][0] <= durable:",
             "while awaiting_sync:",
         ),
-        simulator="scene",
+        simulator="engines",
     ),
     "leader-counts-early": Mutation(
         "a leader counts itself before its own log is durable",
@@ -114,7 +118,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "commit < self._log.durable_index",
             "commit < self._log.last_index",
         ),
-        simulator="scene",
+        simulator="engines",
     ),
     "old-term-committed": Mutation(
         "a leader commits an entry of an earlier term by counting",
@@ -123,7 +127,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if commitTerm != self.__raftCurrentTerm:",
             "if commitTerm is None:",
         ),
-        simulator="scene",
+        simulator="engines",
     ),
     "voter-compares-nothing": Mutation(
         "a vote goes to a candidate whose log is behind",
@@ -141,7 +145,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             _GUARD_TARGET + "_receive_pre_vote_request", "and candidate_log_end >= own_log_end", ""
         ),
         simulator="engines",
-        seeds=(3,),
     ),
     "two-votes": Mutation(
         "a node votes again in a term",
@@ -156,7 +159,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "",
         ),
         simulator="engines",
-        seeds=(17,),
     ),
     "appended-anywhere": Mutation(
         "a follower does not compare what comes before an append",
@@ -166,7 +168,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if prevEntries[0] is None:",
         ),
         simulator="engines",
-        seeds=(1,),
     ),
     "torn-flush-accepted": Mutation(
         "recovery takes the whole part of a torn flush",
@@ -175,7 +176,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if offset != end:",
             "if not records and offset != end:",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "damage-taken-for-torn": Mutation(
         "a damaged last flush is cut off like a torn one",
@@ -184,7 +185,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "None if self._lacks_sector(start, stop) else stop",
             "None",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "incomplete-journal-votes": Mutation(
         "a node whose journal has lost its end takes part without asking all other voters",
@@ -193,7 +194,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if not voters or not voters <= responses.keys():",
             "if not responses:",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "repaired-with-nothing": Mutation(
         "a repair gets an empty entry in place of the damaged one",
@@ -203,13 +204,11 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "term_at(index), bytes([1]))",
         ),
         kinds=("garble",),
-        seeds=(1,),
     ),
     "repair-not-stored": Mutation(
         "a repaired entry isn't written to the journal",
         SourceEdit(_STORAGE_PACKAGE + "log:GroupLog.repair", "self._buffer(record)", "pass"),
         kinds=("garble", "ruin"),
-        seeds=(0,),
     ),
     "lost-end-not-copied": Mutation(
         "a node whose journal has lost its end doesn't copy the most up-to-date log",
@@ -218,7 +217,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "and source != self._node",
             "and False",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "failed-sync-trusted": Mutation(
         "what a failed sync lost is taken for durable after a restart",
@@ -227,7 +226,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "file.overwrite(",
             "(lambda *_: None)(",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "snapshot-forgets-sessions": Mutation(
         "a snapshot has no table of sessions",
@@ -237,7 +236,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "SessionTable().encode()",
         ),
         kinds=("kill", "kill-leader", "reset", "stop"),
-        seeds=(1,),
     ),
     "snapshot-forgets-mark": Mutation(
         "a snapshot has no marks of redelivery",
@@ -246,7 +244,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             'state.delivery_watermark = cast("int", watermark)',
             "del watermark",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "trimmed-too-early": Mutation(
         "the log is trimmed before a snapshot covers it",
@@ -255,7 +253,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "min(self.retention.snapshot_index - 1, self.engine.safe_index)",
             "self.engine.applied_index - 1",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "repeats-admitted": Mutation(
         "a batch that was sent again is applied again",
@@ -270,7 +268,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if batch.sequence > expected:",
         ),
         kinds=("reset", "kill-leader", "isolate", "pause-leader"),
-        seeds=(2,),
     ),
     "not-sent-again": Mutation(
         "what was lost on the way to a leader is not sent again",
@@ -281,7 +278,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "return",
         ),
         kinds=("reset", "kill-leader", "isolate", "forget"),
-        seeds=(0,),
     ),
     "confirmed-before-commit": Mutation(
         "a publish is confirmed when it is submitted",
@@ -291,7 +287,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "self._log.submit(command, lambda _: None)\nself._on_stored(batches, None)",
         ),
         kinds=("kill-leader", "kill-two", "outage", "isolate"),
-        seeds=(6,),
     ),
     "early-with-its-neighbour": Mutation(
         "an entry that must wait for the disk is applied with an early entry after it",
@@ -300,7 +295,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "return index",
             "return self._log.last_index",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "early-without-majority": Mutation(
         "a leader applies an early entry that no follower has",
@@ -309,7 +304,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "followers[peer].memory_acked_index",
             "self._log.last_index",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "early-not-undone": Mutation(
         "a member keeps the effect of an early entry that a new leader has replaced",
@@ -318,7 +313,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "self._roll_back()",
             "self.log.finish_rollback()",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "stale-reads": Mutation(
         "a passive declare does not wait for a barrier",
@@ -327,7 +322,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if self._is_barrier_in_flight:",
             "return\nif self._is_barrier_in_flight:",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "settled-beside-the-log": Mutation(
         "acknowledgements are not submitted to the log",
@@ -335,7 +330,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             _ENQUEUE_BATCHER_TARGET + "submit_acks", "self._log.submit(", "(lambda *_, **__: None)("
         ),
         kinds=("kill-leader",),
-        seeds=(0,),
     ),
     "settled-with-a-lost-node": Mutation(
         "what a lost node said to be settling stays so",
@@ -344,7 +338,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "self.messages.on_node_lost(node)",
             "pass",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "no-recovery": Mutation(
         "a new leader delivers before the nodes have reported what their consumers have",
@@ -352,7 +346,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             _QUEUES_PACKAGE + "queue:QueueActor._recovery_nodes", "not self._log.is_durable", "True"
         ),
         kinds=PLANNED_WORK,
-        seeds=(0, 1, 2),
     ),
     "report-before-acks": Mutation(
         "a node reports to a new leader before its consumers are attached and its acks are stored",
@@ -367,23 +360,20 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "return not self.awaited_nodes",
         ),
         kinds=PLANNED_WORK,
-        seeds=(0, 1, 2),
     ),
     "held-not-reported": Mutation(
         "a consumer is attached to a new leader without the messages that it holds",
         SourceEdit(
             "leveret.broker.channels.delivery_handler:DeliveryHandler.on_leader_changed",
-            "self.sequences_held_by(consumer)",
+            "consumer.unacked_sequences()",
             "[]",
         ),
         kinds=PLANNED_WORK,
-        seeds=(3,),
     ),
     "hanging-disk-leads": Mutation(
         "a node whose disk hangs keeps its leaders",
         SourceEdit(_LEADER_BALANCER_TARGET + "tick", "self._yield_to_faster_node(group)", "pass"),
         kinds=("hanging-disk",),
-        seeds=(1,),
     ),
     "slow-disks-swap-leaders": Mutation(
         "a node with a slow disk gives its leaders to nodes that are just as slow",
@@ -391,13 +381,11 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             _LEADER_BALANCER_TARGET + "_yield_to_faster_node", "self._disk.is_faster_on", "None"
         ),
         kinds=("all-disks-slow",),
-        seeds=(1,),
     ),
     "no-relay": Mutation(
         "nobody relays a broken link",
         SourceEdit("leveret.transport.relay:TunnelManager.relays_to", "links.get(node)", "False"),
         kinds=("broken-link",),
-        seeds=(1,),
     ),
     "one-way-unnoticed": Mutation(
         "a link counts as working as long as something arrives on it",
@@ -407,41 +395,38 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "pass",
         ),
         kinds=("broken-link",),
-        seeds=(1,),
     ),
     "mark-ignored": Mutation(
         "a new leader takes everything for never delivered",
         SourceEdit(
-            _MESSAGE_TRACKER_TARGET + "__init__",
-            "self._maybe_delivered_below = min(state.delivery_watermark, state.next_sequence)",
-            "self._maybe_delivered_below = 0",
+            _READY_MESSAGES_TARGET + "__init__",
+            "self.maybe_delivered_below = min(state.delivery_watermark, state.next_sequence)",
+            "self.maybe_delivered_below = 0",
         ),
         kinds=("kill-leader", "pause-leader", "stop"),
-        seeds=(1,),
     ),
     "delivered-beyond-the-mark": Mutation(
         "messages are delivered before the mark covers them",
         SourceEdit(
-            _MESSAGE_TRACKER_TARGET + "iter_deliverable",
-            "self._advance_cursor(sequence)",
+            _ARRIVAL_ORDER_TARGET + "iter_deliverable",
+            "ready.advance_cursor(sequence)",
             "yield Delivery(sequence, location, redelivered=False)\ncontinue",
         ),
         SourceEdit(
-            _MESSAGE_TRACKER_TARGET + "take_fresh_batch",
+            _ARRIVAL_ORDER_TARGET + "take_fresh_batch",
             "state.next_sequence, state.delivery_watermark)",
             "state.next_sequence)",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "given-back-unmarked": Mutation(
         "a message that comes back is not marked",
         SourceEdit(
-            _MESSAGE_TRACKER_TARGET + "_add_to_returned",
-            "self._returned[sequence] = delivered or sequence < self._maybe_delivered_below",
-            "self._returned[sequence] = False",
+            _READY_MESSAGES_TARGET + "add_to_returned",
+            "self.returned[sequence] = delivered or is_in_doubt",
+            "self.returned[sequence] = False",
         ),
         kinds=("no-clients", "kill"),
-        seeds=(0,),
     ),
     "left-as-if-unseen": Mutation(
         "a channel that closes says that its client has seen nothing",
@@ -451,7 +436,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "()",
         ),
         kinds=("no-clients", "kill"),
-        seeds=(0,),
     ),
     "reader-skips-one": Mutation(
         "a new leader has the readers of a stream go on one offset too late",
@@ -459,7 +443,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             _STREAM_LEADER_TARGET + "_resolve_start", "found = sequence", "found = sequence + 1"
         ),
         kinds=_LEADER_CHANGE_FAULTS,
-        seeds=(8,),
+        needs="stream",
     ),
     "reader-holds-nothing": Mutation(
         "a new leader takes a reader for one with all its room",
@@ -468,7 +452,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "reader.held_messages.update(dict.fromkeys(message.held, 0))",
             "pass",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "limit-takes-one-more": Mutation(
         "a stream's limit ends one message more than it must",
@@ -477,7 +461,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "keep_from = sequence",
             "keep_from = sequence + 1",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "released-is-removed": Mutation(
         "a queue removes a message that a consumer of AMQP 1.0 has released",
@@ -487,7 +471,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             'return Outcome("ack")',
         ),
         simulator="amqp10",
-        seeds=(4, 6),
     ),
     "always-first-acquirer": Mutation(
         "a redelivery in AMQP 1.0 says that nobody has acquired the message before",
@@ -497,7 +480,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "may_be_redelivered =",
         ),
         simulator="amqp10",
-        seeds=(4, 6),
     ),
     "duplicates-stay-in-a-chunk": Mutation(
         "a chunk that begins with duplicates is stored as a whole",
@@ -506,39 +488,39 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if duplicate_count:",
             "if duplicate_count < 0:",
         ),
-        seeds=(7, 1),
+        needs="has_stream_protocol",
     ),
     "stored-offsets-forgotten": Mutation(
         "a snapshot has no stored offsets",
         SourceEdit(
             _REPLICATED_PACKAGE + "stream_state:StreamState.to_wire", "self.offsets.items()", ""
         ),
-        seeds=(7, 1),
+        needs="has_stream_protocol",
     ),
     "key-index-forgotten": Mutation(
         "a snapshot has no entries of the key index",
         SourceEdit(_REPLICATED_PACKAGE + "key_index:KeyIndex.from_wire", "in buckets}", "in ()}"),
-        seeds=(23, 19),
+        needs="has_stream_keys",
     ),
     "hash-taken-for-key": Mutation(
         "deleting a key also deletes other keys with the same hash",
         SourceEdit(
-            _QUEUES_PACKAGE + "leader.key_indexer:KeyIndexer._index_message",
-            " and candidate.key == message.key",
+            _QUEUES_PACKAGE + "leader.key_indexer:KeyIndexer._remove_earlier",
+            "and candidate.key == key",
             "",
         ),
-        seeds=(23, 19),
+        needs="has_stream_keys",
     ),
     "group-ignores-held": Mutation(
         "a new leader doesn't count the messages that consumers hold toward their group's limit",
         SourceEdit(_GROUP_SCHEDULER_TARGET + "scan", "self._occupy(group, sequence)", "pass"),
         kinds=_LEADER_CHANGE_FAULTS,
-        seeds=(282,),
+        needs="has_message_groups",
     ),
     "group-passes-retry": Mutation(
         "an ordered group continues while its message waits for a retry",
         SourceEdit(_GROUP_SCHEDULER_TARGET + "_blocks_while_delayed", "limit == 1", "limit == 0"),
-        seeds=(280, 294),
+        needs="has_message_groups",
     ),
     "groups-forgotten": Mutation(
         "a snapshot doesn't say that a header has turned message groups on",
@@ -547,7 +529,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "len(wire) > _PAUSED_GROUPS_POSITION",
             "False",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "dead-consumer-stays-active": Mutation(
         "the single active consumer of a failed node stays in its group",
@@ -556,7 +538,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if absent_member in previously_absent:",
             "if absent_member is previously_absent:",
         ),
-        seeds=(1, 18),
+        needs="has_stream_protocol",
     ),
     "numbers-forgotten": Mutation(
         "a snapshot has no numbers of publishers",
@@ -566,7 +548,47 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if False:",
         ),
         kinds=("kill", "outage", "stop", "reset"),
-        seeds=(8,),
+        needs="stream",
+    ),
+    "idle-consumer-gives-no-room": Mutation(
+        "a full queue refuses messages that an idle consumer would take",
+        SourceEdit(
+            _REPLICATED_PACKAGE + "incoming:IncomingMessages.admit",
+            "and queue.credit and",
+            "and 0 and",
+        ),
+        simulator="model",
+        needs="overflow max-length Settle",
+    ),
+    "limits-before-deliveries": Mutation(
+        "limits apply while the leader waits for the log",
+        SourceEdit(
+            _QUEUES_PACKAGE + "leader.queue_leader:QueueLeader._enforce_limits",
+            "self._is_behind_consumers()",
+            "False",
+        ),
+        simulator="model",
+        needs="max-length Settle",
+    ),
+    "tombstones-hidden": Mutation(
+        "the watchers of a key get no tombstones",
+        SourceEdit(
+            _QUEUES_PACKAGE + "leader.key_search:KeySearch._matches",
+            "not self._hides_tombstones",
+            "False",
+        ),
+        simulator="model",
+        needs="Read",
+    ),
+    "dead-letter-not-retried": Mutation(
+        "a dead letter that its target has refused is never sent again",
+        SourceEdit(
+            _QUEUES_PACKAGE + "leader.dead_letterer:DeadLetterer._schedule_retry",
+            "self._awaiting_retry.append((sequence, reason, body_bytes))",
+            "pass",
+        ),
+        simulator="model",
+        needs="SetTarget dead-letter-exchange max-length",
     ),
     "removed-too-early": Mutation(
         "a node is removed, and so stops, while groups still count on it",
@@ -576,7 +598,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if votes:",
         ),
         kinds=("remove",),
-        seeds=(3,),
     ),
     "format-without-the-absent": Mutation(
         "a later format is agreed on while a member is down that may not know it",
@@ -586,7 +607,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if identity is None:\n    continue\nif identity is None:",
         ),
         kinds=("kill", "stop", "isolate"),
-        seeds=(17,),
+        needs="release_installs",
     ),
     "format-that-one-knows": Mutation(
         "a later format is agreed on as soon as one member knows it",
@@ -596,7 +617,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "newest = max(",
         ),
         kinds=("kill",),
-        seeds=(0,),
+        needs="release_installs",
     ),
     "command-before-its-format": Mutation(
         "a new command is used before all members know it",
@@ -606,7 +627,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "True",
         ),
         kinds=("kill",),
-        seeds=(0,),
+        needs="release_installs",
     ),
     "rests-on-a-silent-node": Mutation(
         "groups rest although the node that beats for their leaders has fallen silent",
@@ -615,7 +636,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "now_s - link.last_contact_s >= self._silence_timeout_s",
             "False",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "counted-in-another-term": Mutation(
         "a leader that rests counts a follower that has gone on to another term",
@@ -624,7 +645,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "link.sent_claims[group] != term",
             "False",
         ),
-        simulator="scene",
+        simulator=SCRIPTED,
     ),
     "counted-before-it-is-there": Mutation(
         "a new copy votes, and an old one goes, before the new one has the data",
@@ -634,7 +655,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if engine.is_connected(learner):\n    return True\nif match:",
         ),
         kinds=PLACED,
-        seeds=(1,),
     ),
     "copies-on-one-machine": Mutation(
         "copies are placed without a look at the machines",
@@ -644,7 +664,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "shared.append(0)",
         ),
         kinds=PLACED,
-        seeds=(3,),
     ),
     "old-copy-goes-first": Mutation(
         "a copy that is to move is given up before its successor is there",
@@ -654,7 +673,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if not wanted & current.voters.keys():",
         ),
         kinds=PLACED,
-        seeds=(1,),
     ),
 }
 

@@ -36,6 +36,7 @@ RETRANSMIT_RANGE_S = (0.01, 0.4)
 CONNECT_TIMEOUT_S = 120.0
 """How long `connect` retries without a response. Callers normally give up earlier."""
 
+NODE_ADDRESS_PREFIX = "127.0.0."
 CLIENT_ADDRESS_PREFIX = "127.1."
 
 TraceCallback = Callable[[str], None]
@@ -48,11 +49,13 @@ class NetworkConditions:
     delay_s: the range of a segment's random delay.
     loss_rate: the share of segments that are lost and retransmitted.
     retransmit_delay_s: the minimum extra delay of such a segment.
+    peer_bytes_per_s: the bandwidth of a connection between nodes, in each direction; 0 for any.
     """
 
     delay_s: tuple[float, float] = (0.0002, 0.002)
     loss_rate: float = 0.0
     retransmit_delay_s: float = 0.2
+    peer_bytes_per_s: int = 0
 
 
 class Pipe:
@@ -73,6 +76,7 @@ class Pipe:
         """Whether the reader has closed, so that arriving segments cause a reset."""
         self.waiters = trio.lowlevel.ParkingLot()
         self.reverse: Pipe
+        self._is_between_nodes = all(at.startswith(NODE_ADDRESS_PREFIX) for at in (source, target))
         self._in_flight_bytes = 0
         self._last_arrival_s = 0.0
         self._segments: deque[tuple[str, bytes]] = deque()
@@ -92,18 +96,20 @@ class Pipe:
         if self._stalled_count or self.network.is_blocked(self.source, self.target):
             self._stall()
         else:
-            self._schedule_arrival()
+            self._schedule_arrival(len(data))
 
     def reset_now(self) -> None:
         """Reset the connection immediately, so that the reader gets an error."""
         self.is_reset = True
         self.waiters.unpark_all()
 
-    def _schedule_arrival(self) -> None:
+    def _schedule_arrival(self, size_bytes: int = 0) -> None:
         network = self.network
         self._last_arrival_s = max(
             self._last_arrival_s, trio.current_time() + network.random_delay()
         )
+        if network.conditions.peer_bytes_per_s and self._is_between_nodes:
+            self._last_arrival_s += size_bytes / network.conditions.peer_bytes_per_s
         network.call_at(self._last_arrival_s, self._deliver_next_segment)
 
     def _stall(self) -> None:
@@ -227,6 +233,13 @@ class SimulatedSocket(trio.socket.SocketType):
             self._raise_if_closed_while_waiting()
         return sent
 
+    async def wait_writable(self) -> None:
+        await trio.lowlevel.checkpoint()
+        self._check_open()
+        assert self._outgoing is not None
+        if self._outgoing.is_full and not self._outgoing.is_reset:
+            await self._outgoing.waiters.park()
+
     def send_now(self, data: Buffer) -> int:
         self._check_open()
         pipe = self._outgoing
@@ -235,7 +248,9 @@ class SimulatedSocket(trio.socket.SocketType):
             raise ConnectionResetError(errno.ECONNRESET, "Connection reset by peer")
         if pipe.is_full:
             return 0
-        part = bytes(memoryview(data)[:SEND_BYTES_MAX])
+        # On a slow link, data trickles in instead of arriving in large pieces.
+        size = self._network.conditions.peer_bytes_per_s // 20 or SEND_BYTES_MAX
+        part = bytes(memoryview(data)[: min(size, SEND_BYTES_MAX)])
         pipe.send_segment("data", part)
         return len(part)
 

@@ -1,8 +1,4 @@
-"""Scenarios in which a node is removed from a cluster of two or three, amid other faults.
-
-These scenarios use their own random generator, so adding them didn't change the runs of other
-seeds.
-"""
+"""Scenarios in which a node is removed from a cluster of two or three, amid other faults."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ crash, lose their disks, leave and join.
 
 `SimulationFailed` is raised unless:
 
-- Each group has at most one leader per term.
+- Each message, election and commit obeys Raft's rules (`raft_invariants`).
 - All members apply the same commands in the same order, including members that restore a snapshot.
 - No command is applied twice, and every answered command was applied.
 - Non-members can use a group, and keep none of its data in the end.
@@ -23,10 +23,11 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
+from chaos.simulation.raft_invariants import SimulationFailed
 from chaos.simulation.raft_node import DataFolder, SimulatedNode
-from chaos.simulation.raft_run_state import RaftRunState, SimulationFailed
+from chaos.simulation.raft_run_state import RaftRunState
 from leveret.consensus import ConsensusError, MachineFailed
-from leveret.consensus.messages import Message, parse, to_wire
+from leveret.consensus.messages import Message, TimeoutNow, VoteGranted, VoteRequest, parse, to_wire
 from leveret.consensus.raft.quiescence import HeartbeatPayload
 from leveret.consensus.raft.safety_guard import SafetyGuard
 from leveret.storage import StorageError
@@ -34,12 +35,19 @@ from leveret.transport import NodeId
 
 __all__ = ["RaftSimulation", "SimulationFailed", "run_seed"]
 
+FIRST_FAULT_S = 2.0
 HEAL_DELAY_S = 2.0  # all links are healed this long after the last fault
 CONVERGE_TIMEOUT_S = 30.0  # counted from the healing
 NODES_MAX = 5
 NODES_MIN = 3
 PENDING_BYTES_MAX = 4000
 REPLICA_COUNT = 3
+EVENT_CRASH_RATES = (0.0, 0.1, 0.3)
+"""How likely a node is to crash just after it has voted or won an election. Each seed draws one."""
+SNAPSHOT_INTERVALS_S = ((0.02, 0.1, 0.3), (0.02, 0.1, 0.3), (1.5,))
+"""Each seed draws one. With frequent snapshots, a log that differs is replaced, not compared."""
+DIVERGENCE_RATES = (0.0, 0.0, 0.5)
+"""How likely a fault is to be one that makes logs differ, on top of its usual share."""
 
 
 class _Link:
@@ -78,6 +86,9 @@ class RaftSimulation(RaftRunState):
         self._start_counts: Counter[NodeId] = Counter()
         self._command_ids = itertools.count()
         self._has_converged = False
+        self._event_crash_rate = self.rng.choice(EVENT_CRASH_RATES)
+        self._snapshot_intervals_s = self.rng.choice(SNAPSHOT_INTERVALS_S)
+        self._divergence_rate = self.rng.choice(DIVERGENCE_RATES)
 
     def run(self) -> None:
         """Run the simulation. Raise `SimulationFailed` if an invariant is broken."""
@@ -91,7 +102,7 @@ class RaftSimulation(RaftRunState):
         self.call_later(0.5, self._submit_random_commands)
         self.call_later(0.5, self._start_random_read)
         self.call_later(0.8, self._take_random_snapshot)
-        self.call_later(2.0, self._inject_fault)
+        self.call_later(FIRST_FAULT_S, self._inject_fault)
         self.call_later(1.5, self._move_replica)
         end_s = self.fault_window_s + HEAL_DELAY_S + CONVERGE_TIMEOUT_S
         is_healed = False
@@ -337,6 +348,9 @@ class RaftSimulation(RaftRunState):
     def _transmit_message(
         self, source: SimulatedNode, target: NodeId, group: int, message: Message
     ) -> bool:
+        self.invariants.on_send(source.disk, target, source.journal.log(group), message)
+        if isinstance(message, VoteGranted | VoteRequest):
+            self.on_critical_event(source.node)
         payload = to_wire(group, message)
 
         def deliver(member: SimulatedNode) -> None:
@@ -423,9 +437,17 @@ class RaftSimulation(RaftRunState):
             group_id = self.rng.randrange(self.group_count)
             member.take_snapshot(group_id)
             member.reclaim_log_entries(self.rng.randrange(self.group_count))
-        self.call_later(self.rng.choice((0.02, 0.1, 0.3)), self._take_random_snapshot)
+        self.call_later(self.rng.choice(self._snapshot_intervals_s), self._take_random_snapshot)
 
     # The following methods inject faults.
+
+    def on_critical_event(self, node: NodeId) -> None:
+        """Sometimes crash the node, and restart it in time for the same election."""
+        is_in_window = FIRST_FAULT_S <= self.now_s < self.fault_window_s
+        if is_in_window and self.rng.random() < self._event_crash_rate:
+            self.counts["event crashes"] += 1
+            crash = partial(self._crash, node, restart_after_s=0.005, reconnect_within_s=0.01)
+            self.call_later(self.rng.choice((0.0, 0.002, 0.03)), crash)
 
     def _leader_nodes(self) -> list[NodeId]:
         return [
@@ -440,6 +462,10 @@ class RaftSimulation(RaftRunState):
         rng, leaders = self.rng, self._leader_nodes()
         alive = [node for node, member in self.members.items() if member.is_alive]
         are_alive = all(node in alive for node in self.desired_members)
+        if leaders and rng.random() < self._divergence_rate:
+            self._isolate_for_two_terms(rng.choice(leaders))
+            self.call_later(1.2, self._inject_fault)
+            return
         draw = rng.random()
         if draw < 0.2 and are_alive and leaders:
             self._isolate_one_then_crash_another(rng.choice(leaders))
@@ -465,9 +491,44 @@ class RaftSimulation(RaftRunState):
             self.counts["transfers"] += 1
             for group in self.members[rng.choice(leaders)].groups:
                 group.transfer_leadership(rng.choice(alive))
+        elif draw < 0.72 and leaders:
+            self._isolate_for_two_terms(rng.choice(leaders))
+        elif draw < 0.79:
+            self._start_rival_elections(alive)
         else:
             self._change_members(rng.choice(list(self.desired_members)))
         self.call_later(rng.choice((0.05, 0.2, 0.6, 1.0)), self._inject_fault)
+
+    def _isolate_for_two_terms(self, leader: NodeId) -> None:
+        """Cut a leader off until its successors have a successor, so that the logs differ early."""
+        self.counts["isolations"] += 1
+        others = [node for node in self.members if node != leader]
+
+        def cut_off() -> None:
+            for peer in others:
+                self.disconnect(leader, peer)
+
+        for (one, other), link in self._links.items():
+            if leader in (one, other):
+                link.muted_senders.add(leader)  # It keeps appending entries that nobody gets.
+        for delay_s in (0.5, 0.65):
+            self.call_later(delay_s, partial(self._start_rival_elections, others, count=1))
+        self.call_later(0.51, cut_off)
+        self.call_later(0.9, self._connect_all)
+
+    def _start_rival_elections(self, nodes: list[NodeId], *, count: int = 2) -> None:
+        """Make followers campaign at once, whatever their logs, as late `TimeoutNow`s would.
+
+        Pre-votes make rival and outdated candidates rare, but safety must not depend on them.
+        """
+        self.counts["rival elections"] += 1
+        nodes = [node for node in nodes if self.members[node].is_alive]
+        for node in self.rng.sample(nodes, min(count, len(nodes))):
+            member = self.members[node]
+            for group_id, group in enumerate(member.groups):
+                if group.leader is not None and group.leader != node and not group.is_remote:
+                    member.receive(group_id, group.leader, TimeoutNow(group.term))
+            member.process_mailboxes()
 
     def _change_members(self, node: NodeId) -> None:
         draw = self.rng.random()
@@ -552,5 +613,5 @@ def run_seed(
         raise SimulationFailed(f"{type(cause).__name__}: {cause}") from error
     counts = world.counts
     counts["applied"] = sum(map(len, world.applied_commands))
-    counts["terms"] = world.term_count
+    counts["terms"] = world.invariants.term_count
     return counts

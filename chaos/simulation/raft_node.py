@@ -19,8 +19,10 @@ from typing import cast
 import msgpack
 
 from chaos.simulation.memory_journal import MemoryJournal, RecordBatch
-from chaos.simulation.raft_run_state import RaftRunState, SimulationFailed
+from chaos.simulation.raft_invariants import SimulationFailed
+from chaos.simulation.raft_run_state import RaftRunState
 from leveret.actors import Ref
+from leveret.actors.pacing import run_at_once
 from leveret.consensus import (
     NEWEST_FORMAT,
     EngineConfig,
@@ -34,10 +36,11 @@ from leveret.consensus.group.group import TICK, GroupMessage, LinkChanged, PeerM
 from leveret.consensus.group.member import RaftMember as GroupMember
 from leveret.consensus.membership import Configuration, desired_voters
 from leveret.consensus.messages import Heartbeat, HeartbeatResponse, Message
+from leveret.consensus.raft.engine import Role
 from leveret.consensus.raft.quiescence import CoalescedHeartbeats, HeartbeatPayload
 from leveret.consensus.raft.safety_guard import SafetyGuard
 from leveret.consensus.snapshots.transfer import is_leftover_snapshot
-from leveret.storage import Snapshot
+from leveret.storage import GroupLog, Snapshot
 from leveret.transport import NodeId
 
 GROUP_CONFIG = GroupConfig(
@@ -214,7 +217,10 @@ class SimulatedNode:
         self.is_alive = True
         self.is_slow = False
         self.desired_members, self.placement = desired, placement
+        self.disk = node, folder.incarnation
         self.journal = MemoryJournal(folder.changes)
+        self.groups: list[Group] = []
+        run.invariants.watch(self.disk, folder.changes)
         self.heartbeats = CoalescedHeartbeats(
             GROUP_CONFIG.engine, lambda group_id: self.groups[group_id].unquiesce()
         )
@@ -230,7 +236,7 @@ class SimulatedNode:
                 incarnation=folder.incarnation,
                 desired_membership=partial(self.desired_configuration, group_id),
                 boot=boot,
-                log=self.journal.log(group_id),
+                log=self._log_with_checked_commits(group_id),
                 sync_progress=self.journal,
                 snapshots=_MemorySnapshotStore(folder, self.journal, group_id, run.rng),
                 machine=machine,
@@ -253,6 +259,21 @@ class SimulatedNode:
             _step_coroutine(group.start())
         for machine in self.machines:
             machine.has_started = True
+
+    def _log_with_checked_commits(self, group_id: int) -> GroupLog:
+        log = self.journal.log(group_id)
+        save_commit = log.save_commit
+
+        def check_and_save(index: int) -> None:
+            if index > log.commit_index and self.groups:
+                engine = self.groups[group_id].member.engine
+                if engine.role is Role.LEADER:
+                    voters = engine.configuration.voters
+                    self._run.invariants.on_commit(self.node, log, index, voters)
+            save_commit(index)
+
+        log.save_commit = check_and_save  # type: ignore[method-assign]
+        return log
 
     def desired_configuration(self, group_id: int) -> Configuration:
         """Return the membership that the given Raft group should have."""
@@ -335,8 +356,10 @@ class SimulatedNode:
             pending_flush = group.flush()
             if pending_flush is not None:
                 self._continue_flush(group_id, pending_flush)
-            if group.leader == self.node:
-                self._run.on_leader(self.node, self.folder.incarnation, group_id, group.term)
+            if group.leader == self.node and self._run.invariants.on_leader(
+                self.disk, group.member.log, group.term
+            ):
+                self._run.on_critical_event(self.node)
 
     def _continue_flush(self, group_id: int, task: Coroutine[object, None, None]) -> None:
         if _step_coroutine(task):
@@ -379,7 +402,7 @@ class SimulatedNode:
         taken = group.member.take_snapshot()
         if taken is None:
             return
-        position, state = taken
+        position, state = taken[0], run_at_once(taken[1])
 
         def finish_saving() -> None:
             if self.is_alive and position.index in self.journal.log(group_id):

@@ -8,15 +8,12 @@ import random
 from collections import Counter
 from collections.abc import Callable
 
+from chaos.simulation.raft_invariants import RaftInvariants, SimulationFailed
 from leveret.consensus.state.sessions import UnknownReply
 from leveret.transport import NodeId
 
 AppliedCommand = tuple[int, int, bytes]
 """A command's log index, timestamp and bytes."""
-
-
-class SimulationFailed(Exception):
-    """The simulation found a broken invariant, which the message describes."""
 
 
 class RaftRunState:
@@ -33,7 +30,7 @@ class RaftRunState:
         self.counts: Counter[str] = Counter()
         self.applied_commands: list[list[AppliedCommand]] = [[] for _ in range(groups)]
         self._seen_commands: set[tuple[int, bytes]] = set()
-        self._leaders_by_term: dict[tuple[int, int], tuple[NodeId, int]] = {}
+        self.invariants = RaftInvariants()
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._event_sequence = itertools.count()
 
@@ -75,16 +72,8 @@ class RaftRunState:
         if count > len(self.applied_commands[group]):
             raise SimulationFailed(f"{node} has a state of group {group} that never was")
 
-    def on_leader(self, node: NodeId, incarnation: int, group: int, term: int) -> None:
-        """Check that no other node leads the same group and term."""
-        leader = node, incarnation
-        if self._leaders_by_term.setdefault((group, term), leader) != leader:
-            raise SimulationFailed(f"two leaders in term {term} of group {group}")
-
-    @property
-    def term_count(self) -> int:
-        """The number of terms that had a leader, in all groups."""
-        return len(self._leaders_by_term)
+    def on_critical_event(self, node: NodeId) -> None:
+        """React to a node's vote or election, after which a crash is most likely to do harm."""
 
     def on_reply(self, group: int, command: bytes, reply: object) -> None:
         """Check that a command has been applied by the time its submitter gets a reply."""

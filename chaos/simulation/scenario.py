@@ -52,6 +52,8 @@ DEPTH_TIMEOUT_S: Final = 8.0
 START_TIMEOUT_S: Final = 20.0
 """The timeout for all nodes to start serving clients."""
 CONVERGE_TIMEOUT_S: Final = 10.0
+EVENTS_MAX: Final = 150_000
+"""A run with more events, such as network packets, is caught in a loop."""
 METADATA_QUEUES: Final = ("m0", "m1")
 WRITTEN_QUEUE: Final = "q1"
 """The queue that has `x-durability: written` in some seeds."""
@@ -239,13 +241,14 @@ def simulate(
     results: list[tuple[float, list[str], Counter[str]]] = []
 
     async def main(world: SimulatedCluster) -> None:
-        problems = await _run_phases(world, plan, history)
+        problems = await _run_until_broken(world, plan, history)
         problems += world.failures + world.apply_recorder.problems
         results.append(
             (
                 trio.current_time(),
                 problems,
                 Counter(
+                    events=world.trace.event_count,
                     exits=world.expected_exit_count,
                     installs=world.apply_recorder.snapshot_install_count,
                 ),
@@ -261,9 +264,13 @@ def simulate(
         print_trace=print_trace,
     )
     simulated_s, problems, counts = results[0]
-    problems += check_history(
-        _without_written_queue(history.events) if plan.may_lose_written_messages else history.events
-    )
+    problems = problems or [
+        *check_history(
+            _without_written_queue(history.events)
+            if plan.may_lose_written_messages
+            else history.events
+        )
+    ]
     if plan.maintenance:
         problems += check_maintenance_redeliveries(history.events)
     counts += count_messages(history.events)
@@ -294,6 +301,30 @@ def check_history(events: Sequence[Event]) -> Iterator[str]:
     yield from cluster.check_recovery(events, within_s=RECOVERY_TIMEOUT_S)
     yield from cluster.check_replicas(events)
     yield from check_linearizable(events)
+
+
+async def _run_until_broken(
+    world: SimulatedCluster, plan: SimulationPlan, history: History
+) -> list[str]:
+    """Run the phases, but stop at the first broken invariant instead of waiting for timeouts."""
+    problems: list[str] = []
+
+    async def watch() -> None:
+        while not (world.failures or world.apply_recorder.problems or problems):
+            await trio.sleep(1)
+            if not world.apply_recorder.may_lose_entries:
+                problems.extend(messages.check_unmarked_duplicates(history.events))
+            if plan.maintenance:
+                problems.extend(check_maintenance_redeliveries(history.events))
+            if world.trace.event_count > EVENTS_MAX:
+                problems.append("the nodes exchange messages without end")
+        nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watch)
+        problems += await _run_phases(world, plan, history)
+        nursery.cancel_scope.cancel()
+    return problems
 
 
 async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: History) -> list[str]:
@@ -352,6 +383,8 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
                 )
             problems += await planned_work.run_maintenance(world, history, plan.maintenance)
             problems += await gray_failures.run_gray_failure(clients, plan.gray_failure)
+            if problems:
+                consuming.cancel_scope.cancel()
             await trio.sleep(0.5)
             healed_s = trio.current_time()
             world.trace("healed")
@@ -362,6 +395,8 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
             clients.is_publishing = False
         await stream_protocol.check_consumer_group()
         await drain_queues(world, clients, history, stream)
+    if problems := problems or [*stream_protocol.problems, *stream_keys.problems]:
+        return problems
     await clients.record_depths("drained", within_s=DEPTH_TIMEOUT_S)
     if stream is not None:
         await stream.read_all("drained")

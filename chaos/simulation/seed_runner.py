@@ -19,9 +19,10 @@ from chaos.simulation.mutations import mutated
 from chaos.simulation.raft import SimulationFailed, run_seed
 from chaos.simulation.scenario import SimulationPlan, generate_plan, simulate
 
+J = TypeVar("J")
 T = TypeVar("T")
 
-CPU_LIMIT_S: Final = 180.0
+CPU_LIMIT_S: Final = 60.0
 """A seed that uses more CPU time than this is considered stuck. Most need 2 s."""
 SEEDS_PER_PROCESS: Final = 50
 """A worker is replaced after this many seeds, to release its memory."""
@@ -34,7 +35,8 @@ class SeedJob:
     kinds: the faults to choose from.
     nodes: the cluster's size, or None for a random one.
     mutation: the name of a bug to plant, if any.
-    simulator: "nodes", "amqp10" for nodes with AMQP 1.0 clients, or "engines" for consensus only.
+    simulator: "nodes", "amqp10" for nodes with AMQP 1.0 clients, "engines" for consensus only,
+        or "model" for a script of `chaos.model`.
     """
 
     seed: int
@@ -78,7 +80,7 @@ class CpuLimitExceeded(Exception):
 
 
 def run_seeds(
-    run: Callable[[SeedJob], T], jobs: Iterable[SeedJob], *, processes: int
+    run: Callable[[J], T], jobs: Iterable[J], *, processes: int
 ) -> Generator[T, None, None]:
     """Run `jobs` in `processes` worker processes, and yield the results in order."""
     if processes <= 1:
@@ -90,8 +92,11 @@ def run_seeds(
         yield from pool.imap(run, jobs)
 
 
-def run_job(job: SeedJob) -> SeedSummary:
-    """Run one seed."""
+def run_job(job: SeedJob, run_model: Callable[[int], str] | None = None) -> SeedSummary:
+    """Run one seed.
+
+    run_model: returns a seed's problem, or "". Only the simulator "model" needs it.
+    """
     planned = job.plan
     started_s = time.process_time()
     problems: tuple[str, ...]
@@ -99,7 +104,11 @@ def run_job(job: SeedJob) -> SeedSummary:
     try:
         with _cpu_time_limit(), mutated(job.mutation):
             if job.simulator == "engines":
-                counts, problems = run_seed(job.seed), ()
+                counts = run_seed(job.seed, fault_window_s=5.0, has_placement=job.seed % 2 == 1)
+                problems = ()
+            elif job.simulator == "model":
+                assert run_model is not None
+                problems = tuple(filter(None, [run_model(job.seed)]))
             else:
                 result = simulate(planned)
                 problems = tuple(result.problems)
@@ -122,12 +131,6 @@ def run_job(job: SeedJob) -> SeedSummary:
     )
 
 
-def run_with_and_without_mutation(job: SeedJob) -> tuple[SeedSummary, SeedSummary | None]:
-    """Run a seed with its mutation (planted bug). If the run fails, repeat it without the bug."""
-    mutated_run = run_job(job)
-    return mutated_run, run_job(replace(job, mutation="")) if mutated_run.problems else None
-
-
 def _describe_error(error: BaseException) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
@@ -147,7 +150,7 @@ def _cpu_time_limit() -> Iterator[None]:
         raise CpuLimitExceeded("".join(traceback.format_stack(frame)[-3:]))
 
     before = signal.signal(signal.SIGPROF, stop)
-    signal.setitimer(signal.ITIMER_PROF, CPU_LIMIT_S)
+    signal.setitimer(signal.ITIMER_PROF, CPU_LIMIT_S, 1.0)  # A supervisor may catch the first.
     try:
         yield
     finally:

@@ -36,11 +36,8 @@ CHECK_TIMEOUT_S: Final = 20.0
 
 
 def uses_stream_keys(seed: int) -> bool:
-    """Return whether the run with this seed may have clients that use keys.
-
-    Lower seeds have none, because mutations depend on their exact course.
-    """
-    return seed >= 19 and seed % 2 == 1
+    """Return whether the run with this seed may have clients that use keys."""
+    return seed % 2 == 1
 
 
 class Write(NamedTuple):
@@ -66,6 +63,12 @@ class KeyedStream:
             if write.key == key:
                 numbers = [] if write.is_delete else [*numbers, number]
         return numbers[-1:] if self.is_compacted else numbers
+
+    def tombstone_counts(self, write_count: int) -> range:
+        """Return how many tombstones the stream may have. An older release removes them at once."""
+        writes = self.writes[:write_count]
+        relevant = {w.key: w for w in writes if self.is_compacted or w.is_delete}.values()
+        return range(sum(write.is_delete for write in relevant) + 1)
 
 
 class StreamKeyClients:
@@ -187,9 +190,10 @@ class StreamKeyClients:
     def _is_only_live_data_stored(self) -> bool:
         world = self._clients.world
         allowed = {
-            sum(len(stream.history(key, count)) for key in KEYS)
+            sum(len(stream.history(key, count)) for key in KEYS) + tombstones
             for stream in self._streams
             for count in (stream.confirmed_count, len(stream.writes))
+            for tombstones in stream.tombstone_counts(count)
         }
         return all(
             queue.live_count in allowed
@@ -214,9 +218,11 @@ async def _read_to_end_marker(client: SimulationClient, stream: str, arguments: 
         ):
             raise ConnectionLost("no end marker")
         await client.send(spec.BasicAck(delivery_tag=event.method.delivery_tag))
-        if END_HEADER in (Properties.decode(event.header).headers or {}):
+        headers = Properties.decode(event.header).headers or {}
+        if END_HEADER in headers:
             break
-        found.append(int(event.body))
+        if not headers.get(DELETE_HEADER):  # A look-up gets tombstones if a new leader resumes it.
+            found.append(int(event.body))
     await client.call(spec.BasicCancel(consumer_tag="k"), spec.BasicCancelOk)
     while await client.next_event(within_s=0.01):
         pass  # These messages were published after the end marker.

@@ -43,15 +43,18 @@ def generate_release_installs(
     """Return a seed's schedule of upgrades and downgrades. Three in four seeds have none.
 
     Some nodes start on an old release, and all end on the new one. The first upgraded node may be
-    downgraded once, while another node is still old.
+    downgraded once, while another node is still old. The last one may restart before its upgrade,
+    so that for a moment only upgraded nodes are online.
     """
     rng = Random(f"upgrade/{seed}")
     if rng.random() >= 1 / 4:
         return ()
     old_format = OLD_FORMATS[seed % len(OLD_FORMATS)]
     old = rng.sample(range(1, nodes + 1), rng.randint(1, nodes))
-    times = sorted(round(rng.uniform(0.2, fault_window_s), 3) for _ in range(len(old) + 2))
+    times = sorted(round(rng.uniform(0.2, fault_window_s), 3) for _ in range(len(old) + 3))
     steps = [(node, NEWEST_FORMAT) for node in old]
+    if rng.random() < 2 / 3:
+        steps.insert(-1, (old[-1], old_format))
     if len(old) > 1 and rng.random() < 1 / 2:
         steps[1:1] = [(old[0], old_format), (old[0], NEWEST_FORMAT)]
     return (

@@ -36,14 +36,16 @@ from chaos.simulation.instrumentation import (
 from chaos.simulation.network import NetworkConditions, SimulatedNetwork
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess, install_pausable_run_queue
 from leveret.broker import passwords
-from leveret.broker.queues.leader import key_indexer, stream_leader, tracker
+from leveret.broker.queues.leader import key_indexer, order, stream_leader
 from leveret.consensus import NEWEST_FORMAT
 from leveret.node.configuration.sections import (
     AmqpSection,
     ConsensusSection,
+    MqttSection,
     NodeConfig,
     NodeSection,
     PeersSection,
+    StompSection,
     StorageSection,
     StreamSection,
 )
@@ -60,6 +62,8 @@ T = TypeVar("T")
 
 AMQP_PORT = 5672
 STREAM_PORT = 5552
+MQTT_PORT = 1883
+STOMP_PORT = 61613
 PEER_PORT = 25672
 SHARD_COUNT = 2
 START_TIME_MS = 1_700_000_000_000
@@ -172,10 +176,12 @@ class SimulatedCluster:
         self.apply_recorder = ApplyRecorder()
         self.failures: list[str] = []
         """A description of each node exit that no injected fault explains."""
+        self.logged_exceptions: list[str] = []
+        """The exceptions that living nodes have caught and logged as errors."""
         self.expected_exit_count = 0
         """The number of node exits that an injected disk fault explains."""
         self.group_count = SHARD_COUNT + 1
-        self.has_stream_port = False
+        self.has_stream_port = self.has_mqtt_and_stomp_ports = False
         self.machine_names: tuple[str, ...] = ()
         """The value of the setting `node.host` for each host; empty if each has its own machine."""
         self.replace_after_s = ConsensusSection().replace_after_s
@@ -425,6 +431,7 @@ class SimulatedCluster:
         )
 
     def _make_config(self, host: SimulatedHost) -> NodeConfig:
+        has_ports = self.has_mqtt_and_stomp_ports
         return NodeConfig(
             node=NodeSection(
                 id=host.node_id,
@@ -445,6 +452,8 @@ class SimulatedCluster:
             stream=StreamSection(
                 listen=(Address(host.address, STREAM_PORT),) if self.has_stream_port else ()
             ),
+            mqtt=MqttSection(listen=(Address(host.address, MQTT_PORT),) if has_ports else ()),
+            stomp=StompSection(listen=(Address(host.address, STOMP_PORT),) if has_ports else ()),
             peers=PeersSection(listen=Address(host.address, PEER_PORT)),
             storage=StorageSection(
                 segment_bytes=128 * 1024,
@@ -538,7 +547,7 @@ def run_simulated_cluster(
     print_trace: Callable[[str], None] | None = None,
 ) -> tuple[T, Tracer]:
     """Run `main` with a new simulated cluster. Return its result and the trace of all events."""
-    trace = Tracer(print_trace)
+    trace, crashes = Tracer(print_trace), list[str]()
 
     async def start(folder: Path) -> T:
         install_pausable_run_queue()
@@ -553,6 +562,7 @@ def run_simulated_cluster(
                 transport_config=transport_config,
                 folder=folder,
             )
+            world.logged_exceptions = crashes
             CURRENT_PROCESS.set(SimulatedProcess("world", "127.0.9.9"))
             result = await main(world)
             for host in world.hosts.values():
@@ -567,7 +577,7 @@ def run_simulated_cluster(
         tempfile.TemporaryDirectory(prefix="leveret-sim-") as folder,
         _deterministic(seed),
         _reduced_constants(),
-        _capture_logs(print_trace),
+        _capture_logs(print_trace, crashes),
         instrumented(),
     ):
         result = trio.run(start, Path(folder), clock=_virtual_clock())
@@ -575,41 +585,42 @@ def run_simulated_cluster(
 
 
 @contextmanager
-def _capture_logs(print_trace: Callable[[str], None] | None) -> Iterator[None]:
-    """Pass the nodes' log lines to `print_trace`, or disable logging for speed if it is None."""
-    root = logging.getLogger()
-    level, disabled = root.level, root.manager.disable
-    handler: logging.Handler | None = None
-    if print_trace is None:
-        logging.disable(logging.CRITICAL)
-    else:
-        handler = _CallbackLogHandler(print_trace)
-        handler.addFilter(_LogContextFilter())
-        handler.setFormatter(
-            logging.Formatter(
-                "{now_s:.6f} {process_name} {levelname} {message} {extra_text}", style="{"
-            )
+def _capture_logs(
+    print_trace: Callable[[str], None] | None, exceptions: list[str]
+) -> Iterator[None]:
+    """Collect logged exceptions, and pass the nodes' log lines to `print_trace`, if any."""
+    root, handler = logging.getLogger(), _CallbackLogHandler(print_trace, exceptions)
+    handler.addFilter(_LogContextFilter())
+    handler.setFormatter(
+        logging.Formatter(
+            "{now_s:.6f} {process_name} {levelname} {message} {extra_text}", style="{"
         )
-        root.addHandler(handler)
-        root.setLevel(logging.INFO)
+    )
+    level, disabled, handlers = root.level, root.manager.disable, root.handlers
+    root.handlers = [handler]
+    root.setLevel(logging.INFO)
+    logging.disable(logging.WARNING if print_trace is None else logging.NOTSET)  # for speed
     try:
         yield
     finally:
+        root.handlers = handlers
         root.setLevel(level)
-        root.manager.disable = disabled
-        if handler is not None:
-            root.removeHandler(handler)
+        logging.disable(disabled)
 
 
 class _CallbackLogHandler(logging.Handler):
-    """Passes each formatted log line to a function."""
+    """Passes each formatted log line to a function, and collects the exceptions of errors."""
 
-    def __init__(self, print_trace: Callable[[str], None]) -> None:
+    def __init__(self, print_trace: Callable[[str], None] | None, exceptions: list[str]) -> None:
         super().__init__()
-        self._print_trace = print_trace
+        self._print_trace, self._exceptions = print_trace, exceptions
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._print_trace(self.format(record))
+        process = CURRENT_PROCESS.get(None)
+        if record.exc_info and record.levelno >= logging.ERROR and process and not process.is_dead:
+            self._exceptions.append(f"{record.getMessage()}: {record.exc_info[1]!r}")
+        if self._print_trace is not None:
+            self._print_trace(self.format(record))
 
 
 @contextmanager
@@ -632,8 +643,8 @@ REDUCED_CONSTANTS: Final[tuple[tuple[object, str, int], ...]] = (
     (passwords, "_SLOW_COST", 2),
     (passwords, "_QUICK_COST", 2),
     # A run has only hundreds of messages, so shrink these step sizes to make it take several steps.
-    (tracker, "WATERMARK_STEP", 12),
-    (tracker, "WATERMARK_MARGIN", 6),
+    (order, "WATERMARK_STEP", 12),
+    (order, "WATERMARK_MARGIN", 6),
     (stream_leader, "RETENTION_STEP_MAX", 8),
     (key_indexer, "BATCH_MESSAGES_MAX", 4),
 )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from random import Random
 from typing import Final, NamedTuple
@@ -25,6 +26,11 @@ SINGLE_ACTIVE_QUEUE: Final = "single"
 QUEUES: Final = (ORDERS_QUEUE, WORK_QUEUE, BACKLOG_QUEUE, SINGLE_ACTIVE_QUEUE)
 SINGLE_CONSUMER_QUEUES: Final = (ORDERS_QUEUE, BACKLOG_QUEUE)
 FANOUT_EXCHANGE: Final = "both"
+ORDERED_QUEUE: Final = "events"
+"""A queue that keeps the order of each key. One consumer stays connected to each node."""
+ORDER_HEADER: Final = "order"
+APPLICATIONS_EXCHANGE: Final = "applications"
+"""A fanout exchange for `ClientContext.application_queues`."""
 BODY_SIZES: Final = (60, 60, 200, 200, 1000, 6000)
 """The sizes in bytes from which each message body's size is chosen at random."""
 
@@ -61,6 +67,12 @@ ALL_ROUTES: Final = (
 )
 
 
+def fencing_token(headers: Mapping[str, object] | None) -> int | None:
+    """Return the fencing token in a delivery's headers, if there is one."""
+    token = (headers or {}).get("x-fencing-token")
+    return int(token) if isinstance(token, int) else None
+
+
 @dataclass
 class ClientContext:
     """The state that all clients of one run share, including those in threads.
@@ -80,7 +92,18 @@ class ClientContext:
     """The number of confirms received through each node."""
     client_errors: Counter[str] = field(default_factory=Counter)
     """The number of errors that clients recovered from, by kind. It is reported but not checked."""
+    recoveries_by_node: Counter[int] = field(default_factory=Counter)
+    """How often the node at each index has recovered from a fault."""
     started_s: float = field(default_factory=time.monotonic)
+
+    def __post_init__(self) -> None:
+        self.node_count = len(self.cluster.nodes)
+        self.application_queues = (
+            *(f"consumer-{index + 1}" for index in range(self.node_count)),
+            *([ORDERED_QUEUE] if self.cluster.is_leveret else []),
+        )
+        """The queues that get every message of the applications' producers."""
+        self.queues = (*QUEUES, *self.application_queues)
 
     def now(self) -> float:
         """Return the seconds since the run started. This is safe in any thread."""

@@ -8,7 +8,7 @@ from typing import Final
 import trio
 
 from chaos.history import Deliver, Ended, MessageId, Outcome, Publish, Settle, parse_body
-from chaos.workloads.clients import QUEUES, ClientContext, PublishPace, Route
+from chaos.workloads.clients import QUEUES, ClientContext, PublishPace, Route, fencing_token
 from leveret.client import (
     Channel,
     ClientError,
@@ -212,6 +212,7 @@ class _ConsumerSession:
                 message.redelivered,
                 id_,
                 self._last_delivery_tag,
+                fencing_token(message.headers),
             )
         )
 

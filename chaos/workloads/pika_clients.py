@@ -15,7 +15,7 @@ from pika.channel import Channel
 
 from chaos.history import Deliver, Ended, MessageId, Outcome, Publish, Settle, parse_body
 from chaos.pika_load import LoadFailed, PikaClient
-from chaos.workloads.clients import QUEUES, ClientContext, PublishPace, Route
+from chaos.workloads.clients import QUEUES, ClientContext, PublishPace, Route, fencing_token
 
 SESSION_RANGE_S: Final = (4.0, 20.0)
 """The minimum and maximum time for which a client keeps one connection open."""
@@ -29,9 +29,8 @@ REQUEUE_PROBABILITY: Final = 0.03
 ABRUPT_CLOSE_PROBABILITY: Final = 0.3
 """The probability that a consumer drops its connection instead of closing it."""
 RECONNECT_PAUSE_RANGE_S: Final = (0.05, 0.4)
-URL_PARAMETERS: Final = (
-    "&connection_attempts=1&socket_timeout=3&stack_timeout=5&blocked_connection_timeout=20"
-)
+STAYING_SESSION_S: Final = 50.0
+"""How long a consumer that keeps to one node uses a connection."""
 
 
 async def publish_forever(
@@ -44,16 +43,23 @@ async def publish_forever(
         epoch += 1
         node = rng.choice(clients.cluster.nodes)
         publisher = _Publisher(
-            clients, node.url, routes, rng, node=node.number, name=name, epoch=epoch, pace=pace
+            clients, node.pika_url, routes, rng, node=node.number, name=name, epoch=epoch, pace=pace
         )
         await _run_connection(clients, publisher)
         await trio.sleep(rng.uniform(*RECONNECT_PAUSE_RANGE_S))
 
 
-async def consume(clients: ClientContext, session: str, queue: str, rng: Random) -> None:
-    """Consume on one connection for a random time, or until consuming stops."""
-    node = rng.choice(clients.cluster.nodes)
-    await _run_connection(clients, _Consumer(clients, node.url, session, queue, rng))
+async def consume(
+    clients: ClientContext, session: str, queue: str, rng: Random, node_index: int | None = None
+) -> None:
+    """Consume on one connection for a random time, or until consuming stops.
+
+    node_index: use this node, stay through its faults, and acknowledge at once.
+    """
+    nodes = clients.cluster.nodes
+    url = (rng.choice(nodes) if node_index is None else nodes[node_index]).pika_url
+    consumer = _Consumer(clients, url, session, queue, rng, is_staying=node_index is not None)
+    await _run_connection(clients, consumer)
     await trio.sleep(rng.uniform(*RECONNECT_PAUSE_RANGE_S))
 
 
@@ -76,7 +82,7 @@ class _TimedConnection(PikaClient):
     """A pika connection with a random, limited lifetime."""
 
     def __init__(self, clients: ClientContext, url: str, rng: Random) -> None:
-        super().__init__(url + URL_PARAMETERS)
+        super().__init__(url)
         self._clients = clients
         self._rng = rng
         self._until_s = clients.now() + rng.uniform(*SESSION_RANGE_S)
@@ -179,7 +185,14 @@ class _Consumer(_TimedConnection):
     """A pika consumer, for the lifetime of one connection."""
 
     def __init__(
-        self, clients: ClientContext, url: str, session: str, queue: str, rng: Random
+        self,
+        clients: ClientContext,
+        url: str,
+        session: str,
+        queue: str,
+        rng: Random,
+        *,
+        is_staying: bool,
     ) -> None:
         super().__init__(clients, url, rng)
         self._session = session
@@ -187,6 +200,8 @@ class _Consumer(_TimedConnection):
         self._prefetch = DRAIN_PREFETCH if clients.is_draining else rng.choice((5, 20, 100))
         self._ack_batch_size = 1 if clients.is_draining else rng.choice((1, 3, self._prefetch))
         self._unsettled: list[int] = []
+        if is_staying:
+            self._until_s, self._ack_batch_size = clients.now() + STAYING_SESSION_S, 1
 
     def _start_work(self, channel: Channel) -> None:
         channel.basic_qos(prefetch_count=self._prefetch)
@@ -223,7 +238,7 @@ class _Consumer(_TimedConnection):
         self,
         channel: Channel,
         deliver: pika.spec.Basic.Deliver,
-        _: pika.BasicProperties,
+        properties: pika.BasicProperties,
         body: bytes,
     ) -> None:
         clients = self._clients
@@ -235,6 +250,7 @@ class _Consumer(_TimedConnection):
                 bool(deliver.redelivered),
                 parse_body(clients.run_id, self._queue, body),
                 deliver.delivery_tag,
+                fencing_token(properties.headers),
             )
         )
         self._unsettled.append(deliver.delivery_tag)

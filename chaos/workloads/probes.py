@@ -11,7 +11,10 @@ import trio
 from chaos.history import Depth, Level, MessageId, Outcome, Publish, Recovered, Replica
 from chaos.process_cluster import NodeProcess
 from chaos.workloads.clients import (
+    APPLICATIONS_EXCHANGE,
     FANOUT_EXCHANGE,
+    ORDER_HEADER,
+    ORDERED_QUEUE,
     ORDERS_QUEUE,
     QUEUES,
     SINGLE_ACTIVE_QUEUE,
@@ -25,7 +28,8 @@ from leveret.client import ClientError, PublishRefused, Unroutable, connect
 from leveret.management.operations.replies import NodeDigests
 
 QUEUE_ARGUMENTS: Final[dict[str, dict[str, Value]]] = {
-    SINGLE_ACTIVE_QUEUE: {"x-single-active-consumer": True}
+    SINGLE_ACTIVE_QUEUE: {"x-single-active-consumer": True},
+    ORDERED_QUEUE: {"x-group-by": ORDER_HEADER, "x-group-limit": 1},
 }
 ATTEMPT_TIMEOUT_S: Final = 5.0
 """The timeout for one attempt to connect to a node and make a request."""
@@ -40,19 +44,22 @@ async def declare_topology(clients: ClientContext, *, within_s: float) -> None:
             connection.channel() as channel,
         ):
             await channel.declare_exchange(FANOUT_EXCHANGE, "fanout")
-            for queue in QUEUES:
+            await channel.declare_exchange(APPLICATIONS_EXCHANGE, "fanout")
+            for queue in clients.queues:
                 arguments = {**clients.cluster.queue_arguments, **QUEUE_ARGUMENTS.get(queue, {})}
                 await channel.declare_queue(queue, arguments=arguments)
             for queue in (ORDERS_QUEUE, WORK_QUEUE):
                 await channel.bind_queue(queue, FANOUT_EXCHANGE)
+            for queue in clients.application_queues:
+                await channel.bind_queue(queue, APPLICATIONS_EXCHANGE)
         for node in clients.cluster.nodes:
-            while await _fetch_queue_depths(node) is None:  # noqa: ASYNC110 - another process
+            while await _fetch_queue_depths(clients, node) is None:  # noqa: ASYNC110 - another process
                 await trio.sleep(0.1)
         # The nodes now have the queues, but maybe not yet the bindings, so wait a little longer.
         await trio.sleep(1.0)
 
 
-async def _fetch_queue_depths(node: NodeProcess) -> dict[str, int] | None:
+async def _fetch_queue_depths(clients: ClientContext, node: NodeProcess) -> dict[str, int] | None:
     """Return each queue's message count according to `node`, or None if it doesn't answer."""
     with trio.move_on_after(ATTEMPT_TIMEOUT_S):
         try:
@@ -62,7 +69,7 @@ async def _fetch_queue_depths(node: NodeProcess) -> dict[str, int] | None:
             ):
                 return {
                     queue: (await channel.declare_queue(queue, passive=True)).message_count
-                    for queue in QUEUES
+                    for queue in clients.queues
                 }
         except ClientError:
             pass
@@ -91,9 +98,9 @@ async def _record_node_depths(
     depths: dict[str, int] | None = None
     with trio.move_on_after(within_s):
         while depths is None or (until_empty and any(depths.values())):
-            depths = await _fetch_queue_depths(node) or depths
+            depths = await _fetch_queue_depths(clients, node) or depths
             await trio.sleep(0.2)
-    for queue in QUEUES:
+    for queue in clients.queues:
         count = -1 if depths is None else depths[queue]
         clients.history.add(Depth(clients.now(), phase, node.number, queue, count))
 
@@ -160,7 +167,11 @@ async def record_replica_states(clients: ClientContext) -> list[str]:
                 node.number: await _fetch_replica_digests(node) for node in clients.cluster.nodes
             }
             reported = [digest.groups for digest in digests.values() if digest is not None]
-            if len(reported) == len(digests) and all(groups == reported[0] for groups in reported):
+            # In a large cluster, each node has only some of the groups.
+            states = {
+                (one.group, one.applied_index, one.digest) for groups in reported for one in groups
+            }
+            if len(reported) == len(digests) and len(states) == len({state[0] for state in states}):
                 break
             await trio.sleep(0.3)
     missing = []

@@ -50,12 +50,6 @@ from tests.benchmarks.traffic import SILENCE_S, Client, cpu_seconds, measure
 
 DECLARERS = 20
 START_WITHIN_S = 120.0
-DEFAULTS = (
-    "storage.segment_bytes=64MiB",
-    "storage.reserve_bytes=64MiB",
-    "consensus.snapshot_entries=20000",
-)
-"""What the nodes of the chaos suite have smaller."""
 SETTLE_S = 12.0
 """The time that a new cluster gets to spread its leaders."""
 
@@ -123,9 +117,8 @@ def running(count: int, options: argparse.Namespace) -> Iterator[dict[str, Proce
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="leveret-bench-")))
             cluster: ProcessCluster
             if name == LEVERET:
-                settings = (*DEFAULTS, *options.set)
                 cluster = LeveretCluster(
-                    folder, LoopbackHosts(count), count=count, settings=settings
+                    folder, LoopbackHosts(count), count=count, settings=options.set
                 )
                 if options.profile:
                     profiled_node.install(cluster)

@@ -28,7 +28,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from leveret.client.blocking import connect
-from leveret.histories.records import wakeup_queue_name
+from leveret.task_protocol.histories.records import wakeup_queue_name
 from leveret.tasks import App
 from tests.benchmarks.bench_lists import Caller
 from tests.benchmarks.bench_tasks import ROOT, cpu_s

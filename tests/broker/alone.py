@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from leveret.broker.queues.dead_letters import DeadLetterReason
+from leveret.broker.queues.leases import LapseCounter
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
 
@@ -31,6 +32,7 @@ class Alone:
     is_durable = True
     is_leader = True
     leader_epoch = term = 0
+    lapses = LapseCounter()
 
     def __init__(self, clock_ms: int) -> None:
         self.machine = ShardMachine()
@@ -43,6 +45,9 @@ class Alone:
 
     def queue_state(self, uid: int) -> QueueState | None:
         return self.machine.queues.get(uid)
+
+    def barrier(self, done: object) -> None:
+        raise AssertionError("a single node never lapses")
 
     def read(self, entry: int) -> memoryview:
         return memoryview(self.entries[entry - 1])

@@ -181,6 +181,9 @@ class Links:
     def on_overdue(self, handler: Callable[[NodeId], None]) -> None:
         """No node is ever overdue here."""
 
+    def on_tick(self, handler: Callable[[], None]) -> None:
+        """These links have no ticks."""
+
     def identity(self, node: NodeId) -> None:
         """The other nodes have none here."""
 

@@ -22,14 +22,13 @@ from leveret.broker.queues import protocol
 from leveret.broker.queues.dead_letters import DeadLetterReason
 from leveret.broker.queues.features import DEFAULT_FEATURES, QueueFeatures
 from leveret.broker.queues.interfaces import QueueActorState, TimerHandle
+from leveret.broker.queues.leases import LapseCounter
 from leveret.broker.queues.messages import (
-    AdjustPrefetch,
     Attach,
     Cancel,
     CommandsApplied,
     ConsumerCancelled,
     Deliver,
-    DeliveriesWritten,
     Detach,
     Get,
     GetCounts,
@@ -39,12 +38,12 @@ from leveret.broker.queues.messages import (
     PeerMessage,
     PeerUp,
     QueueRequest,
-    Requeue,
     RoleChanged,
     Settle,
     StreamPosition,
     split_by_redelivered,
 )
+from leveret.broker.queues.protocol import AdjustPrefetch, DeliveriesWritten, Requeue
 from leveret.broker.queues.queue import QueueActor, QueueMessage
 from leveret.broker.queues.replicated.machine import Effect, ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
@@ -132,12 +131,16 @@ class Node:
     def queue_state(self, uid: int) -> QueueState | None:
         return self.machine.queues.get(uid)
 
+    def barrier(self, done: object) -> None:
+        raise AssertionError("no node lapses")
+
     def read(self, entry: int) -> memoryview:
         return memoryview(self.cluster.log[entry - 1][2])
 
     # QueueContext
 
     is_draining = False
+    lapses = LapseCounter()
 
     def cluster_format(self) -> int:
         return NEWEST_FORMAT
@@ -460,7 +463,11 @@ class Cluster:
                     held = client.held_by(client.consumer)
                     client.tell(Attach(client.consumer, held, is_reattach=True))
                     if client.is_paused:
-                        client.tell(AdjustPrefetch(client.consumer, paused=True))
+                        client.tell(
+                            AdjustPrefetch(
+                                client.consumer.number, client.consumer.prefetch, paused=True
+                            )
+                        )
             case ConsumerCancelled():
                 raise AssertionError("nobody deleted the queue")
 
@@ -470,7 +477,7 @@ class Cluster:
         size_bytes = sum(map(len, message.records))
         client.tell(
             DeliveriesWritten(
-                client.consumer, message.attachment, len(message.sequences), size_bytes
+                client.consumer.number, message.attachment, len(message.sequences), size_bytes
             )
         )
         has_limit = not client.consumer.no_ack and not client.consumer.reads_ahead
@@ -478,8 +485,10 @@ class Cluster:
             # The channel is at its limit.
             self.given_back_unseen.update(map(bytes, message.records))
             for was_delivered, sequences in split_by_redelivered(message):
-                client.tell(Requeue(client.consumer, sequences, delivered=was_delivered))
-            client.tell(AdjustPrefetch(client.consumer, paused=True))
+                client.tell(Requeue(client.consumer.number, sequences, delivered=was_delivered))
+            client.tell(
+                AdjustPrefetch(client.consumer.number, client.consumer.prefetch, paused=True)
+            )
             client.is_paused = True
             return
         for sequence, record, redelivered in zip(
@@ -530,11 +539,11 @@ class Cluster:
 
     def requeue(self, client: Client, tags: list[int]) -> None:
         sequences = [client.held.pop(tag)[0] for tag in tags]
-        client.tell(Requeue(client.consumer, sequences, delivered=True))
+        client.tell(Requeue(client.consumer.number, sequences, delivered=True))
 
     def unpause(self, client: Client) -> None:
         client.is_paused = False
-        client.tell(AdjustPrefetch(client.consumer, paused=False))
+        client.tell(AdjustPrefetch(client.consumer.number, client.consumer.prefetch, paused=False))
 
     def leave(self, client: Client) -> None:
         """Close the client's channel."""

@@ -12,6 +12,7 @@ class Links:
 
     def __init__(self) -> None:
         self.up_nodes: set[int] = set()
+        self.overdue_nodes: frozenset[int] = frozenset()
         self.sent: list[tuple[int, object]] = []
         self._handler: Callable[[NodeId, object], None] | None = None
         self._down: list[Callable[[NodeId], None]] = []

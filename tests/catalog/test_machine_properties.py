@@ -20,6 +20,7 @@ from leveret.catalog.model import (
     Policy,
     Queue,
 )
+from leveret.catalog.sorted_entities import UNREAD_CHANGES_MAX, SortedEntities
 
 VHOSTS = st.sampled_from(["/", "v"])
 EXCHANGES = st.sampled_from(["a", "b", "c", "amq.fanout", ""])
@@ -379,6 +380,39 @@ def test_every_index_of_the_model_agrees_with_its_tables(history: list[c.AnyComm
         assert list(model.bindings_to(exchange.vhost, "exchange", exchange.name)) == [
             b for b in state.bindings if (b.vhost, b.destination, b.kind) == (*where, "exchange")
         ]
+
+
+@given(HISTORIES)
+def test_the_sorted_lists_follow_every_change(history: list[c.AnyCommand]) -> None:
+    machine = CatalogMachine()
+    run(machine, FOUND)
+    model = machine.model
+
+    for command in history:
+        run(machine, [command])
+
+        assert model.sorted_users() == sorted(model.users(), key=lambda one: one.name)
+        permissions = sorted(model.permissions(), key=lambda one: (one.user, one.vhost))
+        assert model.sorted_permissions() == permissions
+        for name in (vhost.name for vhost in model.vhosts()):
+            assert model.sorted_queues(name) == sorted(model.queues(name), key=lambda q: q.name)
+            exchanges = sorted(model.exchanges(name), key=lambda one: one.name)
+            assert model.sorted_exchanges(name) == exchanges
+            assert model.sorted_bindings(name) == sorted(
+                (one for one in model.bindings() if one.vhost == name),
+                key=lambda b: (b.source, b.destination, b.routing_key, b.kind, b.arguments),
+            )
+
+
+def test_a_sorted_list_that_nobody_reads_is_dropped() -> None:
+    numbers = SortedEntities[int](int)
+    assert numbers.read("/", [2, 1]) == [1, 2]
+
+    for number in range(UNREAD_CHANGES_MAX):
+        numbers.put("/", number)
+
+    assert numbers.lists == {}
+    assert numbers.read("/", [4, 3]) == [3, 4]
 
 
 @given(HISTORIES, HISTORIES)

@@ -1,15 +1,20 @@
-"""Known mistakes are found: by seeds, and what no seed meets early by a scene of its own."""
+"""Each planted mistake is found, by random seeds or by a scripted test."""
 
 from __future__ import annotations
 
+import re
 from array import array
+from itertools import islice
 
 import pytest
+from click.testing import CliRunner
 from trio.testing import MockClock
 
+from chaos.hit_rates import find_mistake, jobs_for, mutations, scripted_tests
 from chaos.simulation.client import ConnectionLost, SimulationClient
 from chaos.simulation.mutations import (
     MUTATIONS,
+    SCRIPTED,
     Mutation,
     SourceEdit,
     StaleEditError,
@@ -21,6 +26,7 @@ from leveret.amqp import spec
 from leveret.broker.queues.features import Retention
 from leveret.broker.queues.leader.consumer import Consumer
 from leveret.broker.queues.leader.dispatch import Dispatcher
+from leveret.broker.queues.leader.tracker import MessageTracker
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.consensus.config import EngineConfig
 from leveret.consensus.messages import VoteGranted, VoteRequest
@@ -60,11 +66,44 @@ def test_an_edit_that_the_product_has_outgrown_is_noticed(monkeypatch: pytest.Mo
     assert segment_name(1).endswith("1.log")
 
 
-def test_at_least_a_dozen_mistakes_are_found_by_seeds_that_pass_without_them() -> None:
-    _, text = chaos("mutations")
+SCRIPTED_MISTAKES = [name for name, one in MUTATIONS.items() if one.simulator == SCRIPTED]
+SIMULATED_MISTAKES = [name for name in MUTATIONS if name not in SCRIPTED_MISTAKES]
 
-    assert text.splitlines()[-1].startswith("PASS")
-    assert sum(bool(mutation.seeds) for mutation in MUTATIONS.values()) >= 12
+
+@pytest.mark.parametrize("name", SIMULATED_MISTAKES)
+def test_some_seed_finds_the_mistake(name: str) -> None:
+    """At a hit rate of 5 %, 200 seeds in a row miss once in 28,000 changes of the code."""
+    assert any(find_mistake(job, checks_seed=False) for job in islice(jobs_for(name, 0), 200))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", SIMULATED_MISTAKES)
+def test_at_least_five_of_a_hundred_seeds_find_the_mistake(name: str) -> None:
+    hits = filter(None, map(find_mistake, islice(jobs_for(name, 1000), 100)))
+
+    assert len(list(islice(hits, 5))) == 5
+
+
+@pytest.mark.parametrize("name", SCRIPTED_MISTAKES)
+def test_a_mistake_that_no_seed_finds_has_a_scripted_test(name: str) -> None:
+    assert scripted_tests(name)
+
+
+def test_the_command_prints_hit_rates_and_runs_scripted_tests() -> None:
+    code, text = chaos(
+        "mutations", "--only=vote-forgotten,groups-forgotten", "--runs=2", "--jobs=1"
+    )
+
+    assert code == 0
+    assert re.search(r"vote-forgotten +2 of 2 seeds", text)
+    assert re.search(r"groups-forgotten +found by tests/chaos/test_mutations.py::test_", text)
+    assert "PASS mistakes=2 found=2 not-run=0 " in text
+
+
+def test_a_scripted_test_that_was_not_run_does_not_count_as_found() -> None:
+    result = CliRunner().invoke(mutations, ["--only=stale-reads", "--no-scripted"])
+
+    assert " found=0 not-run=1 " in result.output
 
 
 def votes_in_one_term(cluster: Cluster) -> int:
@@ -168,7 +207,7 @@ def unmarked_twice() -> set[int]:
     unmarked: list[int] = []
     for mark in (4, 100):
         state = QueueState.from_wire(state.to_wire())  # each leader starts from a snapshot
-        dispatcher = Dispatcher(state)
+        dispatcher = Dispatcher(MessageTracker(state))
         state.delivery_watermark = mark
         dispatcher.add_consumer(Consumer((1, 1), prefetch=0, no_ack=False, exclusive=False))
         # The first round takes new messages in one step, and the second one reaches the mark.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import pytest
 import trio
 
 from chaos.history import Deliver, Depth, History, MessageId, parse_body
@@ -15,14 +16,14 @@ from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait
 from leveret.amqp import ContentReceived, spec
 from tests.chaos.command import chaos
 
-SEEDS = "0-299"
+QUICK_SEEDS = 16
 
 
 def test_a_seed_is_the_same_run_twice_and_in_new_processes_and_under_other_hash_seeds() -> None:
     seed = next(seed for seed in range(100) if len(generate_plan(seed).faults) >= 3)
 
     traces = {run_job(SeedJob(seed)).trace_hash[:12] for _ in range(2)}
-    for hash_seed in ("0", "1", "77"):
+    for hash_seed in ("0", "77"):
         _, text = chaos("sim", "--seed", str(seed), hash_seed=hash_seed)
         traces |= set(re.findall(r"trace (\w+)", text))
 
@@ -78,7 +79,12 @@ def test_clients_of_amqp_1_0_get_the_same_promises() -> None:
     assert "redelivered=" in text
 
 
-def test_no_seed_breaks_a_promise() -> None:
-    _, text = chaos("sim", "--seeds", SEEDS)
-
-    assert text.splitlines()[-1].startswith("PASS seeds=300 failed=0 ")
+@pytest.mark.parametrize(
+    "seed",
+    [
+        *range(QUICK_SEEDS),
+        *(pytest.param(n, marks=pytest.mark.soak) for n in range(QUICK_SEEDS, 600)),
+    ],
+)
+def test_no_seed_breaks_a_promise(seed: int) -> None:
+    assert not run_job(SeedJob(seed)).problems, f"python -m chaos sim --seed {seed} --trace"

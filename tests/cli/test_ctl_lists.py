@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
@@ -18,6 +20,7 @@ from leveret.management.operations.clients import (
     ConsumerInfo,
 )
 from leveret.management.operations.exchanges import BindingInfo, ExchangeInfo
+from leveret.management.operations.queues.actions import MoveResult, _move_in_batches, move_messages
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.table import OperationError
@@ -44,6 +47,7 @@ def queue(name: str, *, messages: int | None = 3, leader: str | None = "node-2")
         messages_unacknowledged=None if messages is None else 0,
         consumers=None if messages is None else 1,
         dead_letter_cycles=0,
+        duplicates_dropped=0,
         message_bytes=None if messages is None else 30,
         state="running" if leader else "down",
         leader=leader,
@@ -230,3 +234,21 @@ def test_hidden_characters_in_names_are_escapes_and_exact_in_json(folder: Path) 
     assert [{"name": name}] == json.loads(document.stdout)
     for result in (table, line, document, refused):
         assert escape_invisible(result.output, keep="\n") == result.output
+
+
+@pytest.mark.parametrize(("ready", "counts"), [(3, [3, 2, 1]), (0, [0])])
+def test_a_move_ends_though_its_source_keeps_refilling(ready: int, counts: list[int]) -> None:
+    asked: list[int] = []
+
+    def invoke(operation: object, **arguments: Any) -> object:
+        if operation is not move_messages:
+            return ClusterListing(rows=[queue("a", messages=ready)], silent=[])
+        asked.append(count := arguments["count"])
+        assert len(asked) < 10
+        return MoveResult(messages=min(count, 1), end="more" if count > 1 else "done")
+
+    target = Mock(invoke=invoke)
+    _move_in_batches(target, "/", "a", "b", None)
+
+    assert counts == asked
+    assert MoveResult(messages=ready, end="empty") == target.print_result.call_args.args[0]

@@ -362,7 +362,7 @@ def test_conversations_that_end_at_once_are_followed_by_longer_and_longer_pauses
 
     assert pauses[0] == 0
     assert 0 < pauses[1] <= 0.05
-    assert 5 <= pauses[-1] <= 10
+    assert 1 <= pauses[-1] <= 2
     made.next_address(200)
     made.on_session_ended(210)
     assert made.next_delay_s() == 0

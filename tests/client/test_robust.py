@@ -173,11 +173,11 @@ async def test_the_pauses_between_attempts_grow_and_are_jittered(
         times = [at for at, host in cluster.dialled if host == "one"][1:]
         pauses = [later - earlier for earlier, later in itertools.pairwise(times)]
         cluster.start("two")
-        await loops.sleep(11)
+        await loops.sleep(3)
         assert connection.is_connected
         assert connection.address == "two:5672"
 
-    tops = [min(0.05 * 2**n, 10) for n in range(len(pauses))]
+    tops = [min(0.05 * 2**n, 2) for n in range(len(pauses))]
     assert len(pauses) > 8
     assert all(top / 2 <= pause <= top for pause, top in zip(pauses, tops, strict=True))
     assert len({pause / top for pause, top in zip(pauses, tops, strict=True)}) > 5
@@ -547,7 +547,7 @@ async def test_a_node_that_is_cut_off_from_its_cluster_is_left(
         await channel.publish(b"elsewhere", "q")
 
         assert connection.address == "two:5672"
-        assert loops.current_time() - begin == 0.5
+        assert loops.current_time() - begin == 0.2
     assert cluster.bodies["q"] == [b"elsewhere"]
 
 
@@ -566,7 +566,7 @@ async def test_a_connection_does_not_hurry_from_one_node_that_is_cut_off_to_the_
             assert connection.address == place
             left.append(loops.current_time() - begin)
 
-    assert left == [0.5, 2, 2]
+    assert left == pytest.approx([0.2, 2, 2])
 
 
 async def test_a_node_that_is_back_with_its_cluster_in_time_is_stayed_with(
@@ -576,7 +576,7 @@ async def test_a_node_that_is_back_with_its_cluster_in_time_is_stayed_with(
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         cluster.block("no majority of the cluster's nodes")
-        await loops.sleep(0.4)
+        await loops.sleep(0.15)
         cluster.block(None)
         await loops.sleep(5)
         cluster.block("low on disk")
@@ -731,3 +731,26 @@ async def test_calls_that_time_out_in_an_outage_leave_nothing_behind(
 
     assert cluster.bodies["q"] == [b"next"]
     assert list(cluster.sequences.values()) == [used + 1]
+
+
+async def test_the_reply_to_a_brokers_close_waits_for_the_write_in_progress(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster, writes = FakeCluster("one", "two"), []
+    async with fake_connect(cluster) as connection, connection.channel() as channel:
+        await channel.declare_queue("q")
+        [broker] = cluster.connections
+
+        async def send_slowly(data: bytes) -> None:
+            writes.append("begins")
+            await loops.sleep(0.1)
+            writes.append("ends")
+
+        monkeypatch.setattr(broker.stream, "send_all", send_slowly)
+        async with channel.publisher("q") as publisher:
+            await publisher.send(b"x")
+            await loops.sleep(0.05)
+            broker.fail(0, errors.connection_forced("the node stops"))
+
+        assert writes == ["begins", "ends", "begins", "ends"]
+        assert cluster.bodies["q"] == [b"x"]

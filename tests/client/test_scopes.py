@@ -21,6 +21,7 @@ from leveret.client import (
     Misuse,
     connect,
 )
+from leveret.client.reconnect import FIRST_HURRIED_GREETING_S
 from leveret.client.sockets import Stream
 from tests.client import loops
 from tests.client.conftest import fake_connect
@@ -314,7 +315,7 @@ async def test_a_host_that_does_not_answer_is_left_for_the_next(autojump_clock: 
 
     async with connect(cluster.url, dial=hang) as connection:  # type: ignore[arg-type]
         assert connection.address == "two:5672"
-        assert loops.current_time() == 10
+        assert loops.current_time() == FIRST_HURRIED_GREETING_S
 
 
 async def test_a_wrong_password_is_not_tried_elsewhere(autojump_clock: MockClock) -> None:

@@ -63,4 +63,4 @@ async def test_a_node_that_is_cut_off_when_it_is_connected_to_is_left_as_soon(
         await channel.publish(b"elsewhere", "q")
 
         assert connection.address == "two:5672"
-        assert trio.current_time() - begin == 0.5
+        assert trio.current_time() - begin == 0.2

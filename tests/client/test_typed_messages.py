@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
 from functools import partial
+from unittest.mock import ANY
 from uuid import UUID
 
 import msgspec
@@ -16,6 +17,7 @@ import pytest
 
 from leveret.client import JSON, MSGPACK, Consumer, Producer, Properties, Retry, blocking
 from leveret.client.base_consumer import ATTEMPTS_HEADER, ERROR_HEADER
+from leveret.client.type_tags import TYPES_HEADER
 from tests.client import loops
 from tests.client.conftest import fake_connect
 
@@ -51,6 +53,7 @@ NOON = datetime(2030, 1, 2, 12, tzinfo=UTC)
 ITEM = Item(Decimal("1.50"), Colour.RED)
 ORDER = Order(number=7, at=NOON)
 VALUES = [ITEM, ORDER, Parcel({UUID(int=1): ITEM}), Colour.RED, NOON, UUID(int=1), Decimal("0.10")]
+TYPES = {TYPES_HEADER: ANY}
 AS_JSON = Properties(content_type="application/json")
 
 
@@ -140,7 +143,7 @@ async def test_headers_are_added_to_a_copy_of_the_properties(channel):
     both = {"a": 1, "b": 2}
     assert [
         Properties(delivery_mode=2, headers={"b": 2}),
-        Properties(priority=3, headers=both, content_type="application/json"),
+        Properties(priority=3, headers=both | TYPES, content_type="application/json"),
         Properties(priority=3, headers=both),
     ] == [(await channel.get("q")).properties for _ in range(3)]
     assert Properties(priority=3, headers={"a": 1, "b": 1}) == given
@@ -174,5 +177,5 @@ def test_the_blocking_client_has_typed_messages(leveret_blocking_broker):
         consumer = blocking.Consumer(connection, "q", handle, concurrency=1, dead_letter="dead")
         consumer.run()
 
-        assert [(ORDER, {"shop": "north"})] == handled
+        assert [(ORDER, {"shop": "north"} | TYPES)] == handled
         assert "number: Field required" in channel.get("dead").headers[ERROR_HEADER]

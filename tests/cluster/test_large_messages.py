@@ -12,6 +12,7 @@ from tests.cluster.conftest import Cluster, Opener
 
 MIB = 1 << 20
 SIZES = [5 * MIB, 48 * MIB, 128 * MIB, 1]
+PAUSED = "because this node was paused or cut off"
 
 
 def message(size: int) -> bytes:
@@ -20,6 +21,18 @@ def message(size: int) -> bytes:
 
 def digest(body: bytes) -> str:
     return hashlib.sha1(body).hexdigest()
+
+
+def consume(connection: pika.BlockingConnection, queue: str, got: list[str]) -> None:
+    """Add the digests of messages until all are there, except those of marked repeats."""
+    channel = connection.channel()
+    for method, _, body in channel.consume(queue, inactivity_timeout=120):
+        assert method is not None, "nothing came"
+        if not (method.redelivered and digest(body) in got):
+            got.append(digest(body))
+        channel.basic_ack(method.delivery_tag)
+        if len(got) == len(SIZES):
+            return
 
 
 @pytest.mark.parametrize("durable", [True, False])
@@ -38,13 +51,13 @@ def test_messages_of_any_size_come_through_whichever_nodes_clients_use(
         )
 
     got: list[str] = []
-    consumer = connect(cluster.url(1)).channel()
-    for method, _, body in consumer.consume(name, inactivity_timeout=120):
-        assert method is not None, "nothing came"
-        got.append(digest(body))
-        if len(got) == len(SIZES):
-            break
-    consumer.basic_ack(0, multiple=True)
+    while len(got) < len(SIZES):
+        pauses = cluster[1].log_text().count(PAUSED)
+        try:
+            consume(connect(cluster.url(1)), name, got)
+        except pika.exceptions.StreamLostError:
+            # On a busy machine, copying 128 MiB can take so long that the node counts as frozen.
+            assert cluster[1].log_text().count(PAUSED) > pauses
 
     assert [digest(message(size)) for size in SIZES] == got
     channel.queue_delete(name)

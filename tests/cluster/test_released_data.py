@@ -57,7 +57,8 @@ def test_a_data_folder_of_the_first_release_opens_whole(
     tmp_path: Path, make_node: NodeMaker, connect: Opener
 ) -> None:
     with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(tmp_path, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
+        archive.extractall(tmp_path)
     data = tmp_path / "data"
     then = json.loads((data / DEFINITIONS).read_text())
     node = make_node("consensus.shards=2", data=data)

@@ -5,6 +5,9 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import contextmanager
+
+import pytest
 
 from tests.support import released
 from tests.support.programs import Program
@@ -95,27 +98,156 @@ run.signal("approved", "yes")
 print(json.dumps([one.result(timeout=120) for one in (run, shop.split_bill.run("bill-7"))]))
 """
 WORKER = "import os; os.setsid(); from leveret.cli.main import main; main()"
+DEPLOYED = (
+    SHOP
+    + """
+@app.workflow
+async def checked(flow):
+    await flow.call(note, "reserve")
+    if os.environ["RELEASE"] == "new" and flow.version("check-fraud"):
+        await flow.call(pay, flow.key, "fraud")
+    await flow.call(pay, flow.key, "card")
+
+def until_cancelled():
+    note("mail")
+    while not os.path.exists("is_cancelled"):
+        time.sleep(0.1)
+
+async def fail_later(flow):
+    await flow.wait_for("fail")
+    raise KeyError
+
+@app.workflow
+async def tolerant(flow):
+    @flow.query
+    def is_waiting():
+        return waits
+
+    waits = False
+    try:
+        async with flow.open_nursery() as nursery:
+            nursery.start_soon(flow.call, until_cancelled)
+            nursery.start_soon(fail_later, flow)
+    except* KeyError:
+        pass
+    waits = True
+    await flow.wait_for("approved")
+    return "went on"
+"""
+)
+START_DEPLOYED = """
+import pathlib, shop, time
+
+def until(condition):
+    while not condition():
+        time.sleep(0.1)
+
+steps = pathlib.Path("steps.txt")
+run = shop.tolerant.start("lost-cancel")
+until(lambda: steps.exists())
+run.signal("fail")
+run.cancel()
+run.query("is_waiting", timeout=120)
+pathlib.Path("is_cancelled").touch()
+until(lambda: run.query("is_waiting", timeout=120))
+shop.checked.start("interrupted")
+until(pathlib.Path("keys.txt").exists)
+"""
+FINISH_DEPLOYED = """
+import shop
+run = shop.tolerant.run("lost-cancel")
+run.signal("approved")
+shop.checked.run("interrupted").result(timeout=120)
+shop.checked.start("new").result(timeout=120)
+print(run.result(timeout=120))
+"""
+
+
+@contextmanager
+def worker_of(release, environment, url, folder):
+    """Run a worker until it is killed. Yield a function that runs a program of its release."""
+    environment = {**environment, "URL": url, "RELEASE": release}
+    command = [sys.executable, "-c", WORKER, "worker", "-A", "shop"]
+    with Program(command, environment=environment, cwd=folder) as worker:
+        try:
+            yield lambda program: subprocess.check_output(
+                [sys.executable, "-c", program], env=environment, timeout=240, cwd=folder
+            )
+        finally:
+            # The group includes the child process that executes the steps.
+            os.killpg(worker._process.pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("format_", [pytest.param(4, marks=pytest.mark.soak), 6])
+def test_old_runs_keep_their_keys_and_their_path_through_a_deployment(single, tmp_path, format_):
+    (tmp_path / "shop.py").write_text(DEPLOYED)
+    old = released.environment(tmp_path / "old", released.COMMITS[format_])
+
+    with worker_of("old", old, single.urls[0], tmp_path) as run:
+        run(START_DEPLOYED)
+    with worker_of("new", os.environ, single.urls[0], tmp_path) as run:
+        assert b"went on" == run(FINISH_DEPLOYED).strip()
+
+    calls = [line.split() for line in (tmp_path / "keys.txt").read_text().splitlines()]
+    assert ["card", "card", "fraud", "card"] == [name for name, _ in calls]
+    assert calls[0] == calls[1]
+    assert 3 == len({key for _, key in calls})
+
+
+SIDE_BY_SIDE = """
+import os, time
+from leveret.tasks import App
+
+app = App("shop", broker=os.environ["URL"], backend="rpc://")
+
+def pay(key, name):
+    with open("keys.txt", "a") as file:
+        print(name, key, os.environ["RELEASE"], file=file)
+
+@app.workflow
+async def order(flow):
+    for number in range(4):
+        await flow.call(pay, flow.key, f"{flow.id}-{number}")
+        await flow.sleep(1.1)  # so long that the run leaves its worker
+"""
+UNTIL_BOTH_HAVE_WORKED = """
+import pathlib, shop
+started, releases = 0, {}
+while not any(len(one) == 2 for one in releases.values()):
+    for run in [shop.order.start(started := started + 1) for _ in range(5)]:
+        run.result(timeout=120)
+    for line in pathlib.Path("keys.txt").read_text().splitlines():
+        releases.setdefault(line.partition("-")[0], set()).add(line.split()[-1])
+print(started)
+"""
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("format_", [4, 6])
+def test_old_and_new_workers_take_turns_with_a_run(single, tmp_path, format_):
+    (tmp_path / "shop.py").write_text(SIDE_BY_SIDE)
+    old = released.environment(tmp_path / "old", released.COMMITS[format_])
+
+    with (
+        worker_of("old", old, single.urls[0], tmp_path),
+        worker_of("new", os.environ, single.urls[0], tmp_path) as run,
+    ):
+        started = int(run(UNTIL_BOTH_HAVE_WORKED))
+
+    calls = [line.split() for line in (tmp_path / "keys.txt").read_text().splitlines()]
+    assert [4 * started] * 2 == [len(calls), len({key for _, key, _ in calls})]
 
 
 def test_a_run_of_the_last_release_continues_without_repeating_a_step(single, tmp_path):
     folder = tmp_path / "shop"
     folder.mkdir()
     (folder / "shop.py").write_text(SHOP)
+    old = released.environment(tmp_path / "old", released.COMMITS[4])
 
-    def run_beside_a_worker(program, environment, release):
-        environment = {**environment, "URL": single.urls[0], "RELEASE": release}
-        command = [sys.executable, "-c", WORKER, "worker", "-A", "shop"]
-        with Program(command, environment=environment, cwd=folder) as worker:
-            try:
-                return subprocess.check_output(
-                    [sys.executable, "-c", program], env=environment, timeout=240, cwd=folder
-                )
-            finally:
-                # The group includes the child process that executes the steps.
-                os.killpg(worker._process.pid, signal.SIGKILL)
-
-    run_beside_a_worker(START, released.environment(tmp_path / "old", released.COMMITS[4]), "old")
-    result = json.loads(run_beside_a_worker(FINISH, os.environ, "new"))
+    with worker_of("old", old, single.urls[0], folder) as run:
+        run(START)
+    with worker_of("new", os.environ, single.urls[0], folder) as run:
+        result = json.loads(run(FINISH))
 
     assert [[True, "yes", "ship"], False] == result  # the old release lost the error's class
     steps = sorted((folder / "steps.txt").read_text().split())

@@ -13,7 +13,7 @@ from pika.adapters.blocking_connection import BlockingChannel
 
 from chaos.delivery_check import check_deliveries
 from chaos.pika_load import Consumer, LoadFailed, Publisher, parse_body
-from leveret.broker.queues.leader.tracker import WATERMARK_STEP
+from leveret.broker.queues.leader.order import WATERMARK_STEP
 from tests.cluster.conftest import Cluster, Opener
 
 PublisherMaker = Callable[..., Publisher]

@@ -24,6 +24,10 @@ class Mail:
     def send(self, node: NodeId, channel: str, payload: object) -> bool:
         return self._net.transmit(self.node, node, channel, payload)
 
+    def take_active_nodes(self, now_s: float) -> list[NodeId]:
+        """Return no node, so that only whole heartbeats count."""
+        return []
+
     def is_congested(self, node: NodeId) -> bool:
         return node in self._net.congested
 

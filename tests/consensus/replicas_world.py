@@ -116,7 +116,7 @@ class Node:
                 log.append(frame_configuration(Configuration(dict.fromkeys(members, 0))), 2, 0)
 
     @property
-    def node_set(self) -> Group:
+    def group(self) -> Group:
         return self.replicas.groups[0]
 
     @property
@@ -175,9 +175,7 @@ class World:
 
     async def leader(self, *among: NodeId) -> Node:
         return await until(
-            lambda: next(
-                (self[n] for n in among or self.members if self[n].node_set.is_leader), None
-            )
+            lambda: next((self[n] for n in among or self.members if self[n].group.is_leader), None)
         )
 
 
@@ -219,7 +217,7 @@ class Submitter:
         for _ in range(count):
             command = b"%d-%d" % (node.node, len(self.sent))
             self.sent.append(command)
-            node.node_set.submit(command, lambda _, command=command: self.done.append(command))  # type: ignore[misc]
+            node.group.submit(command, lambda _, command=command: self.done.append(command))  # type: ignore[misc]
 
     def is_done(self) -> bool:
         return len(self.done) == len(self.sent)

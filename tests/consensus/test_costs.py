@@ -91,16 +91,16 @@ async def test_a_barrier_costs_a_round_of_messages_and_no_entry(
         follower = next(it[node] for node in ALL if it[node] is not leader)
         await quiet(it)
         counts = count_messages(it)
-        entries = leader.node_set.status().last_index
+        entries = leader.group.status().last_index
         passed: list[None] = []
 
         for _ in range(10):
-            follower.node_set.barrier(lambda: passed.append(None))
+            follower.group.barrier(lambda: passed.append(None))
         await until(lambda: len(passed) == 10)
 
         # To the leader and back; from it to both followers and back.
         assert counts["raft"] <= 6
-        assert entries == leader.node_set.status().last_index
+        assert entries == leader.group.status().last_index
 
 
 async def test_a_follower_s_barrier_waits_for_what_the_leader_has_committed(
@@ -111,10 +111,10 @@ async def test_a_follower_s_barrier_waits_for_what_the_leader_has_committed(
         follower = next(it[node] for node in ALL if it[node] is not leader)
         await quiet(it)
         lines: list[list[bytes]] = []
-        leader.node_set.submit(b"a", lambda _: None)
+        leader.group.submit(b"a", lambda _: None)
         await until(lambda: leader.book.lines == [b"a"])
 
-        follower.node_set.barrier(lambda: lines.append(list(follower.book.lines)))
+        follower.group.barrier(lambda: lines.append(list(follower.book.lines)))
         await until(lambda: bool(lines))
 
         assert [[b"a"]] == lines
@@ -127,7 +127,7 @@ async def test_barriers_outlive_their_leader(autojump_clock: trio.testing.MockCl
         passed: list[NodeId] = []
         it.net.lose = lambda _, target, __: target == leader.node
         for node in others:
-            node.node_set.barrier(lambda node=node: passed.append(node.node))  # type: ignore[misc]
+            node.group.barrier(lambda node=node: passed.append(node.node))  # type: ignore[misc]
         await trio.sleep(0.05)
         assert [] == passed
 
@@ -146,7 +146,7 @@ async def test_a_barrier_does_not_pass_on_a_node_that_is_cut_off(
         # Silent links: it goes on believing that it leads for a while.
         it.net.lose = lambda source, target, _: leader.node in (source, target)
 
-        leader.node_set.barrier(lambda: passed.append("cut off"))
+        leader.group.barrier(lambda: passed.append("cut off"))
         await trio.sleep(20)
 
         assert [] == passed
@@ -160,11 +160,11 @@ async def test_submitted_waits_for_what_has_been_submitted_alone(
     async with world() as it:
         node = it[ONE]
         passed: list[str] = []
-        node.node_set.call_after_pending_applied(lambda: passed.append("nothing"))
+        node.group.call_after_pending_applied(lambda: passed.append("nothing"))
         assert ["nothing"] == passed
 
-        node.node_set.submit(b"late", lambda _: passed.append("late"), Durability.SYNCED_DEFERRED)
-        node.node_set.call_after_pending_applied(lambda: passed.append("written"))
+        node.group.submit(b"late", lambda _: passed.append("late"), Durability.SYNCED_DEFERRED)
+        node.group.call_after_pending_applied(lambda: passed.append("written"))
         await until(lambda: passed == ["nothing", "late", "written"])
 
 
@@ -174,7 +174,7 @@ async def test_commands_that_arrive_during_the_leader_s_sync_share_one_entry(
     async with world() as it:
         leader = await it.leader()
         await quiet(it)
-        group, journal = leader.node_set, leader.node_set.member._sync_progress
+        group, journal = leader.group, leader.group.member._sync_progress
         first, replies = group.status().last_index, []
         group.submit(b"first", replies.append)
         await trio.testing.wait_all_tasks_blocked()

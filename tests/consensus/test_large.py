@@ -24,7 +24,7 @@ async def test_an_append_that_takes_long_unseats_nobody(
 ) -> None:
     async with world() as it:
         leader = await it.leader()
-        term, work = leader.node_set.term, Submitter()
+        term, work = leader.group.term, Submitter()
         it.net.slow_s[f"{LOG_CHANNEL_PREFIX} 0"] = 20.0
 
         work.submit(leader, 1)
@@ -32,8 +32,8 @@ async def test_an_append_that_takes_long_unseats_nobody(
         await until(work.is_done, within_s=60)
 
         assert trio.current_time() - since >= 20
-        assert leader.node_set.is_leader
-        assert term == leader.node_set.term
+        assert leader.group.is_leader
+        assert term == leader.group.term
 
 
 async def test_a_submission_that_takes_long_holds_up_no_answer(
@@ -42,7 +42,7 @@ async def test_a_submission_that_takes_long_holds_up_no_answer(
     async with world() as it:
         leader = await it.leader()
         follower = next(it[node] for node in ALL if it[node] is not leader)
-        term, large, small = leader.node_set.term, Submitter(), Submitter()
+        term, large, small = leader.group.term, Submitter(), Submitter()
         it.net.slow_s[f"{SUBMIT_CHANNEL_PREFIX} 0"] = 20.0
 
         large.submit(follower, 1)
@@ -52,7 +52,7 @@ async def test_a_submission_that_takes_long_holds_up_no_answer(
         assert trio.current_time() - since < 1
         await until(large.is_done, within_s=60)
 
-        assert term == leader.node_set.term
+        assert term == leader.group.term
 
 
 async def test_an_append_that_was_dropped_is_sent_again(
@@ -83,7 +83,7 @@ async def test_a_congested_node_gets_entries_again_when_it_is_not(
     async with world() as it:
         leader = await it.leader()
         behind = next(it[node] for node in ALL if it[node] is not leader)
-        term, work = leader.node_set.term, Submitter()
+        term, work = leader.group.term, Submitter()
         it.net.congested = {behind.node}
         work.submit(leader, 3)
         await until(work.is_done)
@@ -92,7 +92,7 @@ async def test_a_congested_node_gets_entries_again_when_it_is_not(
         assert not behind.book.lines
         it.net.congested = set()
         await until(lambda: behind.book.lines == work.sent)
-        assert term == leader.node_set.term
+        assert term == leader.group.term
 
 
 async def test_nothing_is_submitted_over_a_congested_link(
@@ -122,7 +122,7 @@ async def test_a_congested_node_is_sent_no_snapshot_until_it_is_not(
         for _ in range(80):
             work.submit(leader)
             await until(work.is_done)
-        await until(lambda: leader.node_set.status().first_index > 40)
+        await until(lambda: leader.group.status().first_index > 40)
         parts: list[object] = []
 
         def note(_: NodeId, target: NodeId, payload: object) -> bool:

@@ -74,7 +74,7 @@ async def test_of_two_busy_groups_on_one_node_the_one_whose_turn_it_is_takes_one
             for number in HERE:
                 it[node].replicas.set_preferred_leader(number, TWO)
         await until(lambda: all(it[TWO].replicas.groups[n].is_leader for n in HERE), 60)
-        it[TWO].replicas.full_nodes = ALL  # it gives nothing away by itself
+        it[TWO].replicas.disk_space.low_nodes.update(set(ALL) - {TWO})  # so it gives nothing away
         await work(it, *HERE, for_s=15)
         for node in ALL:
             for number in HERE:

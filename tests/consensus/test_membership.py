@@ -141,7 +141,7 @@ async def settled(it: World, desired: dict[NodeId, int]) -> None:
     it.desired = desired
     await until(
         lambda: all(
-            it[node].node_set.configuration == Configuration(desired)
+            it[node].group.configuration == Configuration(desired)
             and it[node].book.lines == it[min(desired)].book.lines
             for node in desired
         )
@@ -182,8 +182,8 @@ async def test_a_learner_counts_for_nothing(autojump_clock: trio.testing.MockClo
         it.net.lose = lambda source, _, payload: source == THREE and kind_of(payload) == 2
         await join(it, THREE)
         it.desired = dict.fromkeys(ALL, 0)
-        await until(lambda: THREE in it[ONE].node_set.configuration.learners)
-        await until(lambda: it[THREE].node_set.leader is not None)
+        await until(lambda: THREE in it[ONE].group.configuration.learners)
+        await until(lambda: it[THREE].group.leader is not None)
         leader = await it.leader(ONE, TWO)
         other = next(node for node in (ONE, TWO) if node != leader.node)
         it.net.isolate(other)
@@ -192,7 +192,7 @@ async def test_a_learner_counts_for_nothing(autojump_clock: trio.testing.MockClo
         await trio.sleep(20)
 
         assert not work.done
-        assert not it[THREE].node_set.is_leader
+        assert not it[THREE].group.is_leader
 
 
 async def test_a_learner_that_holds_nothing_does_not_become_a_voter(
@@ -203,9 +203,9 @@ async def test_a_learner_that_holds_nothing_does_not_become_a_voter(
         it.net.lose = lambda _, target, payload: target == THREE and kind_of(payload) == 1
         await join(it, THREE)
         it.desired = dict.fromkeys(ALL, 0)
-        await until(lambda: THREE in it[ONE].node_set.configuration.learners)
+        await until(lambda: THREE in it[ONE].group.configuration.learners)
         await trio.sleep(20)
-        assert THREE not in it[ONE].node_set.configuration.voters
+        assert THREE not in it[ONE].group.configuration.voters
 
         it.net.lose = lambda *_: False
         await settled(it, it.desired)
@@ -224,7 +224,7 @@ async def test_a_learner_that_is_late_under_load_becomes_a_voter(
             work = Submitter()
             while True:
                 work.submit(leader)
-                peers = leader.node_set.status().peers
+                peers = leader.group.status().peers
                 if THREE in peers:
                     lags.append(peers[THREE].lag)
                 await trio.sleep(0.001)
@@ -233,7 +233,7 @@ async def test_a_learner_that_is_late_under_load_becomes_a_voter(
             nursery.start_soon(load)
             await join(it, THREE)
             it.desired = dict.fromkeys(ALL, 0)
-            await until(lambda: THREE in leader.node_set.configuration.voters)
+            await until(lambda: THREE in leader.group.configuration.voters)
             assert min(lags[-100:]) > 64
             nursery.cancel_scope.cancel()
 
@@ -253,7 +253,7 @@ async def test_an_empty_disk_does_not_vote_until_it_is_a_member_again(
         await it.wipe(acked)
         it.net.connect(acked, lagging)
         await trio.sleep(20)
-        assert not it[lagging].node_set.is_leader
+        assert not it[lagging].group.is_leader
 
         await it.boot(leader.node)
         it.net.connect(*ALL)
@@ -293,25 +293,25 @@ async def test_a_wiped_member_is_no_voter_by_what_a_snapshot_says_of_its_lost_di
         for _ in range(40):
             work.submit(leader)
             await until(work.is_done)
-        await until(lambda: leader.node_set.status().first_index > 20)
+        await until(lambda: leader.group.status().first_index > 20)
         await it.kill(victim)
         await it.wipe(victim)
         # It gets a snapshot of the time before, and for a while nothing behind it.
         it.net.lose = lambda _, target, payload: (
             target == victim
             and kind_of(payload) == 1
-            and bool(it[victim].node_set.configuration.voters)
+            and bool(it[victim].group.configuration.voters)
         )
         it.net.connect(*ALL)
         it.desired = {node: it.incarnation(node) for node in ALL}
-        await until(lambda: victim in it[victim].node_set.configuration.voters)
+        await until(lambda: victim in it[victim].group.configuration.voters)
 
         assert not it[victim].replicas.are_voters([victim])
-        assert victim not in leader.node_set.configuration.voters
+        assert victim not in leader.group.configuration.voters
 
         it.net.lose = lambda *_: False
         await until(lambda: it[victim].replicas.are_voters([victim]))
-        assert 1 == leader.node_set.configuration.voters[victim]
+        assert 1 == leader.group.configuration.voters[victim]
 
 
 async def test_a_leader_that_is_to_leave_hands_over_first(
@@ -319,7 +319,7 @@ async def test_a_leader_that_is_to_leave_hands_over_first(
 ) -> None:
     async with world() as it:
         leader = await it.leader()
-        term = leader.node_set.term
+        term = leader.group.term
         rest = [node for node in ALL if node != leader.node]
         work = Submitter()
         work.submit(leader, 10)
@@ -328,9 +328,9 @@ async def test_a_leader_that_is_to_leave_hands_over_first(
         work.submit(successor, 10)
         await until(work.is_done)
 
-        assert term + 1 == successor.node_set.term
+        assert term + 1 == successor.group.term
         assert 20 == len(successor.book.lines)
-        assert leader.node not in successor.node_set.configuration.nodes
+        assert leader.node not in successor.group.configuration.nodes
 
 
 async def test_a_node_that_is_let_go_keeps_the_log_and_gets_its_vote_back_after_a_while(
@@ -342,12 +342,12 @@ async def test_a_node_that_is_let_go_keeps_the_log_and_gets_its_vote_back_after_
         for node in ALL:
             it[node].replicas.drain_node(leaving.node, 5)
         without = Configuration(dict.fromkeys(rest, 0), {leaving.node: 0})
-        await until(lambda: all(it[node].node_set.configuration == without for node in ALL))
+        await until(lambda: all(it[node].group.configuration == without for node in ALL))
 
         work = Submitter()
         work.submit(leaving, 10)
         await until(lambda: work.is_done() and len(leaving.book.lines) == 10)
-        assert not leaving.node_set.is_leader
+        assert not leaving.group.is_leader
 
         await settled(it, it.desired)
 
@@ -358,7 +358,7 @@ async def test_who_is_let_go_may_die_and_the_other_of_two_goes_on(
     async with world((ONE, TWO)) as it:
         for node in (ONE, TWO):
             it[node].replicas.drain_node(TWO, 5)
-        await until(lambda: it[ONE].node_set.configuration.voters == {ONE: 0})
+        await until(lambda: it[ONE].group.configuration.voters == {ONE: 0})
         await it.kill(TWO)
 
         work = Submitter()
@@ -375,7 +375,7 @@ async def test_nobody_is_removed_who_is_needed_for_a_majority(
         it.net.isolate(away)
         it.desired = dict.fromkeys((leader.node, away), 0)
         await trio.sleep(20)
-        assert unwanted in leader.node_set.configuration.voters
+        assert unwanted in leader.group.configuration.voters
 
         it.net.connect(*ALL)
         await settled(it, it.desired)
@@ -395,7 +395,7 @@ async def test_a_member_that_was_away_for_long_gets_a_snapshot_and_all_that_live
         for _ in range(80):
             work.submit(leader)
             await until(work.is_done)
-        await until(lambda: leader.node_set.status().first_index > 40)
+        await until(lambda: leader.group.status().first_index > 40)
 
         it.net.connect(*ALL)
         own.submit(away, 3)
@@ -403,9 +403,9 @@ async def test_a_member_that_was_away_for_long_gets_a_snapshot_and_all_that_live
         await until(lambda: away.book.lines == leader.book.lines)
 
         assert 86 == len(away.book.lines)
-        assert away.node_set.status().first_index > 40
+        assert away.group.status().first_index > 40
         for (index, offset), line in zip(away.book.places, away.book.lines, strict=True):
-            entry = away.node_set.read_entry(index)
+            entry = away.group.read_entry(index)
             assert line == bytes(entry[offset : offset + len(line)])
 
 
@@ -426,17 +426,17 @@ async def test_a_snapshot_that_takes_long_is_not_outdated_when_it_is_there(
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(load)
-            await until(lambda: leader.node_set.status().first_index > 100)
+            await until(lambda: leader.group.status().first_index > 100)
             it.net.late_s[away] = 0.3
             it.net.connect(*ALL)
-            await until(lambda: leader.node_set.status().peers[away].match_index > 100)
+            await until(lambda: leader.group.status().peers[away].match_index > 100)
             nursery.cancel_scope.cancel()
         await until(lambda: it[away].book.lines == leader.book.lines)
-        first_index = leader.node_set.status().first_index
+        first_index = leader.group.status().first_index
         # Nobody asks any more: the log is trimmed as ever.
         await trio.sleep(SNAPSHOT_PIN_S + 1)
         work.submit(leader, 40)
-        await until(lambda: leader.node_set.status().first_index > first_index)
+        await until(lambda: leader.group.status().first_index > first_index)
 
 
 @pytest.mark.parametrize("power", [False, True], ids=["killed", "power lost"])
@@ -450,14 +450,14 @@ async def test_a_crash_at_any_moment_of_an_install_leaves_a_member_that_goes_on(
         interrupted = 0
         for round_ in range(12):
             it.net.isolate(away)
-            known = it[away].node_set.status().last_index
+            known = it[away].group.status().last_index
             await trio.sleep(SNAPSHOT_PIN_S + 1)  # what was lent for the last install keeps the log
-            while leader.node_set.status().first_index <= known:
+            while leader.group.status().first_index <= known:
                 work.submit(leader)
                 await until(work.is_done)
             it.net.connect(*ALL)
             await trio.sleep(0.002 * (1 + round_))
-            interrupted += it[away].node_set.status().is_installing
+            interrupted += it[away].group.status().is_installing
             await it.kill(away, power=power)
             await it.boot(away)
             it.net.connect(*ALL)
@@ -466,7 +466,7 @@ async def test_a_crash_at_any_moment_of_an_install_leaves_a_member_that_goes_on(
         assert interrupted > 3
         assert work.sent == it[away].book.lines
         for index in it[away].book.live_entries():
-            assert it[away].node_set.read_entry(index)
+            assert it[away].group.read_entry(index)
 
 
 async def test_a_command_that_only_a_snapshot_tells_of_is_answered_unknown(
@@ -478,14 +478,14 @@ async def test_a_command_that_only_a_snapshot_tells_of_is_answered_unknown(
         # It hears nothing of what is appended, but is heard.
         it.net.lose = lambda _, target, payload: target == away.node and kind_of(payload) == 1
         replies: list[object] = []
-        away.node_set.submit(b"once", replies.append)
+        away.group.submit(b"once", replies.append)
         await until(lambda: b"once" in leader.book.lines)
         it.net.isolate(away.node)
         work = Submitter()
         for _ in range(80):
             work.submit(leader)
             await until(work.is_done)
-        await until(lambda: leader.node_set.status().first_index > 40)
+        await until(lambda: leader.group.status().first_index > 40)
         it.net.lose = lambda *_: False
         it.net.connect(*ALL)
         await until(lambda: bool(replies))

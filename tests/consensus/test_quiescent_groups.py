@@ -64,7 +64,7 @@ async def test_what_is_not_urgent_goes_from_a_group_that_rests(
     async with world() as it:
         await rest(it)
 
-        it[TWO].node_set.submit(b"late", lambda _: None, Durability.SYNCED_DEFERRED)
+        it[TWO].group.submit(b"late", lambda _: None, Durability.SYNCED_DEFERRED)
 
         await until(lambda: all(it[node].book.lines == [b"late"] for node in ALL), within_s=1)
 
@@ -165,7 +165,7 @@ async def follower_in_another_term_unseats() -> bool:
     """Whether a leader that rests hears of a follower's newer term before that one asks around."""
     async with world() as it:
         await rest(it)
-        leader, follower = it[ONE].node_set, it[TWO].node_set
+        leader, follower = it[ONE].group, it[TWO].group
         term, last = leader.term, follower.status().last_index
         # The third one seems to stand, as if it had been told to.
         request = VoteRequest(term + 1, last + 1, term, is_transfer=True)
@@ -189,7 +189,7 @@ async def test_a_read_from_a_group_that_rests_asks_a_majority(
         silence(it, ONE)
 
         # Its node still vouches, and so does it itself; but a word is no majority.
-        it[ONE].node_set.barrier(lambda: read.append(None))
+        it[ONE].group.barrier(lambda: read.append(None))
         await trio.sleep(5)
 
         assert [] == read

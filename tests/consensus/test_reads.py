@@ -88,6 +88,6 @@ async def test_a_barrier_passes_where_its_answer_takes_longer_than_one_waits_to_
         await trio.sleep(10)
         passed: list[None] = []
 
-        follower.node_set.barrier(lambda: passed.append(None))
+        follower.group.barrier(lambda: passed.append(None))
 
         await until(lambda: bool(passed))

@@ -182,7 +182,7 @@ async def test_submissions_go_on_while_a_node_hands_over(
         await until(lambda: len(it[ONE].book.lines) == 3 * 60 * 3)
         await until(lambda: all(work.is_done() for work in works.values()))
 
-        assert leader.node_set.leader != leader.node
+        assert leader.group.leader != leader.node
         for node, work in works.items():
             own = [line for line in it[ONE].book.lines if line.startswith(b"%d-" % node)]
             assert work.sent == own == work.done
@@ -202,7 +202,7 @@ async def test_a_member_that_is_behind_is_not_handed_to_while_another_keeps_up(
 
         await leader.replicas.transfer_all_leadership(2)
 
-        assert abreast == leader.node_set.leader
+        assert abreast == leader.group.leader
 
 
 @pytest.mark.parametrize("members", [(ONE,), ALL])
@@ -263,10 +263,10 @@ async def test_snapshots_trim_the_log_and_survive_a_power_cut_of_all(
         for _ in range(40):
             work.submit(leader)
             await until(work.is_done)
-        await until(lambda: leader.node_set.status().snapshot_index > 30)
+        await until(lambda: leader.group.status().snapshot_index > 30)
 
         it.net.connect(*ALL)
-        await until(lambda: all(it[node].node_set.status().first_index > 30 for node in ALL))
+        await until(lambda: all(it[node].group.status().first_index > 30 for node in ALL))
 
         for node in ALL:
             await it.kill(node, power=True)
@@ -286,7 +286,7 @@ async def trimmed_beyond_the_snapshot() -> int:
     """Return by how many entries `trim` goes too far, when two follow the newest snapshot."""
     config = ReplicasConfig(group=GroupConfig(snapshot_entries=10), snapshot_check_s=0.1)
     async with world((ONE,), config=config) as it:
-        group, work = it[ONE].node_set, Submitter()
+        group, work = it[ONE].group, Submitter()
         while group.status().snapshot_index < 10 or (
             group.status().applied_index < group.status().snapshot_index + 2
         ):
@@ -318,13 +318,13 @@ async def test_a_copy_that_is_new_gives_no_warning(
         for _ in range(40):
             work.submit(leader)
             await until(work.is_done)
-        await until(lambda: leader.node_set.status().first_index > 20)
+        await until(lambda: leader.group.status().first_index > 20)
         await it.kill(new)
         await it.wipe(new)
 
         it.net.connect(*ALL)
         it.desired = {node: it.incarnation(node) for node in ALL}
-        await until(lambda: it[new].node_set.status().first_index > 20)
+        await until(lambda: it[new].group.status().first_index > 20)
 
     said = {record.levelname for record in caplog.records if "snapshot" in record.message}
     assert {"INFO"} == said
@@ -339,7 +339,7 @@ async def test_a_command_is_found_where_the_machine_was_told(
         await until(work.is_done)
 
         for line, (index, offset) in zip(it[ONE].book.lines, it[ONE].book.places, strict=True):
-            entry = it[ONE].node_set.read_entry(index)
+            entry = it[ONE].group.read_entry(index)
             assert line == bytes(entry[offset : offset + len(line)])
             assert decode_entry(bytes(entry)).batches
 
@@ -368,10 +368,10 @@ async def test_a_barrier_passes_only_with_a_majority(
     async with world() as it:
         leader = await it.leader()
         passed: list[str] = []
-        leader.node_set.barrier(lambda: passed.append("first"))
+        leader.group.barrier(lambda: passed.append("first"))
         await until(lambda: bool(passed))
         it.net.isolate(leader.node)
-        leader.node_set.barrier(lambda: passed.append("second"))
+        leader.group.barrier(lambda: passed.append("second"))
         await trio.sleep(10)
         assert ["first"] == passed
 
@@ -387,13 +387,13 @@ async def test_listeners_hear_of_roles_and_of_applied_batches(
         heard: list[tuple[NodeId | None, bool]] = []
         applied: list[int] = []
         for node in ALL:
-            group = it[node].node_set
+            group = it[node].group
             group.on_role_change(lambda g=group: heard.append((g.leader, g.is_leader)))  # type: ignore[misc]
         leader = await it.leader()
-        assert leader.node_set.transfer_leadership(TWO if leader.node == ONE else ONE)
-        await until(lambda: not leader.node_set.is_leader)
+        assert leader.group.transfer_leadership(TWO if leader.node == ONE else ONE)
+        await until(lambda: not leader.group.is_leader)
         leader = await it.leader()
-        leader.node_set.on_applied(lambda: applied.append(len(leader.book.lines)))
+        leader.group.on_applied(lambda: applied.append(len(leader.book.lines)))
         work = Submitter()
         work.submit(leader, 50)
         await until(work.is_done)
@@ -410,9 +410,9 @@ async def test_what_waits_for_company_is_in_the_log_before_another_one_leads(
         leader = await it.leader()
         work = Submitter()
         work.submit(leader, 50)
-        leader.node_set.submit(b"nobody waits for it", lambda _: None, Durability.SYNCED_DEFERRED)
-        assert leader.node_set.transfer_leadership(TWO if leader.node == ONE else ONE)
-        await until(lambda: not leader.node_set.is_leader)
+        leader.group.submit(b"nobody waits for it", lambda _: None, Durability.SYNCED_DEFERRED)
+        assert leader.group.transfer_leadership(TWO if leader.node == ONE else ONE)
+        await until(lambda: not leader.group.is_leader)
         successor = await it.leader()
 
         assert b"nobody waits for it" in successor.book.lines
@@ -423,17 +423,17 @@ async def test_room_waits_until_enough_is_applied(autojump_clock: trio.testing.M
     async with world(config=config) as it:
         leader = await it.leader()
         it.net.isolate(leader.node)
-        await leader.node_set.wait_for_room()
+        await leader.group.wait_for_room()
         work = Submitter()
         work.submit(leader, 200)
         with pytest.raises(trio.TooSlowError):
             with trio.fail_after(5):
-                await leader.node_set.wait_for_room()
+                await leader.group.wait_for_room()
 
         it.net.connect(*ALL)
         with trio.fail_after(10):
-            await leader.node_set.wait_for_room()
-        assert leader.node_set.pending_bytes <= 500
+            await leader.group.wait_for_room()
+        assert leader.group.pending_bytes <= 500
 
 
 @pytest.mark.parametrize("snapshot_entries", [5, 1000])
@@ -448,10 +448,10 @@ async def test_a_command_at_which_the_machine_raises_is_put_aside_by_all(
         for number in range(30):
             work.submit(it[TWO], 3)
             if number in (4, 20):
-                it[TWO].node_set.submit(b"bang", replies.append)
+                it[TWO].group.submit(b"bang", replies.append)
             if number == 25:
-                it[TWO].node_set.on_role_change(lambda: roles.append(number))  # noqa: B023
-                it[TWO].node_set.submit(b"bang", replies.append)
+                it[TWO].group.on_role_change(lambda: roles.append(number))  # noqa: B023
+                it[TWO].group.submit(b"bang", replies.append)
             await trio.sleep(0.3)
         await until(lambda: all(len(it[node].book.lines) == 90 for node in ALL))
 
@@ -481,7 +481,7 @@ async def test_a_machine_without_memory_ends_the_node(
     with pytest.raises(BaseExceptionGroup) as raised:
         async with world((ONE,)) as it:
             monkeypatch.setattr(it[ONE].book, "apply", fail)
-            it[ONE].node_set.submit(b"1", lambda _: None)
+            it[ONE].group.submit(b"1", lambda _: None)
             await trio.sleep(10)
 
     assert find(raised.value, MachineFailed)
@@ -494,7 +494,7 @@ async def test_a_program_that_is_too_old_for_its_log_ends_and_says_so(
     monkeypatch.setattr("tests.consensus.replicas_world.FormatVersions", lambda **_: old)
     with pytest.raises(BaseExceptionGroup) as raised:
         async with world((ONE,)) as it:
-            it[ONE].node_set.submit(b"1", lambda _: None)
+            it[ONE].group.submit(b"1", lambda _: None)
             await trio.sleep(10)
 
     assert raised.group_contains(

@@ -15,7 +15,7 @@ CONFIG = GroupConfig(snapshot_entries=20_000, snapshot_bytes=1 << 30)
 
 def retention(state_bytes: int = 0) -> LogRetention:
     found = LogRetention(CONFIG)
-    found.on_snapshot_taken(state_bytes, 0)
+    found.snapshot_size_bytes = state_bytes
     return found
 
 
@@ -36,7 +36,6 @@ def test_a_large_state_waits_until_a_start_is_spared_as_much() -> None:
 def test_the_log_stays_as_long_as_configured_however_often_a_snapshot_is_taken() -> None:
     kept = retention()
     for index in range(2_000, 100_001, 2_000):
-        kept.on_snapshot_taken(0, 0)
         assert kept.on_snapshot_saved(index)
         assert kept.snapshot_index - kept.first_retained_index <= CONFIG.snapshot_entries + 2_000
 
@@ -47,7 +46,7 @@ def test_the_log_stays_as_long_as_configured_however_often_a_snapshot_is_taken()
 def test_large_commands_shorten_what_stays() -> None:
     kept = retention()
     for index in range(1, 11):
-        kept.on_snapshot_taken(0, CONFIG.snapshot_bytes // 2)
+        kept.applied_bytes += CONFIG.snapshot_bytes // 2
         kept.on_snapshot_saved(index)
 
     assert 8 == kept.first_retained_index

@@ -30,23 +30,31 @@ class Unguarded(SafetyGuard):
         return None
 
 
-SEEDS = 250
+QUICK_SEEDS = 60
+SEEDS = 1000
 CHUNK = 10
 FAULTS_S = 5.0
 
 
-@pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
+@pytest.mark.parametrize(
+    "first",
+    [
+        pytest.param(first, marks=pytest.mark.soak if first >= QUICK_SEEDS else ())
+        for first in range(0, SEEDS, CHUNK)
+    ],
+)
 def test_no_promise_is_broken_under_faults(first: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL + 1)
     total = Counter[str]()
     for seed in range(first, first + CHUNK):
         counts = run_seed(seed, fault_window_s=FAULTS_S, has_placement=bool(seed % 2))
-        assert counts["answered"] > 100, seed
+        assert counts["answered"] > 20, seed  # Crashes can keep a majority down for a whole seed.
         assert counts["terms"] >= 2, seed
         assert counts["reads"] > 20, seed
         total += counts
 
     # The faults are not so hard that nothing is left to see.
+    assert total["answered"] > 150 * CHUNK
     assert total["wipes"] + total["added"] + total["removed"]
     assert total["installs"]
     assert total["moves"]
@@ -56,14 +64,14 @@ def test_a_seed_gives_the_same_run_twice() -> None:
     assert run_seed(7, fault_window_s=3.0) == run_seed(7, fault_window_s=3.0)
 
 
-@pytest.mark.parametrize(("mutant", "known"), [(Unguarded, 0), (ConfirmsAlone, 22)])
+@pytest.mark.parametrize("mutant", [Unguarded, ConfirmsAlone])
 def test_the_simulator_finds_a_missing_guard(
-    mutant: Part, known: int, caplog: pytest.LogCaptureFixture
+    mutant: Part, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Every twentieth seed or so finds it; which ones, changes with any change of the product."""
     caplog.set_level(logging.CRITICAL + 1)
     found = 0
-    for seed in (known, *range(120)):
+    for seed in range(200):
         try:
             run_seed(seed, guard=guard_with(mutant), fault_window_s=5.0)
         except SimulationFailed:

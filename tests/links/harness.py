@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from copy import deepcopy
 from typing import Any
 
 import trio
 
 from leveret.client import connect
 from leveret.management.operations.links import LinkInfo
+from leveret.node.members.force_new_cluster import request_force_new_cluster
 from tests.processors.harness import END_WITHIN_S, Lab
 from tests.support.http_api import managed
 
@@ -69,17 +71,30 @@ class Site(Lab):
             for body in bodies:
                 await channel.publish(body, key, **options)
 
+    def copy_disk(self) -> dict[str, bytearray]:
+        """Return an image of the only node's data folder, as it is at this moment."""
+        return deepcopy(self.brokers._nodes[1].disk._files)
+
+    async def start_from(self, image: dict[str, bytearray], how: str = "copy") -> None:
+        """Replace the node by one that starts from an image: a copy, restore or survive."""
+        await self.brokers.kill(1)
+        disk = self.brokers._nodes[1].disk
+        disk._files = deepcopy(image)
+        if how != "copy":
+            await request_force_new_cluster(disk, is_restored=how == "restore")
+        await self.brokers.start(1)
+
     async def bodies(self, queue: str, count: int) -> list[bytes]:
         return [one.body for one in await self.take(queue, count)]
 
 
 @asynccontextmanager
 async def site(
-    seed: int = 0, nodes: int = 1, *, queues: tuple[str, ...] = ()
+    seed: int = 0, nodes: int = 1, *, queues: tuple[str, ...] = (), **settings: object
 ) -> AsyncIterator[Site]:
     """Start a cluster with these queues. The clusters of one test need different seeds."""
     async with (
-        managed(nodes, seed=seed, **{"consensus.shards": 1}) as here,
+        managed(nodes, seed=seed, **{"consensus.shards": 1, **settings}) as here,
         connect(here.cluster.url) as client,
     ):
         found = Site(here, client)

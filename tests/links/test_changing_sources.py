@@ -1,15 +1,12 @@
-"""A link loses and adds no messages if its source reuses positions or is redefined."""
+"""A link loses and adds no messages if its source is declared again or redefined."""
 
 from __future__ import annotations
-
-from copy import deepcopy
 
 import pytest
 import trio
 
 from leveret.links.link import REBIND_INTERVAL_S
 from leveret.links.shovel import SAVE_INTERVAL_S
-from leveret.node.members.force_new_cluster import request_force_new_cluster
 
 from .harness import Site, numbered, site
 
@@ -17,52 +14,10 @@ pytestmark = pytest.mark.usefixtures("autojump_clock")
 FROM_START = {"x-stream-offset": "first"}
 
 
-async def back_up(cluster: Site) -> dict[str, bytearray]:
-    await cluster.brokers.stop(1)
-    files = deepcopy(cluster.brokers._nodes[1].disk._files)
-    await cluster.brokers.start(1)
-    return files
-
-
-async def restore(cluster: Site, files: dict[str, bytearray], *, is_restored: bool = True) -> None:
-    await cluster.brokers.kill(1)
-    disk = cluster.brokers._nodes[1].disk
-    disk._files = files
-    await request_force_new_cluster(disk, is_restored=is_restored)
-    await cluster.brokers.start(1)
-
-
 async def replace_queue(cluster: Site, name: str, **arguments: object) -> None:
     async with cluster.client.channel() as channel:
         await channel.delete_queue(name)
     await cluster.declare(name, **arguments)
-
-
-@pytest.mark.parametrize("is_restored", [True, False], ids=["restore", "survive"])
-async def test_new_messages_of_a_cluster_that_lost_data_are_no_repeats(is_restored: bool) -> None:
-    async with site(1, queues=("out",)) as here, site(2, queues=("in",)) as there:
-        await here.shovel(src_uri=there.uri, src_queue="in", dest_queue="out")
-        await here.wait_for_link()
-        files = await back_up(there)
-        await there.publish("in", *numbered(3))
-        assert await here.bodies("out", 3) == numbered(3)
-        await restore(there, files, is_restored=is_restored)
-        await there.publish("in", b"new")
-        assert await here.bodies("out", 1) == [b"new"]
-
-
-async def test_a_stream_that_is_restored_with_its_shovel_has_no_repeats() -> None:
-    async with site(1) as here, site(2, queues=("out",)) as there:
-        await here.shovel(
-            src_queue="log", src_consumer_args=FROM_START, dest_uri=there.uri, dest_queue="out"
-        )
-        await here.wait_for_link()
-        files = await back_up(here)
-        await here.publish("log", b"old")
-        assert await there.bodies("out", 1) == [b"old"]
-        await restore(here, files)
-        await here.publish("log", b"new")
-        assert await there.bodies("out", 1) == [b"new"]
 
 
 @pytest.mark.parametrize("count", [1, 3, 5], ids=["shorter", "as long", "longer"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+from contextlib import AsyncExitStack
 
 import pytest
 import trio
@@ -118,14 +119,76 @@ async def test_a_queue_that_stays_full_does_not_hold_up_messages_for_another() -
         assert await here.bodies("free", 1) == [b"3"]
 
 
-async def test_a_delayed_message_waits_only_once() -> None:
-    async with site(queues=("in", "out")) as here:
-        await here.shovel(src_queue="in", dest_queue="out")
+@pytest.mark.parametrize(
+    "queue", [{}, {"x_durability": "written"}, {"x_queue_type": "stream"}], ids=str
+)
+async def test_a_delayed_message_waits_exactly_once(queue) -> None:
+    async with site(queues=("out",)) as here:
+        await here.declare("in", **queue)
+        offset = {"x-stream-offset": "first"} if "x_queue_type" in queue else {}
+        await here.shovel(src_queue="in", src_consumer_args=offset, dest_queue="out")
         await here.publish("in", b"later", headers={"x-delay": 20_000})
-        await here.wait_for_link(lambda link: link.forwarded)
+        await trio.sleep(15)
+        assert (await here.counts("out")).messages_ready == 0
+        await trio.sleep(10)
         assert (await here.counts("out")).messages_ready == 1
-        (message,) = await here.take("out", 1)
-    assert message.headers == {"x-delay": -20_000}
+
+
+async def test_shovels_share_as_few_connections_as_their_channels_allow() -> None:
+    names = tuple(f"q{number}" for number in range(6))
+    async with site(1) as here, site(2, queues=names) as there:
+        limited = {"name": "/", "limits": {"max-connections": 2}}
+        await here.do("import_definitions", definitions={"vhosts": [limited]})
+        for name in names:
+            ends = {"src_uri": f"{there.uri}?channel_max=7", "src_queue": name, "dest_queue": name}
+            await here.shovel(name, src_share_connection=True, **ends)
+        for _ in range(2):
+            await there.brokers.restart(1)
+            for name in names:
+                await there.publish(name, b"one")
+            await trio.sleep(40)
+            assert [await here.bodies(name, 1) for name in names] == [[b"one"]] * 6
+            assert len((await there.do("list_clients")).rows) == 1 + 2
+        for name in names:
+            await here.do("delete_shovel", vhost="/", name=name)
+        await trio.sleep(5)
+        assert len((await there.do("list_clients")).rows) == 1
+
+
+async def test_a_shovel_on_demand_takes_only_what_consumers_wait_for() -> None:
+    async with site(1, queues=("q",)) as here, site(2, queues=("q",)) as there:
+        ends = {"src_uri": there.uri, "src_queue": "q", "dest_queue": "q"}
+        await here.shovel(dest_demand_queue="q", src_prefetch_count=2, **ends)
+        await there.publish("q", *numbered(100))
+
+        async def left() -> int:
+            await trio.sleep(5)
+            return (await there.counts("q")).messages_ready
+
+        assert await left() == 100
+        async with there.client.channel() as far, AsyncExitStack() as rival:
+            await anext(await rival.enter_async_context(far.consume("q", prefetch=1)))
+            async with here.client.channel() as near, near.consume("q", prefetch=1) as busy:
+                await anext(busy)
+                assert await left() > 90
+                await rival.aclose()
+                assert await left() == 0
+        await trio.sleep(5)
+        before = await left()
+        await there.publish("q", b"later")
+        assert await left() == before + 1
+
+
+async def test_a_message_that_keeps_its_routing_keeps_counting_its_deaths() -> None:
+    death = {"queue": "work", "reason": "rejected", "count": 4}
+    async with site(queues=("in", "failed")) as here, here.client.channel() as channel:
+        await here.declare("work", x_dead_letter_exchange="", x_dead_letter_routing_key="failed")
+        await here.publish("in", b"job", headers={"x-death": [death]})
+        await here.shovel(src_queue="in", dest_queue="work", dest_keep_routing=True)
+        async with channel.consume("work") as messages:
+            await (await anext(messages)).reject(requeue=False)
+        (message,) = await here.take("failed", 1)
+    assert [one["count"] for one in message.headers["x-death"]] == [5]
 
 
 async def test_a_message_that_closes_the_channel_is_set_aside_until_it_is_accepted() -> None:

@@ -28,7 +28,7 @@ async def test_a_long_list_is_written_in_parts_and_says_the_same(
         for number in range(5):
             await here.api.call("PUT", f"/api/queues/%2F/q{number}", {})
         whole = await here.api.get("/api/queues", columns="name")
-        monkeypatch.setattr(paging, "ROWS_PER_STEP", 2)
+        monkeypatch.setattr(paging, "PAGE_SIZE_MAX", 2)
         monkeypatch.setattr(paging, "encode_json", encode)
         parts = await here.api.get("/api/queues", columns="name")
         none = await here.api.get("/api/connections")

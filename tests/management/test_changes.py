@@ -141,8 +141,8 @@ async def test_what_has_gone_does_not_keep_the_rest_from_its_end(
 
     async def with_one_that_goes(*arguments):
         first, *others = await real(*arguments)
-        gone = msgspec.structs.replace(first.connection, pid="node-1.999")
-        return [msgspec.structs.replace(first, connection=gone), first, *others]
+        gone = msgspec.structs.replace(first, pid="node-1.999")
+        return [gone, first, *others]
 
     monkeypatch.setattr(clients, "_list_clients", with_one_that_goes)
     async with managed() as here:

@@ -25,11 +25,17 @@ class OfConnection(Arguments, frozen=True):
 def make_old(controls: OperationTable) -> None:
     """Have a node know what the first release knew, and no more."""
     table = controls._table
-    for name in ("node describe", "node count_messages"):
+    for name in (
+        "node describe",
+        "node count_messages",
+        "node index_clients",
+        "node count_client_rows",
+    ):
         del table[name]
     for name, kind in (
         ("node count_queues", OfVirtualHost),
         ("node list_clients", OfNothing),
+        ("node count_exchanges", OfVirtualHost),
         ("node close_connection", OfConnection),
     ):
         table[name] = table[name]._replace(arguments_type=kind)
@@ -49,6 +55,10 @@ async def test_nodes_of_the_first_release_are_up_and_tell_of_their_queues(autoju
                 every = await api.get("/api/queues")
                 one = await api.get("/api/queues/%2F/far")
                 [vhost] = await api.get("/api/vhosts")
+                pages = [
+                    await api.get(f"/api/{path}", page="1") for path in ("connections", "channels")
+                ]
+                exchange = await api.get("/api/exchanges/%2F/amq.default")
                 [listed] = await api.get("/api/connections")
                 name = listed["name"].replace(" ", "%20").replace(">", "%3E")
                 closed = await api.call("DELETE", f"/api/connections/{name}")
@@ -58,4 +68,6 @@ async def test_nodes_of_the_first_release_are_up_and_tell_of_their_queues(autoju
     assert [("node-1", True), ("node-2", True)] == [(n["name"], n["running"]) for n in nodes]
     assert [1, 1, 1] == [every[0]["messages"], one["messages"], vhost["messages"]]
     assert 1 == len(consumed["consumer_details"])
+    assert [(1, 1), (1, 1)] == [(page["total_count"], len(page["items"])) for page in pages]
+    assert 1 == exchange["message_stats"]["publish_in"]
     assert (204, []) == (closed.status, left)

@@ -8,8 +8,9 @@ import trio
 
 from leveret.client import Channel, Properties, connect
 from leveret.management.http import result_scans, task_watches
-from leveret.tasks.endpoint.result_cache import TaskMeta, describe_run, state_message
-from leveret.tasks.endpoint.result_queue import RESULT_STREAM
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import TaskMeta
+from leveret.tasks.endpoint.result_cache import describe_run, state_message
 from tests.support.http_api import managed
 
 PLACE = "/api/tasks/%2F"

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 
 import pytest
 import trio
 
-from leveret.testing import broker
+from leveret.testing import broker, settings
 from tests.support.http_api import Api, managed
 
 SESSION = "leveret_session"
@@ -206,3 +207,14 @@ async def test_a_broker_for_tests_serves_http_if_it_is_asked_to() -> None:
 async def test_a_broker_for_tests_serves_no_http_by_itself() -> None:
     async with broker() as here:
         assert [] == here.management_urls
+
+
+async def test_a_session_ends_after_the_configured_time(autojump_clock, monkeypatch) -> None:
+    section = partial(settings.ManagementSection, session_lifetime_s=120)
+    monkeypatch.setattr(settings, "ManagementSection", section)
+    async with managed() as here:
+        api = here.api.as_user("")
+        api.headers, _ = await session_of(api)
+        for expected in (200, 401):
+            await trio.sleep(65)
+            assert expected == (await api.call("GET", "/api/whoami")).status

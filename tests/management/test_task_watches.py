@@ -10,9 +10,8 @@ import trio
 
 from leveret.client import Channel, Properties, connect
 from leveret.management.operations.table import OperationError
-from leveret.tasks.control import REPLY_EXCHANGE, REQUEST_EXCHANGE
-from leveret.tasks.endpoint.result_queue import RESULT_STREAM
-from leveret.tasks.events import EXCHANGE
+from leveret.task_protocol.events import EXCHANGE
+from leveret.task_protocol.names import REPLY_EXCHANGE, REQUEST_EXCHANGE, RESULT_STREAM
 from tests.support.http_api import Api, managed
 
 PLACE = "/api/tasks/%2F"

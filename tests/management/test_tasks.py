@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from leveret.client import Properties, connect
+from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks import App, chord
-from leveret.tasks.endpoint.result_queue import RESULT_STREAM
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.testing.tasks import worker
 from tests.support.http_api import Api, managed

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TypeVar, cast
 
 import pytest
 import trio
 import trio.testing
 
+from leveret.consensus import DiskSpace
 from leveret.node.alarms import MEMORY_TRIM_INTERVAL_S, POLL_INTERVAL_S, Alarms
 from leveret.node.configuration.units import Watermark
 from leveret.node.machine.memory import MemoryMonitor
@@ -31,6 +33,7 @@ class FakeDisk:
 
 class FakeJournal:
     is_blocked = False
+    available_bytes = 2 * LIMIT_BYTES
 
     def on_blocked(self, listener: Callable[[bool], None]) -> None:
         self.tell = listener
@@ -50,6 +53,9 @@ class FakePeers:
         self.told.append((node, payload))
         return True
 
+    def announced_pause(self) -> AbstractAsyncContextManager[None]:
+        return nullcontext()
+
     def on_message(self, channel: str, handler: Callable[[int, object], None]) -> None:
         self.says = handler
 
@@ -58,6 +64,9 @@ class FakePeers:
 
     def on_down(self, handler: Callable[[int], None]) -> None:
         self.link_down = handler
+
+    def on_tick(self, handler: Callable[[], None]) -> None:
+        self.tick = handler
 
 
 class FakeMemory:
@@ -102,6 +111,8 @@ class Lab:
             cast("Peers", self.peers),
             node=NodeId(1),
             free_limit_bytes=LIMIT_BYTES,
+            disk_space=DiskSpace(),
+            has_room=lambda: False,
             memory=MemoryMonitor(self.memory, Watermark(fraction=0.6)),
             quorum_monitor=cast("QuorumMonitor", self.majority),
             in_thread=at_once,

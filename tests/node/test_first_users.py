@@ -6,7 +6,8 @@ from dataclasses import replace
 import pytest
 import trio
 
-from leveret.broker.access import LoginRefused
+from leveret import testing
+from leveret.broker.access import LoginRefused, ResourceRefused
 from leveret.broker.passwords import (
     export_password_hash,
     hash_password,
@@ -16,6 +17,7 @@ from leveret.broker.passwords import (
 from leveret.catalog import ChangeRefused
 from leveret.catalog.commands import DeleteUser, PutUser, RehashPassword
 from leveret.server import boot
+from leveret.server.listeners import ClientListeners
 from tests.support.http_api import managed
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -167,3 +169,29 @@ async def test_a_folder_of_definitions_is_imported(tmp_path):
     async with managed(**{"node.definitions": str(tmp_path), "node.default_user": ""}) as here:
         assert ["ada"] == names(here)
         assert here.parts[1].catalog.model.permission("ada", "/") is not None
+
+
+async def test_an_invalid_topic_permission_allows_nothing(tmp_path):
+    rule = {"user": "guest", "vhost": "/", "exchange": "amq.topic", "write": "(", "read": ""}
+
+    async with managed(**with_definitions(tmp_path, topic_permissions=[rule])) as here:
+        for right in ("write", "read"):
+            with pytest.raises(ResourceRefused):
+                here.parts[1].access.check_topic("guest", "/", "amq.topic", "a", right)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+async def test_no_node_serves_clients_before_it_has_the_restrictions_of_its_definitions(
+    tmp_path, monkeypatch, count
+):
+    counts_at_start, serve = [], ClientListeners.serve
+
+    async def count_and_serve(listeners, nursery):
+        counts_at_start.append(len(list(listeners._stack.catalog.model.parameters())))
+        await serve(listeners, nursery)
+
+    monkeypatch.setattr(ClientListeners, "serve", count_and_serve)
+    mapping = {"name": "mqtt_port_to_vhost_mapping", "value": {"1883": "other"}}
+    settings = with_definitions(tmp_path, global_parameters=[mapping])
+    async with testing.cluster(count, settings=settings):
+        assert [1] * count == counts_at_start

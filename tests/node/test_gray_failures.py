@@ -95,7 +95,24 @@ def test_an_idle_disk_that_still_crawls_does_not_count_as_recovered() -> None:
     play(main)
 
 
-@pytest.mark.parametrize("sync_s", [0.3, 1.0, 4.0])
+@pytest.mark.parametrize("sync_s", [0.2, 0.3])
+def test_a_far_slower_disk_gives_up_its_leaders_once_and_until_it_recovers(sync_s: float) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        slow, *_ = await start(world)
+        client, before = await connected(world, slow), term(world)
+        world.hosts[slow].disk.faults.sync_duration_range_s = (sync_s, sync_s)
+        await publish_for(client, 5, within_s=1.5)
+        await publish_for(client, 5, within_s=0.1)
+        await trio.sleep(15)
+        assert before + 1 == term(world)
+
+        world.hosts[slow].disk.faults.sync_duration_range_s = NORMAL_SYNC_RANGE_S
+        assert await wait_until(lambda: world.leader(SHARD) == slow, within_s=10)
+
+    play(main)
+
+
+@pytest.mark.parametrize("sync_s", [0.15, 0.3, 1.0, 4.0])
 def test_equally_slow_disks_move_no_leader(sync_s: float) -> None:
     async def main(world: SimulatedCluster) -> None:
         client, before = await connected(world, (await start(world))[1]), term(world)

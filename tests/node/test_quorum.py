@@ -13,6 +13,7 @@ TIMEOUT_S = 2.0
 class Links:
     def __init__(self, *up: int) -> None:
         self.up_nodes = set(up)
+        self.silent_nodes: set[int] = set()
 
 
 class Group:
@@ -36,6 +37,20 @@ async def lasts(watched: QuorumMonitor) -> bool:
     assert not watched.is_lost(), "at once, although it may be a change of leader"
     await trio.sleep(TIMEOUT_S + 0.1)
     return watched.is_lost()
+
+
+async def test_a_follower_does_not_wait_again_after_its_links_have_been_silent() -> None:
+    links = Links(2, 3)
+    watched = majority(links, Group(2), nodes=3)
+    links.silent_nodes = {3}
+    assert not watched.is_lost()
+
+    links.silent_nodes = {2, 3}
+    assert watched.is_lost()
+    links.up_nodes, links.silent_nodes = set(), set()
+    assert watched.is_lost()
+    links.up_nodes = {2}
+    assert not watched.is_lost()
 
 
 async def test_a_leader_that_steps_down_for_want_of_a_majority_has_lost_it(

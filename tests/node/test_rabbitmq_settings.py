@@ -45,9 +45,18 @@ def shown(config, name):
         ),
         ("auth_backends.1 = ldap\nauth_ldap.servers.1 = a", "node.loopback_users", "guest"),
         ("default_pass = secret", "node.anonymous_user", ""),
-        ("mqtt.allow_anonymous = false", "node.anonymous_user", ""),
+        ("mqtt.allow_anonymous = false", "mqtt.anonymous_user", ""),
         ("default_user = ada\nload_definitions = HERE/definitions.json", "node.default_user", ""),
         ("default_user_tags.administrator = false", "node.default_user_tags", ""),
+        ("ssl_options.verify = verify_peer", "amqp.tls_verify", "required"),
+        ("ssl_options.ciphers.1 = ECDHE-RSA-AES256-GCM-SHA384", "amqp.tls_versions", "1.2"),
+        ("management.login_session_timeout = 7", "management.session_lifetime_s", "420s"),
+        (
+            "management.listener.ssl = false\nmanagement.listener.ip = ::1",
+            "management.listen",
+            "[::1]:15672",
+        ),
+        ("heartbeat = $( channel_max )\nchannel_max = 9", "amqp.heartbeat_s", "9s"),
         ("ssl_options.verify = verify_peer", "amqp.login_mechanisms", "PLAIN, AMQPLAIN, ANONYMOUS"),
     ],
 )
@@ -65,7 +74,7 @@ def test_a_setting_is_converted(container, text, name, expected):
         ("{loopback_users, []}", "node.loopback_users", ""),
         ("{disk_free_limit, {mem_relative, 1.5}}", "storage.disk_free_limit_relative", "1.5"),
         ('{disk_free_limit, "1GB"}', "storage.disk_free_limit_bytes", "1GB"),
-        ("{ssl_options, [{verify, verify_peer}]}", "amqp.tls_verify", "optional"),
+        ("{ssl_options, [{verify, verify_peer}]}", "amqp.tls_verify", "required"),
         ("{ssl_options, [{versions, ['tlsv1.3']}]}", "amqp.tls_versions", "1.3"),
         ("{auth_mechanisms, ['EXTERNAL']}", "amqp.login_mechanisms", "EXTERNAL"),
         (
@@ -82,6 +91,14 @@ def test_erlang_terms_override_the_file(container, tmp_path, settings, name, exp
     assert expected == shown(container(text), name)
 
 
+def test_stomps_default_user_is_anonymous_for_stomp_only(container):
+    logins = "default_user = shop\ndefault_pass = hush"
+    config = container(f"{logins}\n{logins.replace('default', 'stomp.default')}")
+
+    users = [section.anonymous_user for section in (config.node, config.mqtt, config.stomp)]
+    assert ["", "", "shop"] == users
+
+
 def test_the_servers_arguments_are_settings(container, tmp_path):
     arguments = f'-rabbit heartbeat 5 -rabbitmq_management load_definitions "{tmp_path}"'
 
@@ -95,7 +112,8 @@ def test_websocket_plugins_keep_their_ports_and_do_not_open_management(container
 
     config = container("web_mqtt.tcp.port = 8080")
 
-    assert {8080, 15674} == {address.port for address in config.management.websocket_listen}
+    ports = [{at.port for at in one.websocket_listen} for one in (config.mqtt, config.stomp)]
+    assert [{8080}, {15674}] == ports
     assert ((), ()) == (config.management.listen, config.notices)
 
 
@@ -134,7 +152,7 @@ def test_everything_without_effect_is_named_but_no_secret(container, tmp_path):
     (tmp_path / "advanced.config").write_text("[{rabbit, [{vhost_max, 3}]}].")
     keys = [
         "deprecated_features.permit.global_qos",
-        "ssl_options.crl_check",
+        "ssl_options.dhfile",
         "auth_ldap",
         "channel_max_per_node",
     ]
@@ -145,7 +163,6 @@ def test_everything_without_effect_is_named_but_no_secret(container, tmp_path):
     expected = [*keys, "rabbitmq_sharding", "advanced.config", "RABBITMQ_ERLANG_COOKIE"]
     assert [] == [name for name in expected if name not in said]
     assert "hush" not in said
-    assert "tuning" not in said
     assert "rabbitmq_shovel" not in said
 
 
@@ -157,11 +174,150 @@ def test_everything_without_effect_is_named_but_no_secret(container, tmp_path):
         "heartbeat",
         "default_pass = $(UNSET)",
         "ssl_options.verify = yes",
+        "default_pass = ''",
+        "default_pass = $(default_pass)",
+        "default_pass = '''never closed",
+        "include rabbitmq.conf",
     ],
 )
 def test_a_mistake_names_its_line(container, line):
     with pytest.raises(ConfigError, match=r"rabbitmq\.conf, line 2"):
         container(f"# comment\n{line}")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "ssl_options.crl_check = peer",
+        "ssl_options.ciphers.1 = TLS_AES_256_GCM_SHA384",
+        "definitions.https.url = https://hush.example.com",
+        "http_dispatch.auth_backends.1 = ldap",
+        "mqtt.ssl_cert_client_id_from = distinguished_name",
+        "web_mqtt.proxy_protocol = true",
+        "credential_validator.min_length = 30",
+        "management.restrictions.operator_policy_changes.disabled = true",
+        "default_limits.vhosts.1.max_connections = 0",
+        "a.setting.of.the.future = hush",
+    ],
+)
+def test_a_restriction_that_is_not_enforced_stops_the_node_until_it_is_waived(container, line):
+    key, plugins = (
+        line.split()[0].replace("ciphers.1", "ciphers"),
+        {"RABBITMQ_ENABLED_PLUGINS": "rabbitmq_web_mqtt"},
+    )
+    with pytest.raises(ConfigError, match=f"add {key} to LEVERET_NODE_WAIVE") as raised:
+        container(
+            f"ssl_options.verify = verify_peer\n{line}", LEVERET_NODE_WAIVE="other", **plugins
+        )
+
+    assert "hush" not in str(raised.value)
+    assert "NOT enforced" in str(container(LEVERET_NODE_WAIVE=key, **plugins).notices)
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "subject"),
+    [
+        ("enabled_plugins", "[rabbitmq_trust_store].", "rabbitmq_trust_store"),
+        ("advanced.config", "[{rabbit, [{ssl_options, [{verify_fun, {a, b}}]}]}].", "verify_fun"),
+        ("advanced.config", "[{rabbit, [{tcp_listen_options, [{ip, {127,0,0,1}}]}]}].", "ip"),
+        ("advanced.config", "[{rabbit, [{auth_backends, []}]}].", "auth_backends"),
+        ("advanced.config", "[{rabbit, [{auth_mechanisms, []}]}].", "auth_mechanisms"),
+        (
+            "advanced.config",
+            "[{rabbitmq_web_mqtt, [{ssl_config, [{verify, verify_peer}]}]}].",
+            "verify",
+        ),
+        ("rabbitmq-env.conf", ". /etc/other", "rabbitmq-env.conf"),
+        ("rabbitmq-env.conf", "A=$(hostname -i)\nNODE_IP_ADDRESS=$A", "RABBITMQ_NODE_IP_ADDRESS"),
+        ("rabbitmq-env.conf", "SERVER_START_ARGS='-config /etc/other'", "SERVER_START_ARGS"),
+        ("rabbitmq.conf", "default_pass = $(<missing)", "missing"),
+    ],
+)
+def test_what_is_not_understood_in_any_file_stops_the_node(
+    container, tmp_path, name, text, subject
+):
+    (tmp_path / name).write_text(text)
+
+    with pytest.raises(ConfigError, match=subject):
+        container()
+
+
+def test_an_ordinary_set_up_starts(container, tmp_path):
+    (tmp_path / "rabbitmq-env.conf").write_text(
+        "# ours\nNODENAME=rabbit@$(hostname -s)\nexport NODE_IP_ADDRESS='127.0.0.1' # local\n"
+    )
+    (tmp_path / "enabled_plugins").write_text("[rabbitmq_peer_discovery_k8s, rabbitmq_top].")
+    lines = (
+        "cluster_formation.k8s.host = kubernetes.default",
+        "queue_master_locator = min-masters",
+        "total_memory_available_override_value = 1717986919",
+        "ssl_options.crl_check = false",
+        "ssl_options.depth = 2",
+        "management.ssl.honor_cipher_order = true",
+        "management.path_prefix = /mq",
+        "default_limits.vhosts.1.max_connections = 10",
+        "mqtt.ssl_cert_client_id_from = distinguished_name",
+    )
+    config = container("\n".join(lines), RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS="+sbwt none")
+
+    assert "127.0.0.1:5672" == shown(config, "amqp.listen")
+
+
+def test_our_own_general_setting_overrides_the_converted_ones_for_each_protocol(container):
+    config = container(
+        "auth_mechanisms.1 = PLAIN",
+        RABBITMQ_ENABLED_PLUGINS="rabbitmq_mqtt,rabbitmq_stomp",
+        LEVERET_NODE_ANONYMOUS_USER="",
+        LEVERET_AMQP_LOGIN_MECHANISMS="EXTERNAL",
+    )
+
+    for section in (config.mqtt, config.stomp):
+        assert (None, ()) == (section.anonymous_user, section.login_mechanisms)
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "expected"),
+    [
+        ("LEVERET_MQTT_WEBSOCKET", "false", []),
+        ("LEVERET_MANAGEMENT_WEBSOCKET_LISTEN", "127.0.0.1:9", ["mqtt"]),
+    ],
+)
+def test_our_own_websocket_settings_close_the_plugins_port(container, variable, value, expected):
+    config = container(RABBITMQ_ENABLED_PLUGINS="rabbitmq_web_mqtt", **{variable: value})
+
+    assert () == config.mqtt.websocket_listen
+    assert expected == config.websocket_protocols("management")
+
+
+def test_harmless_defaults_in_an_erlang_file_do_not_stop_the_node(container, tmp_path):
+    (tmp_path / "rabbitmq.config").write_text(
+        """[{rabbit, [{cluster_nodes, {['rabbit@a'], disc}}, {halt_on_upgrade_failure, true},
+                      {queue_explicit_gc_run_operation_threshold, 1000}, {ssl_apps, [ssl]}]},
+            {rabbitmq_management, [{stats_event_max_backlog, 250}]}]."""
+    )
+
+    assert "does NOT join a cluster" in str(container().notices)
+
+
+def test_the_conversion_fails_until_a_restriction_is_waived(tmp_path):
+    (tmp_path / "rabbitmq.conf").touch()
+    (tmp_path / "conf.d").mkdir()
+    (tmp_path / "conf.d/a.conf").write_text("credential_validator.regexp = .{30}")
+    words = ["convert", str(tmp_path / "rabbitmq.conf")]
+
+    refused = CliRunner().invoke(config_command, words)
+    assert (True, "") == (refused.exit_code > 0, refused.stdout)
+    waived = CliRunner().invoke(config_command, [*words, "--waive", "credential_validator.regexp"])
+    assert "is waived" in waived.stdout
+
+
+@pytest.mark.parametrize("name", [name for name, setting in SETTINGS.items() if setting.secret])
+def test_an_error_hides_a_secret(tmp_path, name):
+    (tmp_path / "leveret.toml").write_text(f"{name} = 314159")
+
+    with pytest.raises(ConfigError) as raised:
+        load_config(folder=tmp_path, environment={})
+    assert "314159" not in str(raised.value)
 
 
 def test_the_converted_file_can_be_loaded(tmp_path):

@@ -1,11 +1,13 @@
-"""A step that holds up the loop is logged with its place, and counted."""
+"""A turn that holds up the loop is logged with its place, and counted."""
 
 from __future__ import annotations
 
 import time
+from types import SimpleNamespace
 
 import pytest
 import trio
+from trio.testing import wait_all_tasks_blocked
 
 from leveret.node.machine import stalls
 
@@ -34,3 +36,27 @@ async def test_a_long_step_is_reported_with_its_place(
 
     assert len(counted) == len(caplog.records)
     assert any("hold_up_the_loop:" in vars(one)["place"] for one in caplog.records)
+
+
+async def test_many_short_steps_in_one_turn_are_reported(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(now_s=0.0, sleep=time.sleep)
+    clock.monotonic = lambda: clock.now_s
+    monkeypatch.setattr(stalls, "time", clock)
+
+    async def short_step() -> None:
+        clock.now_s += stalls.STALL_THRESHOLD_S / 10
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(stalls.watch_stalls, lambda: None)
+        for count in (9, 30):
+            await wait_all_tasks_blocked()
+            async with trio.open_nursery() as steps:
+                for _ in range(count):
+                    steps.start_soon(short_step)
+        nursery.cancel_scope.cancel()
+
+    (record,) = caplog.records
+    assert vars(record)["duration_ms"] == 300
+    assert vars(record)["steps"] >= 30

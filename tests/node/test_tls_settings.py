@@ -88,10 +88,13 @@ def pki(tmp_path):
     return Pki(tmp_path)
 
 
-def shakes_hands(server, client):
-    """Return whether a handshake in memory succeeds."""
+def shakes_hands(server, client, sessions=None):
+    """Return whether a handshake in memory succeeds. It resumes the last of `sessions`."""
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = client.wrap_bio(down, up, False, "localhost"), server.wrap_bio(up, down, True)
+    session = sessions[-1][0].session if sessions else None
+    ends = client.wrap_bio(down, up, False, "localhost", session), server.wrap_bio(up, down, True)
+    if sessions is not None:
+        sessions.append(ends)
     try:
         for end in ends * 4:
             with suppress(ssl.SSLWantReadError):
@@ -146,6 +149,16 @@ def test_the_certificates_of_a_revoked_authority_are_refused(pki):
     pki.revoke(pki.crl, pki.issuer.cert_pem)
 
     assert not shakes_hands(pki.node(tls_verify="optional", tls_crl=pki.crl), pki.client(pki.good))
+
+
+def test_the_depth_of_a_chain_is_limited_and_an_accepted_session_can_be_resumed(pki):
+    client, sessions = pki.client(pki.good), []
+    client.maximum_version = ssl.TLSVersion.TLSv1_2
+    assert not shakes_hands(pki.node(tls_verify="required", tls_depth=0), client)
+
+    node = pki.node(tls_verify="required", tls_depth=1)
+    assert [True, True] == [shakes_hands(node, client, sessions) for _ in range(2)]
+    assert sessions[1][1].session_reused
 
 
 def test_the_file_of_lists_cannot_add_an_authority(pki):

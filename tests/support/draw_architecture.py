@@ -23,6 +23,8 @@ LINE = 14
 NODE, PROGRAM = "#dcebf7", "#fbead0"
 HELPERS = {"pytest_plugin"}
 """Packages of a few lines that would only take room."""
+UPWARD_IMPORTS = {"tasks": ["cli", "testing"]}
+"""The imports by name that break the order of the layers. `tests/test_layout.py` checks them."""
 
 
 def draw() -> str:
@@ -35,9 +37,17 @@ def draw() -> str:
     split = WIDTH * 0.68
     bottom = int(_column(picture, "A node", node, (MARGIN, split - MARGIN), NODE))
     _column(picture, "A program that uses it", program, (split, WIDTH - MARGIN), PROGRAM)
-    caption = "A package may import those below it in its column. The broker also imports amqp."
-    picture.draw_text(MARGIN, bottom + 12, caption, color=PALE_COLOR)
-    return picture.to_svg(bottom + 24)
+    captions = [
+        "A package may import those below it in its column.",
+        "A node also imports task_protocol and amqp, but never tasks.",
+        *(
+            f"Upward, by name and only on use: {lower} imports {' and '.join(higher)}."
+            for lower, higher in UPWARD_IMPORTS.items()
+        ),
+    ]
+    for number, caption in enumerate(captions):
+        picture.draw_text(MARGIN, bottom + 12 + (LINE + 4) * number, caption, color=PALE_COLOR)
+    return picture.to_svg(bottom + 6 + (LINE + 4) * len(captions))
 
 
 def _rows(layers: list[str]) -> list[list[str]]:

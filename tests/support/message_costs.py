@@ -111,11 +111,13 @@ class Costs(trio.abc.Instrument):
 
 def layer_of(path: str) -> str:
     """Return the package of a file, or the package in `broker`."""
-    _, _, inside = path.partition("/leveret/")
+    if "/pysyncobj/" in path:
+        return "pysyncobj"
+    _, _, inside = path.rpartition("/leveret/")  # The checkout may have that name, too.
     package, _, rest = inside.partition("/")
     if package == "broker":
         return f"broker/{rest.split('/')[0]}" if "/" in rest else "broker"
-    return package or "pysyncobj"
+    return package
 
 
 async def open_at(world: SimulatedCluster, node: NodeId) -> SimulationClient:

@@ -13,3 +13,10 @@ PROGRAM = Path(
     else str(_FIRST)
 )
 PORT_MAPPER = shutil.which("epmd") or "/usr/bin/epmd"
+
+
+def is_version(series: str) -> bool:
+    """Return whether `PROGRAM` is of a series such as 4.2, judging by its plug-ins' folders."""
+    root = PROGRAM.resolve().parent.parent
+    folders = root / "plugins", root / "lib/rabbitmq/plugins"
+    return any(any(one.glob(f"rabbit-{series}.*")) for one in folders)

@@ -192,6 +192,16 @@ def _event(key: int, version: int, fields: Fields) -> object:
     return Response(key, 0, fields.rest)
 
 
+def split_events(data: bytes) -> tuple[list[object], bytes]:
+    """Return the events of the whole frames in `data`, and the rest. A heartbeat is None."""
+    events = []
+    while len(data) >= (end := 4 + int.from_bytes(data[:4])):
+        fields, data = Fields(data[4:end]), data[end:]
+        key, version = fields.number(2), fields.number(2)
+        events.append(None if key == frames.Heartbeat.KEY else _event(key, version, fields))
+    return events, data
+
+
 class StreamClient:
     """One connection. Every method raises `Gone` when the connection has ended."""
 
@@ -221,14 +231,9 @@ class StreamClient:
             raise Gone(repr(error)) from None
         if not data:
             raise Gone("hung up")
-        self._data += data
-        while len(self._data) >= (end := 4 + int.from_bytes(self._data[:4])):
-            fields, self._data = Fields(self._data[4:end]), self._data[end:]
-            key, version = fields.number(2), fields.number(2)
-            if key == frames.Heartbeat.KEY:
-                self.heartbeats += 1
-            else:
-                self.events.append(_event(key, version, fields))
+        events, self._data = split_events(self._data + data)
+        self.heartbeats += events.count(None)
+        self.events.extend(event for event in events if event is not None)
 
     async def hear(self, kind: type[E]) -> E:
         """Return the first event of this kind; the others stay in `events`."""

@@ -196,7 +196,7 @@ async def scenario(seed: int, victim: str) -> list[str]:
     def now() -> datetime:
         return EPOCH + timedelta(seconds=passes.current_time())
 
-    with patch("leveret.tasks.config.clock.now", now):
+    with patch("leveret.task_protocol.clock.now", now):
         async with cluster(3, seed=seed) as group, trio.open_nursery() as nursery:
             begun = trio.current_time()
             for name in ("a@farm", "b@farm"):

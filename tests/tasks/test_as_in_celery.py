@@ -8,9 +8,10 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import App, Signature, Task, chord, group, shared_task, signals, signature
 from leveret.tasks.app import base, trace
-from leveret.tasks.endpoint.result_cache import ResultCache, TaskMeta
+from leveret.tasks.endpoint.result_cache import ResultCache
 from leveret.tasks.exceptions import Ignore, Retry, TimeLimitExceeded
 from leveret.tasks.kombu import Exchange, Queue, binding
 from leveret.tasks.runtime import current

@@ -5,13 +5,13 @@ import trio
 from celery.app import defaults
 
 from leveret.client import Properties, connect
+from leveret.task_protocol.ids import new_id
 from leveret.tasks import App, chain, chord, group
 from leveret.tasks.beat import configured_entries
 from leveret.tasks.calls.options import validate_options
 from leveret.tasks.config.settings import canonical_name
 from leveret.tasks.endpoint.async_bridge import await_future
 from leveret.tasks.exceptions import ContentDisallowed, ImproperlyConfigured, InvalidTaskError
-from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.signature import signature
 from leveret.tasks.worker import Worker
 

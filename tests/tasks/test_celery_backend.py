@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import pickle
+import time
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 
+from leveret.amqp import spec
+from leveret.broker.publishing.alarm_reserve import RESERVE_BYTES
+from leveret.client.address import parse_url
 from leveret.client.blocking import connect
-from leveret.client.url_parameters import UrlParameters
+from leveret.task_protocol import clock
 from leveret.tasks.calls.chord_queue import ChordQueue
-from leveret.tasks.config import clock
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from leveret.testing.blocking import broker
+from leveret.testing.disk import MemoryDisk
 
 celery = pytest.importorskip("celery", reason="celery is not installed: pip install celery")
 
@@ -261,7 +267,66 @@ def test_a_waiting_caller_outlasts_the_deletion_of_the_stream(backend, url, monk
         assert 1 == backend.wait_for("task", 60, on_interval=on_interval)["result"]
 
 
-def test_a_frozen_node_is_noticed_before_a_request_times_out(backend):
-    [url] = backend._broker_urls()
+@pytest.mark.parametrize(
+    ("is_quick", "query", "heartbeat_s"),
+    [(True, "", 60), (False, "", 10), (False, "?heartbeat=40", 40)],
+)
+def test_a_frozen_node_of_any_release_is_noticed_before_a_request_times_out(
+    backend, is_quick, query, heartbeat_s
+):
+    backend.url = f"leveret://a//{query}"
+    login = parse_url(backend._broker_urls()).login
 
-    assert 2 * UrlParameters(url.partition("?")[2]).heartbeat_s < celery_backend.REQUEST_TIMEOUT_S
+    answer = login.build_tune_ok(spec.ConnectionTune(heartbeat=60), has_quick_heartbeats=is_quick)
+
+    assert (heartbeat_s, bool(query)) == (answer.heartbeat, login.is_heartbeat_chosen)
+
+
+@pytest.fixture
+def free_bytes(backend, url, monkeypatch):
+    """Starts a disk alarm, while the queue `tasks` holds 30 messages."""
+    backend.mark_as_done("before", 0)
+    with connect(url) as connection, connection.channel() as channel:
+        channel.declare_queue("tasks")
+        for _ in range(30):
+            channel.publish(bytes(200_000), "tasks")
+        with patch.object(MemoryDisk, "free_bytes", return_value=0) as free_bytes:
+            while not connection.blocked:
+                channel.publish_soon(b"", "nowhere")
+                time.sleep(0.05)
+            yield free_bytes
+            free_bytes.return_value = 1 << 40
+
+
+def test_a_worker_stores_more_than_the_reserve_while_it_empties_its_queue(backend, url, free_bytes):
+    with connect(url) as connection, connection.channel() as channel:
+        for number in range(30):
+            channel.get("tasks").ack()
+            backend.mark_as_done(f"task-{number}", "x" * 190_000)
+
+    assert "SUCCESS" == backend.get_state("task-29")
+
+
+def test_a_result_beyond_the_reserve_waits_for_the_end_of_the_alarm(
+    backend, free_bytes, monkeypatch
+):
+    backend.mark_as_done("large", "x" * (RESERVE_BYTES + 1))
+    run, failures = backend._run, []
+
+    def time_out_once(steps):
+        if not failures:
+            while not backend._transport.is_in_alarm:
+                time.sleep(0.01)
+            failures.append(celery_backend.OperationalError("timed out"))
+            raise failures[0]
+        free_bytes.return_value = 1 << 40
+        return run(steps)
+
+    monkeypatch.setattr(celery_backend, "INTERVAL_S", 0.001)
+    monkeypatch.setattr(backend, "_run", time_out_once)
+    context = copy_context()
+    context.run(celery_backend._record_start, "task")
+
+    context.run(backend.mark_as_done, "task", 1)
+
+    assert "SUCCESS" == backend.get_state("task")

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from leveret.client import ConnectionClosed, connect
+from leveret.task_protocol.ids import new_id
 from leveret.tasks import App
-from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.worker import Worker, leases
 from leveret.tasks.worker.request_tracker import RequestTracker

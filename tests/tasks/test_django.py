@@ -14,7 +14,7 @@ from django.db import connections, transaction
 from django.test import override_settings
 from django.utils import timezone
 
-from leveret.tasks.protocol.ids import new_id
+from leveret.task_protocol.ids import new_id
 
 settings.configure(
     USE_TZ=True,

@@ -9,6 +9,7 @@ from leveret.protocols.amqp091 import confirmed_acks, handshake
 from leveret.tasks import App
 from leveret.tasks.config.settings import DEFAULTS
 from leveret.tasks.worker.early_acks import COLLECT_S, EarlyAckBatcher
+from leveret.tasks.worker.executor import TaskExecutor
 from leveret.tasks.worker.pools import ExecutionPools
 from leveret.testing import broker, cluster
 from leveret.testing.tasks import worker
@@ -39,6 +40,12 @@ async def test_not_even_if_its_node_fails_as_it_starts(
     if is_celery_default:  # the task starts before the broker has the acknowledgement
         monkeypatch.setitem(DEFAULTS, "task_acks_late", value=False)
         monkeypatch.setattr(ExecutionPools, "runs_in_child", lambda *_: True)
+        run_here = TaskExecutor._run_in_pool  # a real child can't follow the simulated clock
+        monkeypatch.setattr(
+            TaskExecutor,
+            "_run_in_pool",
+            lambda *args, **options: run_here(*args, **options | {"in_child": False}),
+        )
     acks_late = None if is_celery_default else False
     starts = Counter()
     async with cluster(3) as group:

@@ -12,14 +12,14 @@ from rich.console import Console
 from leveret.cli.tasks.app import translate_task_errors
 from leveret.cli.tasks.events import LiveEventView, format_event
 from leveret.client import Properties, connect
-from leveret.tasks import App, group
-from leveret.tasks.events import (
+from leveret.task_protocol.events import (
     EXCHANGE,
     MONITOR_QUEUE_OPTIONS,
-    State,
     monitor_queue_name,
     parse_events,
 )
+from leveret.tasks import App, group
+from leveret.tasks.events import State
 from leveret.tasks.events.snapshot import Polaroid
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.worker.control import COMMANDS

@@ -6,9 +6,9 @@ from itertools import count
 
 import pytest
 
+from leveret.task_protocol import clock
 from leveret.tasks import App
 from leveret.tasks.calls import planner, producer
-from leveret.tasks.config import clock
 
 SETTINGS = {
     "task_ignore_result": True,

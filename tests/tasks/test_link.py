@@ -10,13 +10,14 @@ import pytest
 import trio
 
 from leveret.client.blocking import connect
+from leveret.task_protocol import clock
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import App, AsyncResult, states
-from leveret.tasks.config import clock
 from leveret.tasks.endpoint import result_cache
 from leveret.tasks.endpoint.async_bridge import run_in_thread
 from leveret.tasks.endpoint.batch import CHUNK_MESSAGES_MAX, OutgoingBatch
-from leveret.tasks.endpoint.result_cache import TaskMeta, state_message
-from leveret.tasks.endpoint.result_queue import RESULT_STREAM
+from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.exceptions import BackendGetMetaError, OperationalError
 from leveret.testing.blocking import broker
 

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from leveret.client import Properties, connect
+from leveret.task_protocol.ids import new_id
 from leveret.tasks.endpoint.async_bridge import await_future
-from leveret.tasks.protocol.ids import new_id
 
 
 @pytest.fixture

@@ -40,8 +40,10 @@ async def test_a_limited_backlog_stays_in_the_broker(leveret_broker, autojump_cl
         assert running.registry.received_counts["feed"] <= 12
 
 
-async def test_calls_of_one_key_run_in_order_through_retries(leveret_broker, autojump_clock):
-    events = []
+async def test_calls_of_one_key_run_in_order_and_with_rising_tokens_through_retries(
+    leveret_broker, autojump_clock
+):
+    events, tokens = [], {1: [], 2: []}
 
     def make_app():
         app = App("shop", broker=leveret_broker.url, backend="rpc://", set_as_current=False)
@@ -49,6 +51,7 @@ async def test_calls_of_one_key_run_in_order_through_retries(leveret_broker, aut
 
         @app.task(name="apply", bind=True, ordered_by="order")
         async def apply(self, order, step):
+            tokens[order].append(self.request.fencing_token)
             await trio.sleep(3 - step)
             if (order, step, self.request.retries) == (1, 0, 0):
                 raise self.retry(countdown=60)
@@ -61,6 +64,7 @@ async def test_calls_of_one_key_run_in_order_through_retries(leveret_broker, aut
         await all_of(app.tasks["apply"].send(order, step) for step in range(3) for order in (1, 2))
 
     assert [(2, 0), (2, 1), (2, 2), (1, 0), (1, 1), (1, 2)] == events
+    assert (len(tokens[1]), tokens[1]) == (4, sorted(set(tokens[1])))
 
 
 @pytest.mark.parametrize(

@@ -12,11 +12,11 @@ from contextlib import suppress
 
 import pytest
 
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import App, AsyncResult
 from leveret.tasks.contrib import rdb
 from leveret.tasks.contrib.abortable import AbortableTask
 from leveret.tasks.contrib.testing.worker import start_worker
-from leveret.tasks.endpoint.result_cache import TaskMeta
 from leveret.tasks.kombu import Connection, Exchange, Queue
 from tests.support.nodes import free_port
 

@@ -7,9 +7,9 @@ import pytest
 import trio
 
 from leveret.client import connect
+from leveret.task_protocol.ids import new_id
 from leveret.tasks import App, Broadcast
 from leveret.tasks.endpoint.async_transport import declare_bound_queue
-from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.routing import Queue
 from leveret.testing.tasks import worker
 
@@ -42,7 +42,7 @@ def runs(app):
 async def test_an_end_is_known_to_other_workers_whatever_their_clocks_say(
     app, runs, leveret_broker, autojump_clock, monkeypatch, ahead
 ):
-    monkeypatch.setattr("leveret.tasks.config.clock.now", lambda: datetime.now(UTC) + ahead)
+    monkeypatch.setattr("leveret.task_protocol.clock.now", lambda: datetime.now(UTC) + ahead)
     note, id_ = app.tasks["note"], new_id()
     async with worker(app, leveret_broker.url, queues=["celery"]):
         await (await app.call_async(note.s("hare"), task_id=id_))

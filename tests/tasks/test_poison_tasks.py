@@ -10,7 +10,8 @@ from leveret.tasks import states
 from leveret.tasks.exceptions import WorkerLostError
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.worker.crash_journal import CrashJournal, CrashReport
-from leveret.tasks.worker.poison_tasks import UNFINISHED_RUNS_MAX, CrashCounts, publish_crash_report
+from leveret.tasks.worker.decisions import UNFINISHED_RUNS_MAX
+from leveret.tasks.worker.poison_tasks import CrashCounts, publish_crash_report
 from leveret.testing.tasks import worker
 
 

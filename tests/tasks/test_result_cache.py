@@ -3,10 +3,10 @@
 import pytest
 
 from leveret.client import Properties
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import App, states
 from leveret.tasks.endpoint import result_cache
-from leveret.tasks.endpoint.result_cache import TaskMeta
-from leveret.tasks.protocol.ids import new_id
 
 
 @pytest.fixture(autouse=True)

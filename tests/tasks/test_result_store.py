@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
+
 import pytest
 import trio
 
 from leveret import client
 from leveret.client import Properties
 from leveret.client.blocking import connect
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import App, states
 from leveret.tasks.endpoint import result_store
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
-from leveret.tasks.endpoint.result_queue import RESULT_STREAM
+from leveret.tasks.endpoint.result_cache import state_message
 from leveret.testing.blocking import broker
 from leveret.testing.tasks import worker
 
@@ -112,3 +117,76 @@ async def test_a_worker_outlasts_the_deletion_of_the_stream(leveret_broker, auto
 
         with trio.fail_after(60):
             assert 7 == await (await add.send(3, 4))
+
+
+def test_a_large_result_is_cached_only_while_it_has_a_handle():
+    page = "x" * 100_000
+    with broker() as running, another_process(running.url) as app:
+        waiting, kept = app.send_task("slow"), app.send_task("render")
+        dropped = app.send_task("render").id
+        with app.link.channel() as channel:
+            for id_ in (dropped, kept.id):
+                sent = state_message(
+                    TaskMeta(id_, states.SUCCESS, page), RESULT_STREAM, id_, "json"
+                )
+                channel.publish(sent.body, RESULT_STREAM, properties=sent.properties)
+
+        assert page == kept.get(60)
+        assert [kept.id] == list(app.replies._metas)
+        assert not app.replies.may_have_missed(waiting.id)
+        assert page == app.AsyncResult(dropped).get(60) == app.look_up(dropped).result
+        del kept
+        gc.collect()
+        assert [] == list(app.replies._metas)
+
+
+async def store_results(url, ids):
+    async with client.connect(url) as connection, connection.channel() as channel:
+        sent = (
+            state_message(TaskMeta(id_, states.SUCCESS, id_), RESULT_STREAM, id_, "json")
+            for id_ in ids
+        )
+        await channel.publish_all((*one[:4], False) for one in sent)
+
+
+@pytest.mark.parametrize(("count", "pause_s"), [(2500, 0), (100, 1)])
+async def test_many_results_of_other_processes_are_awaited_on_few_channels(
+    app, leveret_broker, autojump_clock, count, pause_s
+):
+    ids, got = [f"order-{number}" for number in range(count)], []
+
+    async def wait(id_):
+        got.append(await app.AsyncResult(id_))
+
+    app.conf.broker_url = leveret_broker.url
+    async with app.open() as transport:
+        channels = transport.connection._core.channels
+        idle = len(channels)
+        await store_results(leveret_broker.url, ids[::10])
+        async with trio.open_nursery() as nursery:
+            for id_ in ids:
+                nursery.start_soon(wait, id_)
+                if pause_s:
+                    await trio.sleep(pause_s)
+            with trio.move_on_after(5):
+                await app.AsyncResult("never")
+            await trio.sleep(1)
+            assert (count // 10, True) == (len(got), len(channels) <= idle + 16)
+            await store_results(leveret_broker.url, ids)
+        await trio.sleep(1)
+
+        assert (sorted(ids), idle) == (sorted(got), len(channels))
+
+
+def test_many_results_are_awaited_without_an_open_block(url):
+    ids = [f"order-{number}" for number in range(100)]
+
+    async def main():
+        waits = asyncio.gather(*map(app.AsyncResult, ids[1:]))
+        await asyncio.to_thread(app.keep_result, ids[0], ids[0])
+        first = await app.AsyncResult(ids[0])
+        await store_results(url, ids)
+        return [first, *await waits]
+
+    with another_process(url) as app:
+        assert ids == asyncio.run(main())

@@ -309,7 +309,7 @@ async def test_a_tick_that_was_missed_is_sent_at_the_next_start(leveret_broker, 
 
     async def run_from(begin):
         ran.clear()
-        with patch("leveret.tasks.config.clock.now", lambda: datetime.fromisoformat(begin)):
+        with patch("leveret.task_protocol.clock.now", lambda: datetime.fromisoformat(begin)):
             async with worker(farm(), leveret_broker.url, beat=True):
                 await trio.sleep(50)
         return ran.count("nightly"), ran.count("often")

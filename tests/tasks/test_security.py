@@ -20,7 +20,8 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import NameOID
 
-from leveret.tasks import App, control
+from leveret.task_protocol.names import REQUEST_EXCHANGE
+from leveret.tasks import App
 from leveret.tasks.calls.dynamic_schedule import schedule_queue
 from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
 from leveret.tasks.protocol import serialization
@@ -101,14 +102,14 @@ async def test_what_is_not_signed_is_neither_run_nor_obeyed(farm, leveret_worker
         async with plain.open() as link:
             refused = await plain.call_async(plain.signature("add", (4, 4)))
             told = {"method": "pool_grow", "arguments": {"n": 7}}
-            await link.channel.publish(json.dumps(told).encode(), exchange=control.REQUEST_EXCHANGE)
+            await link.channel.publish(json.dumps(told).encode(), exchange=REQUEST_EXCHANGE)
             await trio.sleep(1)
             assert not refused.successful()
             assert 4 == made.concurrency
 
             signed = serialization.encode(told, "auth")
             await link.channel.publish(
-                signed.body, exchange=control.REQUEST_EXCHANGE, properties=signed.to_properties({})
+                signed.body, exchange=REQUEST_EXCHANGE, properties=signed.to_properties({})
             )
             await trio.sleep(1)
             assert 11 == made.concurrency

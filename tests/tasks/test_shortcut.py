@@ -9,12 +9,13 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from leveret.client import Channel, Properties
+from leveret.task_protocol import clock
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks import App, group, states
-from leveret.tasks.config import clock
 from leveret.tasks.endpoint import direct_reply
 from leveret.tasks.endpoint.batch import OutgoingMessage
-from leveret.tasks.endpoint.result_queue import DIRECT_REPLY_QUEUE, RESULT_STREAM
-from leveret.tasks.protocol.ids import new_id
+from leveret.tasks.endpoint.result_queue import DIRECT_REPLY_QUEUE
 from leveret.tasks.worker import direct_reply as answers
 from leveret.testing.tasks import worker
 
@@ -68,7 +69,7 @@ async def test_results_are_stored_together(
 ):
     monkeypatch.setattr(answers, "STORE_DELAY_S", 1000.0)
     async with leveret_worker(app) as made:
-        monkeypatch.setattr(type(made._prefetch), "extra_count", 10)
+        monkeypatch.setattr(type(made.prefetch), "extra_count", 10)
         begun = trio.current_time()
         for number in range(3):
             assert number == await (await add.send(number, 0))

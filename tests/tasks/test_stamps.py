@@ -4,13 +4,9 @@ import pytest
 import trio
 
 from leveret.client import Properties, connect
+from leveret.task_protocol.names import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
 from leveret.tasks import chain, chord, group
-from leveret.tasks.control import (
-    REVOCATION_STREAM,
-    REVOCATION_STREAM_ARGUMENTS,
-    STAMPS_HEADER,
-    stamps_of,
-)
+from leveret.tasks.control import STAMPS_HEADER, stamps_of
 from leveret.tasks.exceptions import ImproperlyConfigured, TaskRevokedError
 from leveret.tasks.signature import signature
 from leveret.tasks.stamps import StampingVisitor

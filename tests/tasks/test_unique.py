@@ -5,16 +5,16 @@ import os
 import subprocess
 import sys
 from contextlib import asynccontextmanager
-from itertools import pairwise
+from itertools import count, pairwise
 
 import pytest
 import trio
 
 from leveret.client import ConnectionClosed
+from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.tasks import App
 from leveret.tasks import Queue as RoutedQueue
 from leveret.tasks.endpoint.unique_keys import (
-    KEY_QUEUE_PREFIX,
     MARKER_TIMEOUT_S,
     acquire_key,
     key_queue_name,
@@ -418,3 +418,34 @@ def test_who_purges_gives_the_keys_back(app):
             before = [feed.delay("bob"), feed.delay("ann")]
             assert 2 == app.control.purge()
             assert feed.delay("bob") not in before
+
+
+async def test_a_call_that_is_cancelled_at_any_point_leaves_its_key_usable(
+    app, leveret_broker, autojump_clock
+):
+    @app.task(unique=True)
+    async def refresh(feed): ...
+
+    async def cancel_after(turns, scope):
+        for _ in range(turns):
+            await trio.lowlevel.checkpoint()
+        scope.cancel()
+
+    app.conf.broker_url = leveret_broker.url
+    async with app.open() as transport:
+        await refresh.send("first")
+        for turns in count():
+            async with trio.open_nursery() as nursery:
+                scope = trio.CancelScope()
+                nursery.start_soon(cancel_after, turns, scope)
+                with scope:
+                    await refresh.send(turns)
+            await trio.sleep(1)
+            with trio.fail_after(MARKER_TIMEOUT_S / 2):
+                await refresh.send(turns)
+            if not scope.cancelled_caught:
+                break
+        queue = await transport.channel.declare_queue("celery", passive=True)
+
+    assert turns > 3
+    assert queue.message_count >= turns + 2

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from leveret.client import AccessRefused, Message, MessageTooLarge, PreconditionFailed, connect
+from leveret.task_protocol.ids import new_id
 from leveret.tasks import App, chord, states
 from leveret.tasks.endpoint.async_transport import declare_bound_queue
 from leveret.tasks.exceptions import (
@@ -16,7 +17,6 @@ from leveret.tasks.exceptions import (
     SoftTimeLimitExceeded,
     TaskRevokedError,
 )
-from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.routing import Queue
 from leveret.tasks.worker.control import COMMANDS
 from leveret.testing import broker

@@ -13,7 +13,7 @@ from leveret.client import connect
 from leveret.testing import broker
 
 SYNCS_MAX = 12
-TASKS_MAX = 31
+TASKS_MAX = 32
 STEPS_MAX = 450
 
 

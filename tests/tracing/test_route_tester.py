@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from leveret.broker.routing.near_misses import NEAR_MISSES_MAX, find_near_misses
 from leveret.client import connect
+from tests.support.calls import calls_of
 from tests.support.http_api import managed
 
 
@@ -80,3 +82,31 @@ async def test_the_tester_follows_cc_and_bcc(autojump_clock) -> None:
 
     assert (["deep", "other", "q"], 4) == (found["queues"], len(found["ways"]))
     assert (400, True) == (refused.status, "must be a list" in refused.json["reason"])
+
+
+@pytest.mark.parametrize(
+    ("kind", "binding", "message"),
+    [
+        ("topic", lambda n: ("a" * 250 + str(n), {}), lambda size: {"routing_key": "ab" * size}),
+        (
+            "headers",
+            lambda n: ("", {"a": n}),
+            lambda size: {"headers": {"a": [[True] * 3] * size}},
+        ),
+    ],
+)
+async def test_the_cost_of_a_comparison_does_not_grow_with_the_message(
+    autojump_clock, monkeypatch, kind, binding, message
+) -> None:
+    calls = []
+
+    def counted(*arguments):
+        calls.append(calls_of(lambda: find_near_misses(*arguments)))
+        return find_near_misses(*arguments)
+
+    monkeypatch.setattr("leveret.management.operations.explain_route.find_near_misses", counted)
+    for size in (1, 99):
+        route = await ask(kind, [("q", *binding(n)) for n in range(100)], **message(size))
+        assert len(route.fields["misses"]) == NEAR_MISSES_MAX
+
+    assert calls[1] < 2 * calls[0] < 20_000

@@ -9,6 +9,7 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from leveret.transport import TransportConfig
+from leveret.transport.link import DISPATCH_MESSAGES_MAX
 
 from .support import ONE, TWO, Node, pair
 from .virtual import WINDOW_BYTES, Net
@@ -67,6 +68,40 @@ async def test_a_message_waits_for_one_part_and_what_the_kernel_took(
         assert sum(dialler.outgoing.sizes[before:]) <= WINDOW_BYTES + 2 * IN_PARTS.fragment_bytes
         assert [(TWO, "passes")] == first.events
         nursery.cancel_scope.cancel()
+
+
+async def test_a_message_does_not_wait_for_a_backlog_of_small_ones(
+    autojump_clock: MockClock, net: Net
+) -> None:
+    async with trio.open_nursery() as nursery:
+        first, second = await lanes(nursery)
+
+        for _ in range(1_000):
+            second.peers.send(ONE, "large", bytes(500))
+        second.peers.send(ONE, "test", "passes")
+        await first.heard(TWO, "passes")
+        nursery.cancel_scope.cancel()
+
+    assert first.events.index((TWO, "passes")) * 500 <= 2 * IN_PARTS.unfragmented_bytes_max
+
+
+async def test_other_tasks_and_channels_do_not_wait_until_a_flood_of_messages_is_handled(
+    autojump_clock: MockClock, net: Net
+) -> None:
+    async with trio.open_nursery() as nursery:
+        first, second = await lanes(nursery, TransportConfig())
+
+        for number in range(5_000):
+            second.peers.send(ONE, "large", number)
+        second.peers.send(ONE, "test", "passes")
+        while (before := len(first.events)) <= 5_000:
+            await trio.lowlevel.checkpoint()
+            assert len(first.events) - before <= 2 * DISPATCH_MESSAGES_MAX
+        nursery.cancel_scope.cancel()
+
+    assert first.events.index((TWO, "passes")) < 2_500
+    first.events.remove((TWO, "passes"))
+    assert [("large", number) for number in range(5_000)] == first.events
 
 
 async def test_large_messages_of_two_channels_take_turns(
@@ -144,7 +179,8 @@ async def test_what_comes_behind_a_large_message_needs_no_sends_of_its_own(
 
     expected = [5_000, *range(1_000), 5_001, "last"]
     assert [("large", one) for one in expected] == first.events
-    assert len(dialler.outgoing.sizes) - before <= 20
+    sends = dialler.outgoing.sizes[before:]
+    assert len(sends) <= sum(sends) / IN_PARTS.fragment_bytes + 1
 
 
 async def test_what_waits_behind_a_large_message_keeps_nothing_else_in_memory(

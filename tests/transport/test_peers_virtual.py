@@ -60,12 +60,12 @@ async def test_an_unplugged_peer_is_down_after_the_time_of_silence(
         await second.heard("down", ONE)
 
         # The last sign of life was up to a second ago, and is looked at twice a second.
-        assert 3.0 <= trio.current_time() - since <= 4.5
+        assert 2.0 <= trio.current_time() - since <= 3.5
         await first.heard("up", TWO, times=2)
         await second.heard("up", ONE, times=2)
         nursery.cancel_scope.cancel()
 
-    assert {"the other node sent nothing for 4 s"} == {
+    assert {"the other node sent nothing for 3 s"} == {
         reason(r)
         for r in caplog.records
         if r.message == "lost the connection to another node; trying to connect again"

@@ -6,7 +6,8 @@ other part of Leveret.
 """
 
 from leveret.actors.actor import Actor, ActorObserver, EndBatch, EndSlice
-from leveret.actors.pacing import Pacer, is_time_slice_used_up, paced
+from leveret.actors.mailbox import Mailbox
+from leveret.actors.pacing import Pacer, burst_gate, is_time_slice_used_up, paced
 from leveret.actors.ref import (
     ActorError,
     ActorStopped,
@@ -16,8 +17,8 @@ from leveret.actors.ref import (
     Request,
     tell,
 )
-from leveret.actors.supervisor import Supervisor, supervise
-from leveret.actors.timers import Timer, TimerWheel
+from leveret.actors.supervisor import Supervisor, run_unsupervised, supervise
+from leveret.actors.timers import RepeatingTimer, Timer, TimerWheel
 from leveret.actors.turn import Turn, current_turn
 
 __all__ = [
@@ -27,18 +28,22 @@ __all__ = [
     "ActorStopped",
     "EndBatch",
     "EndSlice",
+    "Mailbox",
     "MailboxFull",
     "Pacer",
     "Ref",
     "RefStatistics",
+    "RepeatingTimer",
     "Request",
     "Supervisor",
     "Timer",
     "TimerWheel",
     "Turn",
+    "burst_gate",
     "current_turn",
     "is_time_slice_used_up",
     "paced",
+    "run_unsupervised",
     "supervise",
     "tell",
 ]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Generic, Never
+from typing import Any, ClassVar, Generic, Never
 
 from leveret.actors.ref import M_contra, Ref
 
@@ -33,6 +33,9 @@ class Actor(Generic[M_contra]):
 
     # The actor's own address, for timers and replies. It is set before `start`.
     ref: Ref[M_contra]
+
+    is_urgent: ClassVar[bool] = False
+    """Whether the actor must run soon, however many other actors have work."""
 
     async def start(self) -> None:
         """Recover the actor's state before the first message. An error counts as a crash."""

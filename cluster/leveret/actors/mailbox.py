@@ -19,12 +19,13 @@ from leveret.actors.ref import ActorStopped, Ref, _PendingRequest
 # The maximum number of messages per batch. It limits how long other actors wait: about 1 ms, at 4
 # µs per message.
 BATCH_MESSAGES_MAX: Final = 256
+HIGH_WATERMARK: Final = 4_096
 
 M = TypeVar("M")
 
 
 class Mailbox(Ref[M]):
-    """An actor's message queue and run loop. Only the supervisor uses this class."""
+    """An actor's message queue and run loop. Only the code that runs the actor uses it."""
 
     __slots__ = (
         "_actor",
@@ -36,12 +37,18 @@ class Mailbox(Ref[M]):
     )
 
     def __init__(
-        self, name: str, *, high_watermark: int, limit: int, observer: ActorObserver
+        self,
+        name: str,
+        *,
+        high_watermark: int = HIGH_WATERMARK,
+        limit: int,
+        observer: ActorObserver | None = None,
     ) -> None:
         super().__init__(name, high_watermark=high_watermark, limit=limit)
         # The observer is None unless it overrides `on_batch`, because timing a batch of 16 messages
         # makes it a tenth slower.
-        self._observer = None if type(observer).on_batch is ActorObserver.on_batch else observer
+        is_timed = observer is not None and type(observer).on_batch is not ActorObserver.on_batch
+        self._observer = observer if is_timed else None
         self._actor: Actor[M] | None = None  # None while the actor can't receive messages
         # The coroutine that `flush` returned, which the actor's own task has to await.
         self._pending_flush: Coroutine[Any, Any, None] | None = None
@@ -55,7 +62,7 @@ class Mailbox(Ref[M]):
         Raises:
             Exception: any error that the actor raised.
         """
-        self._actor = actor
+        self._actor, self._is_urgent = actor, actor.is_urgent
         try:
             while True:
                 if self._error is not None:
@@ -77,6 +84,9 @@ class Mailbox(Ref[M]):
                     self._is_idle = True
                     self._task = trio.lowlevel.current_task()
                     await trio.lowlevel.wait_task_rescheduled(self._abort)
+                    self._turn.waking_count -= 1
+                    if self._turn.deferred_actors or self._turn.background_actors:
+                        self._turn.wake_deferred()
                     if self._queue and self._error is None and self._pending_flush is None:
                         with self._turn:
                             self._turn.ready_actors.append(self)
@@ -136,9 +146,11 @@ class Mailbox(Ref[M]):
             self._is_idle = True
         return weight
 
-    def wake(self) -> None:
-        """Wake up the actor's own task."""
-        self._wake()
+    def wake_if_deferred(self) -> None:
+        """Wake up the actor's own task, unless the actor has run since it was deferred."""
+        if self._is_idle and self._queue:
+            self._is_idle = False
+            self._wake()
 
     def _on_flushed(self) -> None:
         """Count a flushed batch, and wake up blocked senders if there is room again."""
@@ -167,6 +179,8 @@ class Mailbox(Ref[M]):
         self.close()
         self._queue.clear()
         self._fail_requests(list(self._pending_requests), "stopped")
+        if self._stopped is None:
+            self._stopped = trio.Event()
         self._stopped.set()
 
     def is_drained(self) -> bool:

@@ -4,24 +4,35 @@ If a client controls how expensive some work is, the work runs in timed *slices*
 add up to `SLICE_S`, further expensive slices wait until the event loop has served the other tasks.
 So the delay for a cheap request doesn't grow with the number of expensive clients.
 
+Some cheap work comes in bursts, as when thousands of clients connect or leave at once. Its cost is
+spread over several tasks and can't be timed, so the `BurstGate` counts it instead.
+
 A simulated clock doesn't advance during a slice, so slices never wait in a simulation. They never
 wait outside an event loop either.
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict, deque
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
 from heapq import heappop, heappush
 from itertools import count
-from typing import TYPE_CHECKING, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, Self, TypeAlias, TypeVar
 
 import trio
 
+from leveret.actors.ref import ActorStopped
 from leveret.actors.turn import current_turn
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable
+    from collections.abc import AsyncIterator, Callable, Generator, Iterable
 
 T = TypeVar("T")
+
+Steps: TypeAlias = "Generator[None, None, T]"
+"""Long work as a generator, which yields after each short step and returns the result."""
 
 SLICE_S: Final = 0.02
 CHEAP_WORK_S: Final = 0.001
@@ -31,12 +42,17 @@ SHARED_WORK_S: Final = SLICE_S / 4
 LOOP_ITERATIONS_BETWEEN_SLICES: Final = 12
 """The number of event loop iterations between two slices. It is enough to read, store and confirm a
 message."""
+STEPS_BETWEEN_CLOCK_READS: Final = 32
+"""Work with fewer steps is never interrupted, however slow the machine is."""
 INITIAL_S_PER_BYTE: Final = 1e-6
 """The assumed processing time per byte, until a client's work has been measured."""
 S_PER_BYTE_MIN: Final = 1e-10
 COST_PENALTY_FACTOR: Final = 200
 """Waiting work is ranked by its arrival time plus its cost times this factor, so cheap work can
 overtake expensive work for a limited time."""
+BURST_STEPS_MAX: Final = 4
+"""The number of steps that pass the `BurstGate` in one event loop iteration, from each of its three
+sources. A step, with the work that follows it, takes up to a millisecond."""
 
 
 class _SliceScheduler:
@@ -47,9 +63,11 @@ class _SliceScheduler:
         """The time spent in slices since the event loop last served the other tasks."""
         self._waiting: list[tuple[float, int, float, Callable[[], object]]] = []
         self._tiebreaker = count()
+        self._is_running = False
 
     def add(self, started_s: float, cost_s: float, resume: Callable[[], object]) -> None:
-        if not self._waiting:
+        if not self._is_running:
+            self._is_running = True
             trio.lowlevel.spawn_system_task(self._run, name="pacing")
         rank = started_s + COST_PENALTY_FACTOR * min(cost_s, 2 * SLICE_S)
         heappush(self._waiting, (rank, next(self._tiebreaker), cost_s, resume))
@@ -63,6 +81,7 @@ class _SliceScheduler:
                 _, _, cost_s, resume = heappop(self._waiting)
                 planned_s += cost_s
                 resume()
+        self._is_running = False
 
 
 _SCHEDULER: trio.lowlevel.RunVar[_SliceScheduler] = trio.lowlevel.RunVar("leveret pacing")
@@ -189,6 +208,71 @@ class Pacer:
         )
 
 
+class BurstGate:
+    """Spreads a burst of steps over many event loop iterations. Each event loop has one.
+
+    In each iteration, a few new steps pass at once, and a few of the newest and of the oldest
+    waiting steps follow. So a step that comes after a burst doesn't wait for it, and none starves.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: deque[Callable[[], object]] = deque()
+        self._is_running = False
+        self._passed_count = 0
+        self._first_passed_s = 0.0
+
+    def try_pass(self) -> bool:
+        """Return whether a step may run now. If not, `defer` it."""
+        if not self._is_running and (now_s := _now_s()) > self._first_passed_s + SLICE_S / 2:
+            self._passed_count, self._first_passed_s = 0, now_s
+        self._passed_count += 1
+        return self._passed_count <= BURST_STEPS_MAX
+
+    def defer(self, step: Callable[[], object]) -> None:
+        """Call `step`, which must not raise, in a later iteration and outside any turn."""
+        self._waiting.append(partial(copy_context().run, step))
+        if not self._is_running:
+            self._is_running = True
+            trio.lowlevel.spawn_system_task(self._run, name="burst gate")
+
+    def call(self, step: Callable[[], object]) -> None:
+        """Call `step` now if it may pass, or else later."""
+        if self.try_pass():
+            step()
+        else:
+            self.defer(step)
+
+    async def wait(self) -> None:
+        """Wait until the caller's next step may run. This is a checkpoint only if it waits."""
+        if not self.try_pass():
+            passed = trio.Event()
+            self.defer(passed.set)
+            await passed.wait()
+
+    async def _run(self) -> None:
+        waiting = self._waiting
+        while waiting:
+            self._passed_count = 0
+            for take in (waiting.popleft, waiting.pop):
+                for _ in range(min(BURST_STEPS_MAX, len(waiting))):
+                    take()()
+            await trio.lowlevel.checkpoint()
+        self._is_running = False
+
+
+_BURST_GATE: trio.lowlevel.RunVar[BurstGate] = trio.lowlevel.RunVar("leveret burst gate")
+
+
+def burst_gate() -> BurstGate:
+    """Return the `BurstGate` of the running event loop."""
+    try:
+        return _BURST_GATE.get()
+    except LookupError:
+        gate = BurstGate()
+        _BURST_GATE.set(gate)
+        return gate
+
+
 def is_time_slice_used_up() -> bool:
     """Return whether the actors have run for more than `SLICE_S` without yielding.
 
@@ -226,3 +310,79 @@ class _PacedIterator:
 def paced(items: Iterable[T]) -> AsyncIterator[T]:
     """Iterate asynchronously, and yield to other tasks after each time slice."""
     return _PacedIterator(items)  # type: ignore[return-value]
+
+
+class Deadline:
+    """The end of a time slice that starts now."""
+
+    __slots__ = ("_at_s",)
+
+    def __init__(self, duration_s: float) -> None:
+        self._at_s = _now_s() + duration_s
+
+    def has_passed(self) -> bool:
+        return _now_s() > self._at_s
+
+
+def run_at_once(steps: Steps[T]) -> T:
+    """Run all steps without a pause, and return their result."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        return end.value  # type: ignore[no-any-return]
+
+
+async def run_paced(steps: Steps[T]) -> T:
+    """Run all steps in time slices, and return their result.
+
+    This is a trio checkpoint only if it waits.
+    """
+    try:
+        async for _ in paced(count()):
+            for _ in range(STEPS_BETWEEN_CLOCK_READS):
+                next(steps)
+    except StopIteration as end:
+        return end.value  # type: ignore[no-any-return]
+    finally:
+        steps.close()
+    raise AssertionError("unreachable")
+
+
+class PacedQueue(Generic[T]):
+    """Calls `handle` for very many items, in order and in time slices, without a task of its own.
+
+    The first slice runs at once. `handle` must not raise, except `ActorStopped` if the node stops.
+    """
+
+    __slots__ = ("_handle", "_is_running", "waiting")
+
+    def __init__(self, handle: Callable[[T], object]) -> None:
+        self._handle = handle
+        self._is_running = False
+        self.waiting: OrderedDict[T, None] = OrderedDict()
+
+    def extend(self, items: Iterable[T]) -> None:
+        """Add items. An item that is still waiting is handled only once."""
+        self.waiting.update(dict.fromkeys(items))
+        if not self._is_running:
+            self._is_running = True
+            self._run_slice()
+
+    def handle_now(self, item: T) -> None:
+        """Handle an item ahead of the others, if it is waiting."""
+        if item in self.waiting:
+            del self.waiting[item]
+            self._handle(item)
+
+    def _run_slice(self) -> None:
+        deadline, handled = Deadline(SLICE_S), 0
+        with suppress(ActorStopped):
+            while self.waiting:
+                if handled and not handled % STEPS_BETWEEN_CLOCK_READS and deadline.has_passed():
+                    _scheduler().add(_now_s(), SLICE_S, self._run_slice)
+                    return
+                self._handle(self.waiting.popitem(last=False)[0])
+                handled += 1
+        self.waiting.clear()
+        self._is_running = False

@@ -21,7 +21,7 @@ import outcome
 import trio
 from trio.lowlevel import ParkingLot, Task
 
-from leveret.actors.turn import current_turn
+from leveret.actors.turn import WAKING_ACTORS_MAX, current_turn
 
 M = TypeVar("M")
 # Contravariant, so that an actor for `Publish | Ack` can be used as an actor for `Ack`.
@@ -126,6 +126,7 @@ class Ref(Generic[M_contra]):
         "_high_watermark",
         "_is_closed",
         "_is_idle",
+        "_is_urgent",
         "_peak_queued_count",
         "_pending_requests",
         "_queue",
@@ -146,11 +147,13 @@ class Ref(Generic[M_contra]):
         # to run.
         self._pending_requests: dict[_PendingRequest, None] = {}
         self._is_closed = False
-        self._stopped = trio.Event()
+        # None while the actor runs and nobody waits, which saves memory.
+        self._stopped: trio.Event | None = None
         self._turn = current_turn()
         self._task: Task | None = None  # the actor's task, while it is parked
         # This is True while the actor's task sleeps and the actor isn't scheduled to run.
         self._is_idle = False
+        self._is_urgent = False
         self._blocked_senders: ParkingLot | None = None  # created when the first sender has to wait
         self._peak_queued_count = self._received_count = self._batch_count = self._crash_count = 0
 
@@ -193,8 +196,27 @@ class Ref(Generic[M_contra]):
             self._is_idle = False
             if self._turn.is_running:
                 self._turn.ready_actors.append(self)  # type: ignore[arg-type]  # it is a `Mailbox`
-            else:
+            elif self._turn.waking_count < WAKING_ACTORS_MAX:
                 self._wake()
+            else:
+                self.wake()
+
+    def tell_in_background(self, message: M_contra, *, is_first: bool = False) -> None:
+        """Queue `message`, but let all other work run first. Use this to tell very many actors.
+
+        The message is dropped if the actor is closed.
+
+        is_first: run this actor before the others that have only background work.
+        """
+        if self._is_closed:
+            return
+        self._queue.append(message)
+        if self._is_idle:
+            actors = self._turn.background_actors
+            actors[self] = None  # type: ignore[index]  # it is a `Mailbox`
+            if is_first:
+                actors.move_to_end(self, last=False)  # type: ignore[arg-type]
+            self._turn.wake_deferred()
 
     def push_front(self, message: M_contra) -> None:
         """Put `message` at the front of the mailbox. Actors use this for unfinished work."""
@@ -261,6 +283,8 @@ class Ref(Generic[M_contra]):
 
     async def wait_stopped(self) -> None:
         """Wait until the actor has stopped permanently."""
+        if self._stopped is None:
+            self._stopped = trio.Event()
         await self._stopped.wait()
 
     def statistics(self) -> RefStatistics:
@@ -275,9 +299,18 @@ class Ref(Generic[M_contra]):
             blocked_senders=len(self._blocked_senders) if self._blocked_senders is not None else 0,
         )
 
+    def wake(self) -> None:
+        """Wake up the actor's own task, or defer this if many tasks are waking up."""
+        if self._turn.waking_count < WAKING_ACTORS_MAX or self._is_urgent or self._task is None:
+            self._wake()
+        else:
+            self._is_idle = True
+            self._turn.deferred_actors[self] = None  # type: ignore[index]  # it is a `Mailbox`
+
     def _wake(self) -> None:
         """Wake up the actor's task if it is parked."""
         if self._task is not None:
+            self._turn.waking_count += 1
             trio.lowlevel.reschedule(self._task)
             self._task = None
 

@@ -13,7 +13,6 @@ Any exception that escapes from an actor is a bug.
 from __future__ import annotations
 
 import logging
-from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
@@ -22,7 +21,7 @@ from typing import Final, Never, TypeVar
 import trio
 
 from leveret.actors.actor import Actor, ActorObserver
-from leveret.actors.mailbox import Mailbox
+from leveret.actors.mailbox import HIGH_WATERMARK, Mailbox
 from leveret.actors.ref import ActorStopped, Ref
 
 # The maximum number of crashes within `CRASH_PERIOD_S`, counted over all of a supervisor's actors.
@@ -42,7 +41,7 @@ class Supervisor:
         self._nursery = nursery
         self._observer = observer
         self._children: dict[Ref[Never], None] = {}  # in order of creation
-        self._crash_times_s = _new_crash_history()
+        self._crash_times_s: list[float] = []
         self._is_stopping = False
 
     def spawn(
@@ -50,7 +49,7 @@ class Supervisor:
         factory: Callable[[], Actor[M]],
         name: str,
         *,
-        high_watermark: int = 4_096,
+        high_watermark: int = HIGH_WATERMARK,
         limit: int = 65_536,
         fallback: Callable[[Exception], Actor[M]] | None = None,
         is_fatal: Callable[[Exception], bool] = lambda _: False,
@@ -107,11 +106,11 @@ class Supervisor:
         is_fatal: Callable[[Exception], bool],
     ) -> None:
         """Run an actor, and restart it until it stops or the supervisor gives up."""
-        crash_times_s = self._crash_times_s if fallback is None else _new_crash_history()
+        crash_times_s = self._crash_times_s if fallback is None else []
         try:
             while True:
                 try:
-                    await self._run_instance(mailbox, factory)
+                    await mailbox.serve(await self._start_instance(mailbox, factory))
                 except Exception as error:
                     if is_fatal(error):
                         error.add_note(f"{mailbox.name} was not restarted after this error")
@@ -133,34 +132,23 @@ class Supervisor:
             del self._children[mailbox]
             self._observer.on_stopped(mailbox)
 
-    async def _run_instance(self, mailbox: Mailbox[M], factory: Callable[[], Actor[M]]) -> None:
-        """Run one instance until its mailbox is closed and drained, or it crashes."""
+    async def _start_instance(
+        self, mailbox: Mailbox[M], factory: Callable[[], Actor[M]]
+    ) -> Actor[M]:
         actor = factory()
         actor.ref = mailbox
         await actor.start()
         self._observer.on_started(mailbox)
-        await mailbox.serve(actor)
+        return actor
 
     def _record_crash(
-        self, mailbox: Mailbox[M], error: Exception, crash_times_s: deque[float], action: str
+        self, mailbox: Mailbox[M], error: Exception, crash_times_s: list[float], action: str
     ) -> bool:
         """Record and log a crash. Return whether the actor has now crashed too often."""
         now_s = trio.current_time()
-        crash_times_s.append(now_s)
+        crash_times_s[:] = [*crash_times_s[-CRASHES_MAX:], now_s]
         is_exceeded = len(crash_times_s) > CRASHES_MAX and now_s - crash_times_s[0] < CRASH_PERIOD_S
-        mailbox.on_crash(error)
-        statistics = mailbox.statistics()
-        log.error(
-            "an internal task (actor) of this node crashed; please report the stack trace",
-            exc_info=error,
-            extra={
-                "actor": mailbox.name,
-                "crashes": statistics.crashes,
-                "received": statistics.received,
-                "queued": statistics.queued,
-                "action": action if is_exceeded else "restart",
-            },
-        )
+        _report_crash(mailbox, error, action if is_exceeded else "restart")
         if is_exceeded:
             error.add_note(
                 f"{mailbox.name} is not restarted any more, because it crashed "
@@ -170,8 +158,34 @@ class Supervisor:
         return is_exceeded
 
 
-def _new_crash_history() -> deque[float]:
-    return deque(maxlen=CRASHES_MAX + 1)
+def _report_crash(mailbox: Mailbox[M], error: Exception, action: str) -> None:
+    mailbox.on_crash(error)
+    statistics = mailbox.statistics()
+    log.error(
+        "an internal task (actor) of this node crashed; please report the stack trace",
+        exc_info=error,
+        extra={
+            "actor": mailbox.name,
+            "crashes": statistics.crashes,
+            "received": statistics.received,
+            "queued": statistics.queued,
+            "action": action,
+        },
+    )
+
+
+async def run_unsupervised(mailbox: Mailbox[M], actor: Actor[M]) -> bool:
+    """Run an actor in the caller's task, without restarts. Return False if it has crashed."""
+    try:
+        actor.ref = mailbox
+        await actor.start()
+        await mailbox.serve(actor)
+    except Exception as error:  # noqa: BLE001 - it is logged
+        _report_crash(mailbox, error, "stop")
+        return False
+    finally:
+        mailbox.shut_down()
+    return True
 
 
 @asynccontextmanager

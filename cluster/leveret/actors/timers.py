@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import heapq
 import math
+from collections.abc import Callable
 from typing import Final, TypeVar, cast
 
 import trio
 
+from leveret.actors.pacing import SLICE_S
 from leveret.actors.ref import ActorStopped, MailboxFull, Ref
 
 SLOT_S: Final = 0.01  # A timer fires at most this late, and never early.
@@ -60,13 +62,45 @@ class Timer:
         return True
 
 
+class RepeatingTimer:
+    """A function that is called at regular intervals, until the timer is cancelled."""
+
+    __slots__ = ("_due_s", "_function", "_interval_s", "_slot", "_wheel")
+
+    def __init__(
+        self, wheel: TimerWheel, due_s: float, interval_s: float, function: Callable[[], object]
+    ) -> None:
+        self._wheel = wheel
+        self._due_s = due_s
+        self._interval_s = interval_s
+        self._function = function
+        self._slot = 0
+        wheel.schedule(self, math.ceil(due_s / SLOT_S))
+
+    def cancel(self) -> None:
+        """Stop the calls. Call this once, and not from a timer's function."""
+        self._wheel.discard(self, self._slot)
+
+    def set_slot(self, slot: int) -> None:
+        """Record which slot of the wheel holds this timer."""
+        self._slot = slot
+
+    def fire(self) -> bool:
+        """Call the function, and schedule the next call. Calls that were missed are skipped."""
+        now_s = trio.current_time()
+        self._due_s += self._interval_s * (1 + max(now_s - self._due_s, 0) // self._interval_s)
+        self._wheel.schedule(self, max(math.ceil(self._due_s / SLOT_S), self._slot + 1))
+        self._function()
+        return True
+
+
 class TimerWheel:
     """A timer wheel. Timers can be set at any time, but fire only while `run` is running."""
 
     def __init__(self) -> None:
         # The timers of each slot, in the order in which they were set. A slot's number is trio's
         # time divided by `SLOT_S`.
-        self._slots: dict[int, dict[Timer, None]] = {}
+        self._slots: dict[int, dict[Timer | RepeatingTimer, None]] = {}
         # A min-heap that holds exactly the keys of `_slots`.
         self._heap: list[int] = []
         self._empty_slot_count = 0
@@ -80,10 +114,23 @@ class TimerWheel:
         """
         assert delay_s >= 0
         timer = Timer(self, cast("Ref[object]", ref), message)
-        self._schedule(timer, math.ceil((trio.current_time() + delay_s) / SLOT_S))
+        self.schedule(timer, math.ceil((trio.current_time() + delay_s) / SLOT_S))
         return timer
 
-    def discard(self, timer: Timer, slot: int) -> None:
+    def call_every(
+        self, interval_s: float, function: Callable[[], object], *, phases: int = 0
+    ) -> RepeatingTimer:
+        """Call `function`, which must be quick and must not raise, every `interval_s` seconds.
+
+        phases: if given, all timers with this interval fire at only so many moments of it, which
+            saves wake-ups. The first call then comes a little early.
+        """
+        due_s = trio.current_time() + interval_s
+        if phases:
+            due_s -= due_s % (interval_s / phases)
+        return RepeatingTimer(self, due_s, interval_s, function)
+
+    def discard(self, timer: Timer | RepeatingTimer, slot: int) -> None:
         """Remove a cancelled timer from its slot."""
         timers = self._slots[slot]
         del timers[timer]
@@ -102,7 +149,8 @@ class TimerWheel:
                 await trio.sleep_forever()
             self._fire_due()
 
-    def _schedule(self, timer: Timer, slot: int) -> None:
+    def schedule(self, timer: Timer | RepeatingTimer, slot: int) -> None:
+        """Put a timer into a slot."""
         timers = self._slots.get(slot)
         if timers is None:
             timers = self._slots[slot] = {}
@@ -119,7 +167,7 @@ class TimerWheel:
 
     def _fire_due(self) -> None:
         now_s = trio.current_time()
-        undelivered: list[Timer] = []
+        undelivered: list[Timer | RepeatingTimer] = []
         # Compare with the exact deadline that `run` slept until. Dividing `now_s` instead could
         # round down, and the wheel would spin forever under a virtual clock.
         while self._heap and self._heap[0] * SLOT_S <= now_s:
@@ -127,9 +175,11 @@ class TimerWheel:
             if not timers:
                 self._empty_slot_count -= 1
             undelivered += [timer for timer in timers if not timer.fire()]
+            if self._heap and self._heap[0] * SLOT_S <= now_s < trio.current_time() - SLICE_S / 2:
+                break  # The rest follows in the next iteration of the event loop.
         for timer in undelivered:
             # Retry two slots later, because rounding could make the next slot due right now.
-            self._schedule(timer, math.floor(now_s / SLOT_S) + 2)
+            self.schedule(timer, math.floor(now_s / SLOT_S) + 2)
 
     def _drop_empty_slots(self) -> None:
         self._slots = {slot: timers for slot, timers in self._slots.items() if timers}

@@ -5,12 +5,14 @@ running actor sends a message to another actor, the receiver runs next, in the s
 own task is woken only to wait, to raise an error or to stop.
 
 A turn handles a limited number of messages. The remaining actors continue in their own tasks, after
-the event loop has polled the sockets.
+the event loop has polled the sockets. Only a few such tasks are woken at a time, so a message to
+20,000 queues doesn't hold up heartbeats. The other actors are *deferred*, and those that only have
+background work come last. A deferred actor that gets another message in a turn runs in that turn.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from types import TracebackType
 from typing import Final, Protocol
@@ -21,6 +23,9 @@ MESSAGES_PER_TURN_MAX: Final = 512
 """The maximum number of messages that actors handle before they yield to the event loop. It limits
 how long sockets and timers wait: about 2 ms."""
 
+WAKING_ACTORS_MAX: Final = 64
+"""The maximum number of actors' tasks that are woken for one iteration of the event loop."""
+
 
 class RunnableActor(Protocol):
     """An actor that has messages to handle."""
@@ -29,7 +34,10 @@ class RunnableActor(Protocol):
         """Handle one batch of messages if possible. Return its cost, measured in messages."""
 
     def wake(self) -> None:
-        """Wake up the actor's own task."""
+        """Wake up the actor's own task, or defer this if many tasks are waking up."""
+
+    def wake_if_deferred(self) -> None:
+        """Wake up the actor's own task, unless the actor has run since it was deferred."""
 
 
 class Turn:
@@ -39,13 +47,25 @@ class Turn:
     of the actors is called a turn.
     """
 
-    __slots__ = ("_end_callbacks", "_now_s", "is_running", "ready_actors")
+    __slots__ = (
+        "_end_callbacks",
+        "_now_s",
+        "background_actors",
+        "deferred_actors",
+        "is_running",
+        "ready_actors",
+        "waking_count",
+    )
 
     def __init__(self) -> None:
         self.is_running = False
         self.ready_actors: deque[RunnableActor] = deque()
         """The actors that have received messages and will run next, in order. It is empty while no
         actors are running."""
+        self.waking_count = 0
+        """The number of actors' tasks that were woken and haven't run yet."""
+        self.deferred_actors: OrderedDict[RunnableActor, None] = OrderedDict()
+        self.background_actors: OrderedDict[RunnableActor, None] = OrderedDict()
         self._end_callbacks: dict[Callable[[], None], None] = {}
         self._now_s: float | None = None
 
@@ -71,6 +91,12 @@ class Turn:
             self.is_running = False
             while ready:
                 ready.popleft().wake()
+
+    def wake_deferred(self) -> None:
+        """Wake up the oldest deferred actors, as far as the limit allows."""
+        for actors in (self.deferred_actors, self.background_actors):
+            while actors and self.waking_count < WAKING_ACTORS_MAX:
+                actors.popitem(last=False)[0].wake_if_deferred()
 
     def now_s(self) -> float:
         """Return trio's current time. The time is cached until the actors yield to the loop."""

@@ -72,7 +72,7 @@ class ApplyTracker:
         }
         for node in lagging_nodes:
             self._links.send(NodeId(node), CHANNEL, ("tell", index))
-        lagging_nodes -= self._unresponsive_nodes
+        lagging_nodes -= self._unresponsive_nodes | self._links.overdue_nodes
         if not lagging_nodes:
             return
         waiter = _Waiter(index, lagging_nodes)

@@ -8,11 +8,13 @@ the same order as the entity.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final
+from types import GeneratorType
+from typing import Final, cast
 
 import msgspec
 from msgspec.structs import astuple
 
+from leveret.actors.pacing import Steps, run_at_once
 from leveret.catalog import commands as c
 from leveret.catalog.model import (
     EMPTY_TABLE,
@@ -60,7 +62,7 @@ class CatalogMachine:
         self.model = CatalogModel()
         self._events: list[c.Event] = []
         self._users = users = UserCommandHandlers(self.model, self._events)
-        self._handlers: dict[type, Callable[..., c.Reply]] = {
+        self._handlers: dict[type, Callable[..., c.Reply | Steps[c.Reply]]] = {
             c.Bootstrap: self._bootstrap,
             c.AddVirtualHost: self._add_vhost,
             c.DeleteVirtualHost: self._delete_vhost,
@@ -100,10 +102,23 @@ class CatalogMachine:
         self, index: int, timestamp_ms: int, command: bytes | memoryview, offset: int
     ) -> c.Reply:
         """Apply one command and return its reply."""
+        return run_at_once(self.apply_in_steps(index, timestamp_ms, command, offset))
+
+    def apply_in_steps(
+        self, index: int, timestamp_ms: int, command: bytes | memoryview, offset: int
+    ) -> Steps[c.Reply]:
+        """Apply one command, with a step for each entity that it deletes.
+
+        Between the steps, the model looks as if the entities were deleted by separate commands.
+        """
+        yield
         decoded = c.decode(bytes(command))
         if isinstance(decoded, c.Refusal):
             return decoded
-        return self._handlers[type(decoded)](decoded)
+        reply = self._handlers[type(decoded)](decoded)
+        if isinstance(reply, GeneratorType):
+            reply = yield from reply
+        return cast("c.Reply", reply)
 
     def take_events(self) -> list[c.Event]:
         """Return and clear the events since the last call, oldest first."""
@@ -158,7 +173,7 @@ class CatalogMachine:
         self._users.set_permission(c.SetPermission(user.name, "/", ".*", ".*", ".*"))
         return c.CommandResult("created", cluster)
 
-    def _register_node(self, command: c.RegisterNode) -> c.Reply:
+    def _register_node(self, command: c.RegisterNode) -> Steps[c.Reply]:
         refusal = self._check_node_may_join(command.node, command.name, command.incarnation)
         if refusal is not None:
             return refusal
@@ -169,11 +184,11 @@ class CatalogMachine:
         if node == old:
             return c.CommandResult("exists", node)
         if old is None or _node_start_sort_key(node) > _node_start_sort_key(old):
-            self._drop_local_queues(node)
-            self._drop_transient_exchanges(node)
+            yield from self._drop_local_queues(node)
+            yield from self._drop_transient_exchanges(node)
         return self._put_node(node)
 
-    def _admit_node(self, command: c.AdmitNode) -> c.Reply:
+    def _admit_node(self, command: c.AdmitNode) -> Steps[c.Reply]:
         same_name = self.model.node_by_name(command.name)
         node_id = command.node
         if node_id == 0 and same_name is not None and same_name.incarnation == command.incarnation:
@@ -188,27 +203,29 @@ class CatalogMachine:
         if old is not None and old.incarnation == command.incarnation:
             return c.CommandResult("exists", old)
         node = Node(node_id, command.name, (), 0, command.peer, command.incarnation)
-        self._drop_local_queues(node)
+        yield from self._drop_local_queues(node)
         return self._put_node(node)
 
-    def _remove_node(self, command: c.RemoveNode) -> c.Reply:
+    def _remove_node(self, command: c.RemoveNode) -> Steps[c.Reply]:
         node = self.model.node(command.node)
         if node is None:
             return c.CommandResult("absent", None)
         if len(self.model.nodes()) == 1:
             return c.Refusal("not_allowed", "node", node.name)
-        self._drop_local_queues(node)
+        yield from self._drop_local_queues(node)
         self.model.remove_node(node)
         self._events.append(c.Deleted(node))
         return c.CommandResult("deleted", node)
 
-    def _mark_node_lost(self, command: c.MarkNodeLost) -> c.Reply:
+    def _mark_node_lost(self, command: c.MarkNodeLost) -> Steps[c.Reply]:
         node = self.model.node(command.node)
         if node is None:
             return c.CommandResult("absent", None)
         if node.boot > command.boot:
             return c.Refusal("stale", "node", node.name)
-        return c.CommandResult("changed" if self._drop_local_queues(node) else "exists", node)
+        had_queues = bool(self.model.local_queues(node.id))
+        yield from self._drop_local_queues(node)
+        return c.CommandResult("changed" if had_queues else "exists", node)
 
     def _upgrade_format(self, command: c.UpgradeFormat) -> c.Reply:
         if command.format <= self.model.format:
@@ -272,22 +289,21 @@ class CatalogMachine:
         self._events.append(c.Created(node) if is_new else c.Changed(node))
         return c.CommandResult("created" if is_new else "changed", node)
 
-    def _drop_local_queues(self, node: Node) -> bool:
-        """Delete the node's non-replicated queues. Return whether it had any."""
-        queues = list(self.model.local_queues(node.id))
-        for queue in queues:
-            self._drop_queue(queue)
-        return bool(queues)
+    def _drop_local_queues(self, node: Node) -> Steps[None]:
+        """Delete the node's non-replicated queues."""
+        for queue in list(self.model.local_queues(node.id)):
+            yield from self._drop_queue(queue)
 
-    def _drop_transient_exchanges(self, node: Node) -> None:
+    def _drop_transient_exchanges(self, node: Node) -> Steps[None]:
         # A non-durable exchange lasts until the whole cluster stops. Only a single-node cluster can
         # know that this has happened.
         if all(other.id == node.id for other in self.model.nodes()):
             for vhost in self.model.vhosts():
                 for exchange in list(self.model.exchanges(vhost.name)):
+                    yield
                     # Dropping an earlier exchange may have auto-deleted this one.
                     if not exchange.durable and self._exchange_exists(exchange):
-                        self._drop_exchange(exchange)
+                        yield from self._drop_exchange(exchange)
 
     def _exchange_exists(self, exchange: Exchange) -> bool:
         return self.model.exchange(exchange.vhost, exchange.name) is exchange
@@ -309,22 +325,23 @@ class CatalogMachine:
             self._events.append(c.Created(exchange))
         return c.CommandResult("created", vhost)
 
-    def _delete_vhost(self, command: c.DeleteVirtualHost) -> c.Reply:
+    def _delete_vhost(self, command: c.DeleteVirtualHost) -> Steps[c.Reply]:
         vhost = self.model.vhost(command.name)
         if vhost is None:
             return c.CommandResult("absent", None)
         if vhost.is_protected:
             return c.Refusal("not_allowed", "vhost", vhost.name)
         for queue in list(self.model.queues(vhost.name)):
-            self._drop_queue(queue)
+            yield from self._drop_queue(queue)
         for exchange in list(self.model.exchanges(vhost.name)):
             if self._exchange_exists(exchange):
-                self._drop_exchange(exchange)
-        self._users.drop_permissions(lambda permission: permission.vhost == vhost.name)
-        self._users.drop_topic_permissions(lambda permission: permission.vhost == vhost.name)
+                yield from self._drop_exchange(exchange)
+        yield from self._users.drop_permissions("vhost", vhost.name)
         for policy in list(self.model.policies(vhost.name)):
+            yield
             self._drop_policy(policy)
-        for parameter in [p for p in self.model.parameters() if p.vhost == vhost.name]:
+        for parameter in self.model.owned_by("vhost", vhost.name, Parameter):
+            yield
             self._drop_parameter(parameter)
         self.model.remove_vhost(vhost)
         self._events.append(c.Deleted(vhost))
@@ -399,7 +416,7 @@ class CatalogMachine:
         self._events.append(c.Created(exchange))
         return c.CommandResult("created", exchange)
 
-    def _delete_exchange(self, command: c.DeleteExchange) -> c.Reply:
+    def _delete_exchange(self, command: c.DeleteExchange) -> Steps[c.Reply]:
         if command.name in PREDECLARED_NAMES:
             return c.Refusal("not_allowed", "exchange", command.name, command.vhost)
         exchange = self.model.exchange(command.vhost, command.name)
@@ -407,7 +424,7 @@ class CatalogMachine:
             return c.CommandResult("absent", None)
         if command.if_unused and self.model.bindings_from(exchange.vhost, exchange.name):
             return c.Refusal("in_use", "exchange", exchange.name, exchange.vhost)
-        self._drop_exchange(exchange)
+        yield from self._drop_exchange(exchange)
         return c.CommandResult("deleted", exchange)
 
     def _bind(self, command: c.Bind) -> c.Reply:
@@ -429,28 +446,31 @@ class CatalogMachine:
         self._events.append(c.Created(binding))
         return c.CommandResult("created", binding)
 
-    def _unbind(self, command: c.Unbind) -> c.Reply:
+    def _unbind(self, command: c.Unbind) -> Steps[c.Reply]:
         binding = Binding(*astuple(command))
         if not self.model.has_binding(binding):
             return c.CommandResult("absent", None)
-        self._drop_bindings([binding])
+        yield from self._drop_bindings([binding])
         return c.CommandResult("deleted", binding)
 
-    def _drop_exchange(self, exchange: Exchange) -> None:
+    def _drop_exchange(self, exchange: Exchange) -> Steps[None]:
         incoming = list(self.model.bindings_to(exchange.vhost, "exchange", exchange.name))
         for binding in list(self.model.bindings_from(exchange.vhost, exchange.name)):
+            yield
             self._drop_binding(binding)
+        yield
         self.model.remove_exchange(exchange)
-        self._drop_bindings([b for b in incoming if self.model.has_binding(b)])
+        yield from self._drop_bindings(incoming)
         self._events.append(c.Deleted(exchange))
 
-    def _drop_bindings(self, bindings: list[Binding]) -> None:
+    def _drop_bindings(self, bindings: list[Binding]) -> Steps[None]:
         """Remove `bindings`, and any auto-delete exchange that loses its last binding.
 
         Deleting an exchange also removes the bindings to it, so the deletion can cascade.
         """
         bindings_to_drop = list(bindings)
         while bindings_to_drop:
+            yield
             binding = bindings_to_drop.pop()
             # The binding was already removed together with its exchange.
             if not self.model.has_binding(binding):
@@ -519,17 +539,20 @@ class CatalogMachine:
         self._events.append(c.Created(queue))
         return c.CommandResult("created", queue)
 
-    def _delete_queue(self, command: c.DeleteQueue) -> c.Reply:
+    def _delete_queue(self, command: c.DeleteQueue) -> Steps[c.Reply]:
         queue = self.model.queue(command.vhost, command.name)
         if queue is None or queue.uid != command.uid:
             return c.CommandResult("absent", None)
-        self._drop_queue(queue)
+        yield from self._drop_queue(queue)
         return c.CommandResult("deleted", queue)
 
-    def _drop_queue(self, queue: Queue) -> None:
-        self._drop_bindings(list(self.model.bindings_to(queue.vhost, "queue", queue.name)))
+    def _drop_queue(self, queue: Queue) -> Steps[None]:
+        yield from self._drop_bindings(
+            list(self.model.bindings_to(queue.vhost, "queue", queue.name))
+        )
         self.model.remove_queue(queue)
         self._events.append(c.Deleted(queue))
+        yield
 
 
 def _node_start_sort_key(node: Node) -> tuple[int, int]:

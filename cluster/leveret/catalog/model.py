@@ -7,9 +7,13 @@ are dicts, never sets, so that all replicas iterate in the same order.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Final, Literal
+from itertools import chain
+from operator import attrgetter
+from typing import Final, Literal, TypeVar, cast
 
 import msgspec
+
+from .sorted_entities import WHOLE_CLUSTER, SortedEntities
 
 DestinationKind = Literal["queue", "exchange"]
 ApplyTo = Literal["all", "queues", "classic_queues", "quorum_queues", "streams", "exchanges"]
@@ -284,6 +288,16 @@ class CatalogSnapshot(SnapshotV2, frozen=True, array_like=True):
     is_placement_paused: bool = False
 
 
+Owned = TypeVar("Owned", Permission, TopicPermission, Parameter)
+"""An entity that is deleted with its virtual host, or with its user if it has one."""
+
+
+def _owners(entity: Permission | TopicPermission | Parameter) -> list[tuple[type, str, str]]:
+    """Return the keys under which `CatalogModel.owned_by` finds an entity."""
+    of_user = [] if isinstance(entity, Parameter) else [(type(entity), "user", entity.user)]
+    return [(type(entity), "vhost", entity.vhost), *of_user]
+
+
 _NO_BINDINGS: dict[Binding, None] = {}
 
 
@@ -321,21 +335,27 @@ class CatalogModel:
             self.put_node(node)
         self._vhosts: dict[str, VirtualHost] = {}
         self._users = {user.name: user for user in state.users}
-        self._permissions = {(p.user, p.vhost): p for p in state.permissions}
-        self._topic_permissions = {
-            (p.user, p.vhost, p.exchange): p for p in state.topic_permissions
-        }
+        self._owned: dict[tuple[type, str, str], dict[tuple[str, ...], Entity]] = {}
+        self._permissions: dict[tuple[str, ...], Permission] = {}
+        self._topic_permissions: dict[tuple[str, ...], TopicPermission] = {}
         self._exchanges: dict[str, dict[str, Exchange]] = {}
         self._queues: dict[str, dict[str, Queue]] = {}
         self._queues_by_uid: dict[int, Queue] = {}
         self._queues_by_shard: dict[int, dict[int, Queue]] = {}
         self._queues_by_home: dict[int, dict[int, Queue]] = {}
         self._policies: dict[str, dict[tuple[bool, str], Policy]] = {}
-        self._parameters = {(p.vhost, p.component, p.name): p for p in state.parameters}
+        self._parameters: dict[tuple[str, ...], Parameter] = {}
         self.policy_version += 1
         self._bindings: dict[Binding, None] = {}
         self._bindings_from: dict[tuple[str, str], dict[Binding, None]] = {}
         self._bindings_to: dict[tuple[str, str, str], dict[Binding, None]] = {}
+        self._sorted_users = SortedEntities[User](attrgetter("name"))
+        self._sorted_permissions = SortedEntities[Permission](attrgetter("user", "vhost"))
+        self._sorted_exchanges = SortedEntities[Exchange](attrgetter("name"))
+        self._sorted_queues = SortedEntities[Queue](attrgetter("name"))
+        self._sorted_bindings = SortedEntities[Binding](
+            attrgetter("source", "destination", "routing_key", "kind", "arguments")
+        )
         for vhost in state.vhosts:
             self.add_vhost(vhost)
         for exchange in state.exchanges:
@@ -346,6 +366,12 @@ class CatalogModel:
             self.add_binding(binding)
         for policy in state.policies:
             self.put_policy(policy)
+        for permission in state.permissions:
+            self.put_permission(permission)
+        for topic_permission in state.topic_permissions:
+            self.put_topic_permission(topic_permission)
+        for parameter in state.parameters:
+            self.put_parameter(parameter)
 
     def dump(self) -> SnapshotV1:
         """Return a snapshot from which `load` restores an equal model, in the same order.
@@ -463,6 +489,12 @@ class CatalogModel:
         """Return the replicated queues that `shard` stores."""
         return self._queues_by_shard.get(shard, {}).values()
 
+    def queue_uids(self, shard: int | None = None) -> Collection[int]:
+        """Return the uids of all queues, or of those that `shard` stores."""
+        return (
+            self._queues_by_uid if shard is None else self._queues_by_shard.get(shard, {})
+        ).keys()
+
     def local_queues(self, node: int) -> Collection[Queue]:
         """Return the non-replicated queues that live on `node`."""
         return self._queues_by_home.get(node, {}).values()
@@ -483,6 +515,27 @@ class CatalogModel:
         """Return the bindings whose destination is the given queue or exchange."""
         return self._bindings_to.get((vhost, kind, destination), _NO_BINDINGS).keys()
 
+    def sorted_users(self) -> list[User]:
+        """Return a new list of the users, by name."""
+        return self._sorted_users.read(WHOLE_CLUSTER, self.users())
+
+    def sorted_permissions(self) -> list[Permission]:
+        """Return a new list of the permissions, by user and virtual host."""
+        return self._sorted_permissions.read(WHOLE_CLUSTER, self.permissions())
+
+    def sorted_exchanges(self, vhost: str) -> list[Exchange]:
+        """Return a new list of an existing virtual host's exchanges, by name."""
+        return self._sorted_exchanges.read(vhost, self.exchanges(vhost))
+
+    def sorted_queues(self, vhost: str) -> list[Queue]:
+        """Return a new list of an existing virtual host's queues, by name."""
+        return self._sorted_queues.read(vhost, self.queues(vhost))
+
+    def sorted_bindings(self, vhost: str) -> list[Binding]:
+        """Return a new list of an existing virtual host's bindings, by source and destination."""
+        by_source = (self.bindings_from(vhost, one.name) for one in self.exchanges(vhost))
+        return self._sorted_bindings.read(vhost, chain.from_iterable(by_source))
+
     def policy(self, vhost: str, name: str, *, is_operator: bool) -> Policy | None:
         in_vhost = self._policies.get(vhost)
         return None if in_vhost is None else in_vhost.get((is_operator, name))
@@ -496,6 +549,12 @@ class CatalogModel:
 
     def parameters(self) -> Collection[Parameter]:
         return self._parameters.values()
+
+    def owned_by(
+        self, owner: Literal["user", "vhost"], name: str, kind: type[Owned]
+    ) -> list[Owned]:
+        """Return the permissions, topic permissions or parameters of a user or virtual host."""
+        return cast("list[Owned]", list(self._owned.get((kind, owner, name), {}).values()))
 
     # Only the state machine may call the following methods. An entity that is added must be new,
     # and one that is removed must exist.
@@ -536,35 +595,52 @@ class CatalogModel:
             assert not table[vhost.name]
             del table[vhost.name]
         del self._vhosts[vhost.name]
+        for index in (self._sorted_exchanges, self._sorted_queues, self._sorted_bindings):
+            index.drop(vhost.name)
 
     def put_user(self, user: User) -> None:
         self._users[user.name] = user
+        if self._sorted_users.lists:
+            self._sorted_users.put(WHOLE_CLUSTER, user)
 
     def remove_user(self, user: User) -> None:
         del self._users[user.name]
+        if self._sorted_users.lists:
+            self._sorted_users.remove(WHOLE_CLUSTER, user)
 
     def put_permission(self, permission: Permission) -> None:
-        self._permissions[permission.user, permission.vhost] = permission
+        self._put_owned(self._permissions, (permission.user, permission.vhost), permission)
+        if self._sorted_permissions.lists:
+            self._sorted_permissions.put(WHOLE_CLUSTER, permission)
 
     def remove_permission(self, permission: Permission) -> None:
-        del self._permissions[permission.user, permission.vhost]
+        self._remove_owned(self._permissions, (permission.user, permission.vhost))
+        if self._sorted_permissions.lists:
+            self._sorted_permissions.remove(WHOLE_CLUSTER, permission)
 
     def put_topic_permission(self, permission: TopicPermission) -> None:
         key = (permission.user, permission.vhost, permission.exchange)
-        self._topic_permissions[key] = permission
+        self._put_owned(self._topic_permissions, key, permission)
 
     def remove_topic_permission(self, permission: TopicPermission) -> None:
-        del self._topic_permissions[permission.user, permission.vhost, permission.exchange]
+        key = (permission.user, permission.vhost, permission.exchange)
+        self._remove_owned(self._topic_permissions, key)
 
     def add_exchange(self, exchange: Exchange) -> None:
         self._exchanges[exchange.vhost][exchange.name] = exchange
+        if exchange.vhost in self._sorted_exchanges.lists:
+            self._sorted_exchanges.put(exchange.vhost, exchange)
 
     def remove_exchange(self, exchange: Exchange) -> None:
         del self._exchanges[exchange.vhost][exchange.name]
+        if exchange.vhost in self._sorted_exchanges.lists:
+            self._sorted_exchanges.remove(exchange.vhost, exchange)
 
     def add_queue(self, queue: Queue) -> None:
         self._queues[queue.vhost][queue.name] = queue
         self._queues_by_uid[queue.uid] = queue
+        if queue.vhost in self._sorted_queues.lists:
+            self._sorted_queues.put(queue.vhost, queue)
         if queue.shard:
             self._queues_by_shard.setdefault(queue.shard, {})[queue.uid] = queue
         else:
@@ -573,6 +649,8 @@ class CatalogModel:
     def remove_queue(self, queue: Queue) -> None:
         del self._queues[queue.vhost][queue.name]
         del self._queues_by_uid[queue.uid]
+        if queue.vhost in self._sorted_queues.lists:
+            self._sorted_queues.remove(queue.vhost, queue)
         if queue.shard:
             del self._queues_by_shard[queue.shard][queue.uid]
         else:
@@ -582,6 +660,8 @@ class CatalogModel:
         source = (binding.vhost, binding.source)
         destination = (binding.vhost, binding.kind, binding.destination)
         self._bindings[binding] = None
+        if binding.vhost in self._sorted_bindings.lists:
+            self._sorted_bindings.put(binding.vhost, binding)
         self._bindings_from.setdefault(source, {})[binding] = None
         self._bindings_to.setdefault(destination, {})[binding] = None
 
@@ -589,6 +669,8 @@ class CatalogModel:
         source = (binding.vhost, binding.source)
         destination = (binding.vhost, binding.kind, binding.destination)
         del self._bindings[binding]
+        if binding.vhost in self._sorted_bindings.lists:
+            self._sorted_bindings.remove(binding.vhost, binding)
         del self._bindings_from[source][binding]
         if not self._bindings_from[source]:
             del self._bindings_from[source]
@@ -605,7 +687,21 @@ class CatalogModel:
         self.policy_version += 1
 
     def put_parameter(self, parameter: Parameter) -> None:
-        self._parameters[parameter.vhost, parameter.component, parameter.name] = parameter
+        key = (parameter.vhost, parameter.component, parameter.name)
+        self._put_owned(self._parameters, key, parameter)
 
     def remove_parameter(self, parameter: Parameter) -> None:
-        del self._parameters[parameter.vhost, parameter.component, parameter.name]
+        self._remove_owned(self._parameters, (parameter.vhost, parameter.component, parameter.name))
+
+    def _put_owned(
+        self, table: dict[tuple[str, ...], Owned], key: tuple[str, ...], entity: Owned
+    ) -> None:
+        table[key] = entity
+        for owner in _owners(entity):
+            self._owned.setdefault(owner, {})[key] = entity
+
+    def _remove_owned(self, table: dict[tuple[str, ...], Owned], key: tuple[str, ...]) -> None:
+        for owner in _owners(table.pop(key)):
+            del self._owned[owner][key]
+            if not self._owned[owner]:
+                del self._owned[owner]

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from typing import Literal
 
 from msgspec.structs import replace
 
+from leveret.actors.pacing import Steps
 from leveret.catalog import commands as c
 from leveret.catalog.model import NO_LIMIT, CatalogModel, Permission, TopicPermission, User
 
@@ -45,12 +46,11 @@ class UserCommandHandlers:
         user = replace(old, password=command.new)
         return c.put_entity(user, old, self._model.put_user, self._events)
 
-    def delete_user(self, command: c.DeleteUser) -> c.Reply:
+    def delete_user(self, command: c.DeleteUser) -> Steps[c.Reply]:
         user = self._model.user(command.name)
         if user is None:
             return c.CommandResult("absent", None)
-        self.drop_permissions(lambda permission: permission.user == user.name)
-        self.drop_topic_permissions(lambda permission: permission.user == user.name)
+        yield from self.drop_permissions("user", user.name)
         self._model.remove_user(user)
         self._events.append(c.Deleted(user))
         return c.CommandResult("deleted", user)
@@ -70,14 +70,21 @@ class UserCommandHandlers:
         permission = self._model.permission(command.user, command.vhost)
         if permission is None:
             return c.CommandResult("absent", None)
-        self.drop_permissions(lambda other: other is permission)
+        self._model.remove_permission(permission)
+        self._events.append(c.Deleted(permission))
         return c.CommandResult("deleted", permission)
 
-    def drop_permissions(self, predicate: Callable[[Permission], bool]) -> None:
-        """Remove the permissions that match `predicate`."""
-        for permission in [p for p in self._model.permissions() if predicate(p)]:
+    def drop_permissions(self, owner: Literal["user", "vhost"], name: str) -> Steps[None]:
+        """Remove the permissions and topic permissions of a user or virtual host."""
+        for permission in self._model.owned_by(owner, name, Permission):
+            yield
             self._model.remove_permission(permission)
             self._events.append(c.Deleted(permission))
+        # These only restrict, so they go last.
+        for topic_permission in self._model.owned_by(owner, name, TopicPermission):
+            yield
+            self._model.remove_topic_permission(topic_permission)
+            self._events.append(c.Deleted(topic_permission))
 
     def set_topic_permission(self, command: c.SetTopicPermission) -> c.Reply:
         if self._model.user(command.user) is None:
@@ -90,23 +97,14 @@ class UserCommandHandlers:
         )
         return c.put_entity(permission, old, self._model.put_topic_permission, self._events)
 
-    def clear_topic_permission(self, command: c.ClearTopicPermission) -> c.Reply:
-        removed = self.drop_topic_permissions(
-            lambda permission: (
-                (permission.user, permission.vhost) == (command.user, command.vhost)
-                and command.exchange in (None, permission.exchange)
-            )
-        )
+    def clear_topic_permission(self, command: c.ClearTopicPermission) -> Steps[c.Reply]:
+        removed = []
+        for one in self._model.owned_by("user", command.user, TopicPermission):
+            yield
+            if one.vhost == command.vhost and command.exchange in (None, one.exchange):
+                self._model.remove_topic_permission(one)
+                self._events.append(c.Deleted(one))
+                removed.append(one)
         return (
             c.CommandResult("deleted", removed[0]) if removed else c.CommandResult("absent", None)
         )
-
-    def drop_topic_permissions(
-        self, predicate: Callable[[TopicPermission], bool]
-    ) -> list[TopicPermission]:
-        """Remove and return the topic permissions that match `predicate`."""
-        matching = [p for p in self._model.topic_permissions() if predicate(p)]
-        for permission in matching:
-            self._model.remove_topic_permission(permission)
-            self._events.append(c.Deleted(permission))
-        return matching

@@ -14,6 +14,7 @@ All of them share the modules `membership`, `entries`, `messages`, `formats` and
 """
 
 from leveret.consensus.config import EngineConfig, GroupConfig, ReplicasConfig
+from leveret.consensus.disk_space import DiskSpace as DiskSpace
 from leveret.consensus.durability import Durability
 from leveret.consensus.entries import Command, join_lazily
 from leveret.consensus.errors import (
@@ -44,6 +45,7 @@ __all__ = [
     "Command",
     "Configuration",
     "ConsensusError",
+    "DiskSpace",
     "Durability",
     "EngineConfig",
     "FetchResult",

@@ -5,7 +5,7 @@ Each mode is a row of three flags. Code that may have to wait reads one of these
 rules of its own.
 
 waits_for_batch: the command isn't proposed until another command is, or until the group's next
-    tick. This saves a log entry and a sync. See `state.sessions.Outbox`.
+    tick. This saves a log entry and a sync. See `state.sessions.CommandOutbox`.
 waits_for_idle_disk: on a single node, the command isn't written while a sync is running. It is
     written afterwards, together with all commands that have arrived meanwhile (group commit).
 waits_for_sync: no client sees the result before the command is on disk. A cluster applies such a

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-NEWEST_FORMAT: Final = 6
+NEWEST_FORMAT: Final = 7
 """The newest format version that this release supports.
 
 1: the first release.
@@ -24,7 +24,11 @@ NEWEST_FORMAT: Final = 6
 for new queues; message notes.
 5: repair from other replicas; password rehashing; replicated auto-delete queues; confirmed
 acknowledgements; nodes report to new leaders; resumed and relayed links; key indexes of streams.
-6: message groups; shovels and federation."""
+6: message groups; shovels and federation.
+7: admission by the consumers' credit; the watermark of delayed messages; kept tombstones;
+requeues that recall read-ahead messages;
+labels of messages, moves and joined messages; the plan of a move, and its shovels' keys;
+paused replicas on full disks; announced pauses."""
 
 
 @dataclass(frozen=True, slots=True)

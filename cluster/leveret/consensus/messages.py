@@ -270,6 +270,13 @@ class ApplySpeculatively(NamedTuple):
     last_index: NonNegativeInt
 
 
+class ReplicaPaused(NamedTuple):
+    """Tells a follower with a full disk that its replica is now paused, or has caught up again."""
+
+    term: NonNegativeInt
+    is_paused: bool
+
+
 Message = (
     AppendEntries
     | AppendEntriesResponse
@@ -298,6 +305,7 @@ Message = (
     | MemoryAckRequest
     | MemoryAck
     | ApplySpeculatively
+    | ReplicaPaused
 )
 
 REPLICATION_MESSAGES = frozenset((AppendEntries, AppendEntriesResponse))
@@ -331,6 +339,7 @@ _TYPE_NUMBERS: dict[type[Message], int] = {
     MemoryAckRequest: 27,
     MemoryAck: 28,
     ApplySpeculatively: 29,
+    ReplicaPaused: 30,
 }
 
 _SUBMIT_WITH_FORMAT = 22

@@ -107,6 +107,7 @@ class Journal:
     def __init__(self, disk: Disk, config: JournalConfig) -> None:
         """Use `Journal.open` instead of calling this directly."""
         self._reserve = DiskReserve(disk, SEGMENTS_FOLDER, config.reserve_bytes)
+        self.reserve_bytes = config.reserve_bytes
         self.appended_count = 0
         self.durable_count = 0
         self.is_blocked = not self._reserve.is_allocated
@@ -778,9 +779,9 @@ class Journal:
             return
         self.is_blocked = blocked
         log.warning(
-            "the disk is full: publishers have to wait until there is free space"
+            "the disk is full: this node takes no new messages until there is free space"
             if blocked
-            else "the disk has free space again: publishers can continue"
+            else "the disk has free space again"
         )
         for listener in self._blocked_listeners:
             listener(blocked)

@@ -23,11 +23,13 @@ class TransportConfig:
     The largest payload is one snapshot chunk or one batch of entries. RabbitMQ's largest message
     is 128 MiB, and the rest is room for headers."""
 
-    unfragmented_bytes_max: int = 2 * MIB
-    """Frames above this size are split into fragments, so that they don't block other channels."""
+    unfragmented_bytes_max: int = MIB + 64 * KIB
+    """The maximum number of bytes that an idle link writes in one piece: a full append. Beyond it,
+    or while the connection is busy, frames are split into fragments and the channels take turns."""
 
-    fragment_bytes: int = 256 * KIB
-    """The size of a fragment of a large frame. Other channels wait for at most one fragment."""
+    fragment_bytes: int = 128 * KIB
+    """How many bytes the channels with a backlog send in one round, all together. Other channels
+    wait for at most one round."""
 
     hello_max_bytes: int = 4 * KIB
     """The frame size limit before authentication, so that attackers can't fill the memory."""
@@ -66,10 +68,12 @@ class TransportConfig:
     ping_idle_s: float = 1.0
     """A link sends an empty keepalive frame after it has sent nothing for this long."""
 
-    silence_timeout_s: float = 4.0
+    silence_timeout_s: float = 3.0
     """A link is down if it receives nothing for this long.
 
-    This must be at least twice `ping_idle_s`; four times is recommended."""
+    This must be at least twice `ping_idle_s`. A silent node's consumers keep their messages for
+    this long, and up to one tick more. A worker then holds redelivered tasks for 1 s, and all this
+    must fit into the 5 s that a failover may take."""
 
     retry_min_s: float = 0.05
     retry_max_s: float = 0.5

@@ -1,7 +1,8 @@
 """An established link to one other node: its send queue, writer, reader and keepalives.
 
-Large frames are sent in fragments, so that they don't delay other channels, and heartbeats in
-particular. Messages within a channel stay in order.
+If more is sent than the connection takes, each channel gets a queue and an equal share of the link.
+The same happens if more messages arrive than the node can handle. So a backlog doesn't delay other
+channels, and votes in particular. Messages within a channel stay in order.
 
 An idle side sends keepalives, and a side that receives nothing for too long fails the link. Any
 received byte counts, so a slow, large payload doesn't cause a timeout.
@@ -17,7 +18,7 @@ from __future__ import annotations
 import logging
 import math
 import struct
-from collections import OrderedDict, deque
+from collections import deque
 from typing import TYPE_CHECKING
 
 import trio
@@ -49,7 +50,19 @@ LINK_RESUME_FIRST_FORMAT = 5
 
 TICKS_UNTIL_STALLED = 2
 """A link is stalled if nothing got through in one direction for this many ticks."""
+TICKS_UNTIL_SILENT = 5
+"""This is long enough for a stalled link to be resumed or relayed."""
 
+PAUSE_CHANNEL = "#pause"
+PAUSE_FIRST_FORMAT = 7
+"""The first format version in which a node announces that it will be silent for a moment."""
+PAUSE_MAX_S = 3.0
+"""For how long an announced pause excuses a node's silence."""
+
+DISPATCH_MESSAGES_MAX = 128
+"""The maximum number of received messages that are handled before other tasks may run."""
+
+_SHARE_BYTES_MIN = 4096
 _ACK_CHANNEL = "#ack"
 _ACK_INTERVAL_BYTES = 1 << 20
 """A link acknowledges received data after this many bytes, and also at each tick."""
@@ -58,7 +71,7 @@ _STREAM_ID_LIMIT = 1 << 32
 
 
 class _FragmentQueue:
-    """One channel's large frame that is being sent, and the frames queued after it.
+    """One channel's backlog of frames.
 
     stream_id: the ID that the fragments of the first frame carry.
     offset: how much of that frame has been sent.
@@ -136,8 +149,8 @@ class Link:
         self._scope = trio.CancelScope()
 
         self._send_buffer = bytearray()
-        self._fragment_queues: OrderedDict[str, _FragmentQueue] = OrderedDict()
-        """The channels with a large frame in progress, in round-robin order."""
+        self._fragment_queues: dict[str, _FragmentQueue] = {}
+        """The channels that have a backlog."""
         self._fragment_bytes = 0
         self._last_stream_id = 0
         self._sending_bytes = len(welcome_frame)  # the size of the batch being written
@@ -146,6 +159,12 @@ class Link:
         self._turn = current_turn()
 
         self._has_received_since_tick = True
+        self._received_queues: dict[str, deque[framing.ChannelMessage]] = {}
+        """The channels with a backlog of received messages."""
+        self._backlog_start_bytes = 0
+        self._backlog_waiters = trio.lowlevel.ParkingLot()
+        self._has_new_activity = False
+        self._peer_paused_until_s = -math.inf
         self._silent_ticks = 0
         self._silent_ticks_max = math.ceil(config.silence_timeout_s / tick_interval_s(config))
         self._has_queued_since_tick = True
@@ -173,9 +192,19 @@ class Link:
         return is_silent or self._ticks_without_new_ack >= TICKS_UNTIL_STALLED
 
     @property
+    def is_silent(self) -> bool:
+        """Whether not even a keepalive has arrived for so long that the link will probably fail."""
+        return not self._has_received_since_tick and self._silent_ticks >= TICKS_UNTIL_SILENT
+
+    @property
     def can_relay(self) -> bool:
         """Whether the link is direct and working, so that a tunnel may use it."""
         return self.via is None and self.failure_reason is None and not self.is_stalled
+
+    def take_activity(self, now_s: float) -> bool:
+        """Return whether any byte has arrived since the last call, or the peer is pausing."""
+        has_activity, self._has_new_activity = self._has_new_activity, False
+        return has_activity or now_s < self._peer_paused_until_s
 
     def resume(self, wire: Wire, *, dial_number: int, welcome_frame: bytes) -> None:
         """Continue this link on a new connection, without losing any data."""
@@ -205,9 +234,8 @@ class Link:
         out, config = self._send_buffer, self._config
         start = len(out)
         framing.append_frame(out, channel, payload, frame_max_bytes=config.frame_max_bytes)
-        if len(out) - start > config.unfragmented_bytes_max or (
-            self._fragment_queues and channel in self._fragment_queues
-        ):
+        size_max = config.fragment_bytes if self._sending_bytes else config.unfragmented_bytes_max
+        if len(out) > size_max or (self._fragment_queues and channel in self._fragment_queues):
             self._move_to_fragment_queue(channel, start)
         if is_urgent:
             self._has_queued_since_tick = True
@@ -282,6 +310,7 @@ class Link:
             with trio.CancelScope() as self._scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._run_writer)
+                    nursery.start_soon(self._run_backlog)
                     # Read in a separate task, because each time a task resumes, Python walks its
                     # whole stack of coroutines.
                     nursery.start_soon(self._run_reader)
@@ -317,15 +346,17 @@ class Link:
             self._ticks_without_new_ack = 0
 
     def _write_now(self) -> None:
-        """Write as much of the send buffer as the socket takes without blocking.
+        """Write as much as the socket takes without blocking.
 
         This is called after all ready actors have run. The writer task is woken only if data
         remains.
         """
         if not self._idle_writer or self.failure_reason is not None:
             return
-        if self._send_buffer and not self._fragment_queues:
+        while self._send_buffer or self._fragment_queues:
             batch, self._send_buffer = self._send_buffer, bytearray()
+            if self._fragment_queues:
+                self._append_round(batch)
             if self.session_id:
                 self._resend_buffer.add(batch)
             try:
@@ -333,11 +364,11 @@ class Link:
             except WIRE_ERRORS as error:
                 self.fail(describe_error(error))
                 return
-            if sent == len(batch):
+            if sent < len(batch):
+                self._unsent_remainder = memoryview(batch)[sent:]
+                self._sending_bytes = len(self._unsent_remainder)
+                self._idle_writer.unpark()
                 return
-            self._unsent_remainder = memoryview(batch)[sent:]
-            self._sending_bytes = len(self._unsent_remainder)
-        self._idle_writer.unpark()
 
     async def _run_writer(self) -> None:
         wire = self._wire
@@ -354,7 +385,7 @@ class Link:
                     await wire.send_all(rest)
                 batch, self._send_buffer = self._send_buffer, bytearray()
                 if self._fragment_queues:
-                    self._append_next_fragment(batch)
+                    self._append_round(batch)
                 if self.session_id:
                     self._resend_buffer.add(batch)
                 self._sending_bytes = len(batch)
@@ -363,36 +394,34 @@ class Link:
         except WIRE_ERRORS as error:
             self.fail(describe_error(error))
 
-    def _append_next_fragment(self, batch: bytearray) -> None:
-        """Append the next fragment of the next channel in round-robin order."""
-        channel, pending = self._fragment_queues.popitem(last=False)
-        frame = pending.frames[0]
-        if not pending.offset:
-            self._last_stream_id = pending.stream_id = (self._last_stream_id + 1) % _STREAM_ID_LIMIT
-        end = min(pending.offset + self._config.fragment_bytes, len(frame))
-        is_last = end == len(frame)
-        framing.append_fragment(
-            batch, pending.stream_id, frame[pending.offset : end], is_last=is_last
-        )
-        self._fragment_bytes -= end - pending.offset
-        pending.offset = 0 if is_last else end
+    def _append_round(self, batch: bytearray) -> None:
+        """Append an equal share of each channel's backlog."""
+        queues, round_bytes = self._fragment_queues, self._config.fragment_bytes
+        share_bytes = max(round_bytes // len(queues), min(round_bytes, _SHARE_BYTES_MIN))
+        for channel, pending in list(queues.items()):
+            end = len(batch) + share_bytes
+            while pending.frames and len(batch) < end:
+                self._append_fragment(batch, pending, share_bytes)
+            if not pending.frames:
+                del queues[channel]
+
+    def _append_fragment(self, batch: bytearray, pending: _FragmentQueue, size_max: int) -> None:
+        """Append the next part of a channel's first frame, or the whole frame if it is small."""
+        frame, start = pending.frames[0], pending.offset
+        part = frame[start : start + size_max]
+        is_last = start + len(part) == len(frame)
+        if is_last and not start:
+            batch += framing.LENGTH_PREFIX.pack(len(frame))
+            batch += frame
+        else:
+            if not start:
+                pending.stream_id = (self._last_stream_id + 1) % _STREAM_ID_LIMIT
+                self._last_stream_id = pending.stream_id
+            framing.append_fragment(batch, pending.stream_id, part, is_last=is_last)
+        self._fragment_bytes -= len(part)
+        pending.offset = 0 if is_last else start + len(part)
         if is_last:
             pending.frames.popleft()
-            self._append_small_frames(batch, pending.frames)
-        if pending.frames:
-            self._fragment_queues[channel] = pending  # move to the end of the line
-
-    def _append_small_frames(self, batch: bytearray, frames: deque[memoryview]) -> None:
-        """Append the small frames that waited behind a large one, up to the next large frame.
-
-        If only one were sent per round, they could accumulate faster than they are drained.
-        """
-        small_max = self._config.unfragmented_bytes_max - framing.LENGTH_PREFIX.size
-        while frames and len(frames[0]) <= small_max:
-            body = frames.popleft()
-            self._fragment_bytes -= len(body)
-            batch += framing.LENGTH_PREFIX.pack(len(body))
-            batch += body
 
     async def _run_reader(self) -> None:
         wire, config = self._wire, self._config
@@ -401,7 +430,7 @@ class Link:
             if self._previous_wires:
                 await self._skip_received()
             while chunk := await wire.receive(size_max):
-                self._has_received_since_tick = True
+                self._has_received_since_tick = self._has_new_activity = True
                 size = len(chunk)
                 self._received_bytes += size
                 if self._received_bytes >= self._ack_at_bytes:
@@ -409,14 +438,53 @@ class Link:
                 # A large buffer costs time even if little arrives, so its size follows the traffic.
                 size_max = config.receive_bytes * (1 if size < config.receive_bytes else 4)
                 messages = decoder.feed(chunk)
-                with turn:
-                    self._dispatch(messages)
+                if self._received_queues or messages[DISPATCH_MESSAGES_MAX:]:
+                    self._add_to_backlog(messages)
+                    if (
+                        self._received_bytes - self._backlog_start_bytes
+                        > config.queue_congested_bytes
+                    ):
+                        await self._wait_for_backlog()
+                else:
+                    with turn:
+                        self._dispatch(messages)
+            await self._wait_for_backlog()
             self.fail("the other node closed the connection")
         except FrameError as error:
             self._protocol_error = str(error)
             self.fail(f"the other node sent invalid data: {error}")
         except WIRE_ERRORS as error:
             self.fail(describe_error(error))
+
+    def _add_to_backlog(self, messages: Sequence[framing.ChannelMessage]) -> None:
+        queues = self._received_queues
+        if not queues:
+            self._backlog_start_bytes = self._received_bytes
+            self._backlog_waiters.unpark_all()
+        for message in messages:
+            queues.setdefault(message[0], deque()).append(message)
+
+    async def _wait_for_backlog(self) -> None:
+        while self._received_queues:
+            await self._backlog_waiters.park()
+
+    async def _run_backlog(self) -> None:
+        """Dispatch an equal share of each channel's backlog in each iteration of the event loop."""
+        queues = self._received_queues
+        while True:
+            while not queues:
+                await self._backlog_waiters.park()
+            share, messages = max(DISPATCH_MESSAGES_MAX // len(queues), 1), []
+            for channel, queue in list(queues.items()):
+                messages += [queue.popleft() for _ in range(min(share, len(queue)))]
+                if not queue:
+                    del queues[channel]
+            self._has_received_since_tick = self._has_new_activity = True
+            with self._turn:
+                self._dispatch(messages)
+            if not queues:
+                self._backlog_waiters.unpark_all()
+            await trio.lowlevel.checkpoint()
 
     async def _skip_received(self) -> None:
         """Skip the bytes of a new connection that have already arrived on an earlier one."""
@@ -444,6 +512,8 @@ class Link:
     def _handle_other_channel(self, channel: str, payload: object) -> None:
         if channel == _ACK_CHANNEL:
             self._receive_ack(payload)
+        elif channel == PAUSE_CHANNEL:
+            self._peer_paused_until_s = trio.current_time() + PAUSE_MAX_S if payload else -math.inf
         elif channel == REFUSED_CHANNEL:
             self.fail(f"the other node refused this node: {parse_refusal(payload)}")
         elif (

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 import secrets
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -24,7 +25,7 @@ from .handshake import HELLO_CHANNEL, WELCOME_CHANNEL, Handshaker, Hello
 from .handshake_frames import check_format_supported, encode_frame, read_frame, send_refusal
 from .join_frames import JOIN_CHANNEL
 from .join_server import JoinServer
-from .link import LINK_RESUME_FIRST_FORMAT, Link, tick_interval_s
+from .link import LINK_RESUME_FIRST_FORMAT, PAUSE_CHANNEL, PAUSE_FIRST_FORMAT, Link, tick_interval_s
 from .listener import accept_forever, is_loopback, listen
 from .log_filter import RepeatedLogFilter
 from .relay import RELAY_CHANNEL, Tunnel, TunnelManager
@@ -33,7 +34,7 @@ from .wire import WIRE_ERRORS, connect, describe_error, plain_wire, tls_wire
 if TYPE_CHECKING:
     import random
     import ssl
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
     from datetime import datetime
 
     from .dialler import Connection
@@ -52,6 +53,9 @@ log = logging.getLogger("leveret.transport")
 TICKS_UNTIL_OVERDUE = 3
 """The number of ticks without a response after which a node counts as overdue. If the node can be
 reached through a relay, the relay takes over before that."""
+
+PAUSE_NOTICE_S = 0.01
+"""The time that the links get to write the announcement of a pause."""
 
 
 class Peers:
@@ -88,6 +92,7 @@ class Peers:
         may still be up. Nodes too old to resume links are never included."""
         self._unresponsive_ticks: dict[NodeId, int] = {}
         self._overdue_listeners: list[Callable[[NodeId], None]] = []
+        self._tick_listeners: list[Callable[[], None]] = []
         self._identity = identity
         self._config = config or TransportConfig()
         self._handshaker = Handshaker(
@@ -150,6 +155,10 @@ class Peers:
         """Call `handler(node)` whenever a node has been silent long enough to count as overdue."""
         self._overdue_listeners.append(handler)
 
+    def on_tick(self, handler: Callable[[], None]) -> None:
+        """Call `handler()` after each check of the links for silence, once there are peers."""
+        self._tick_listeners.append(handler)
+
     def on_join(self, handler: JoinHandler, *, now: Callable[[], datetime]) -> None:
         """Let `await handler(request)` decide whether a new node may join.
 
@@ -192,6 +201,27 @@ class Peers:
         link = self._links.get(node)
         return link is not None and link.enqueue(channel, payload, is_urgent=is_urgent)
 
+    def take_active_nodes(self, now_s: float) -> list[NodeId]:
+        """Return the nodes that have sent any byte since the last call, or that are pausing."""
+        return [node for node, link in self._links.items() if link.take_activity(now_s)]
+
+    @asynccontextmanager
+    async def announced_pause(self) -> AsyncIterator[None]:
+        """Let the block hold up the whole process, without the peers electing new leaders."""
+        links = [
+            link
+            for node, link in self._links.items()
+            if self.newest_format(node) >= PAUSE_FIRST_FORMAT
+        ]
+        try:
+            for link in links:
+                link.enqueue(PAUSE_CHANNEL, payload=True)
+            await trio.sleep(PAUSE_NOTICE_S)
+            yield
+        finally:
+            for link in links:
+                link.enqueue(PAUSE_CHANNEL, payload=False)
+
     @property
     def linked_nodes(self) -> frozenset[NodeId]:
         """All connected nodes, including those that are only repairing their data folders."""
@@ -225,10 +255,20 @@ class Peers:
         """Maps each node that is reached through a relay to that relay."""
         return {node: link.via for node, link in self._links.items() if link.via is not None}
 
+    @property
+    def silent_nodes(self) -> set[NodeId]:
+        """The nodes whose links are still up, although nothing has arrived for seconds."""
+        return {node for node, link in self._links.items() if link.is_silent}
+
     def _is_responsive(self, node: NodeId) -> bool:
         """Return whether `node` has a link that hasn't stalled."""
         link = self._links.get(node)
         return link is not None and not link.is_stalled
+
+    @property
+    def has_responsive_majority(self) -> bool:
+        """Whether this node and the peers whose links haven't stalled are a majority."""
+        return 2 * (1 + sum(map(self._is_responsive, self._members))) > 1 + len(self._members)
 
     async def is_process_down(self, node: NodeId) -> bool:
         """Return whether the host of `node` refuses connections, so its process must be down."""
@@ -314,6 +354,8 @@ class Peers:
             self._relays.announce_links()
             self._dialler.tick(nursery)
             self._update_overdue()
+            for listener in self._tick_listeners if self._members else ():
+                listener()
 
     def _update_overdue(self) -> None:
         ticks = self._unresponsive_ticks
@@ -322,9 +364,7 @@ class Peers:
                 0 if node in self.up_nodes and self._is_responsive(node) else ticks[node] + 1
             )
         overdue = frozenset(node for node in ticks if ticks[node] >= TICKS_UNTIL_OVERDUE)
-        if overdue and 2 * (1 + sum(map(self._is_responsive, self._members))) <= 1 + len(
-            self._members
-        ):
+        if overdue and not self.has_responsive_majority:
             overdue = frozenset()
         before, self.overdue_nodes = self.overdue_nodes, overdue
         for node in sorted(overdue - before):

@@ -44,6 +44,10 @@ TLS_SLICE_BYTES = 256 * 1024
 """The maximum number of bytes passed to OpenSSL at once. It is limited because OpenSSL encrypts all
 of them before any are sent."""
 
+UNSENT_BYTES_MAX = 256 * 1024
+"""How many unsent bytes the kernel may buffer. By default it takes megabytes, behind which a vote
+would wait for seconds on a slow link."""
+
 
 class Wire(Protocol):
     """A byte stream to a peer. One task may receive while another one sends."""
@@ -308,5 +312,7 @@ def describe_error(error: BaseException) -> str:
 def _prepare_socket(socket: trio.socket.SocketType) -> Address:
     # The link batches its own writes, so Nagle's algorithm would only add latency.
     socket.setsockopt(trio.socket.IPPROTO_TCP, trio.socket.TCP_NODELAY, 1)
+    if hasattr(trio.socket, "TCP_NOTSENT_LOWAT"):
+        socket.setsockopt(trio.socket.IPPROTO_TCP, trio.socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
     name = socket.getpeername()
     return Address(name[0], name[1])

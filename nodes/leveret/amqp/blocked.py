@@ -13,6 +13,10 @@ LOW_ON_MEMORY: Final = "low on memory"
 LOW_ON_DISK: Final = "low on disk"
 NO_MAJORITY: Final = "no majority of the cluster's nodes"
 """The reason that a node gives when it is cut off from its cluster. Other nodes may still work."""
+ALARM_RESERVE: Final = "alarm_reserve"
+"""The client property of a worker, which may publish from a reserve during an alarm."""
+RESERVE_LEFT: Final = "a reserve is left"
+"""Added to an alarm's reason for such a client, for as long as it may publish."""
 
 _SEPARATOR: Final = " & "
 _LOW_ON_PREFIX: Final = "low on "
@@ -34,6 +38,11 @@ def text_of(reasons: Iterable[str]) -> str | None:
         )
         words.append(reason.removeprefix(_LOW_ON_PREFIX) if repeats_prefix else reason)
     return _SEPARATOR.join(words) or None
+
+
+def has_reserve(text: str) -> bool:
+    """Return whether a `connection.blocked` reason allows the client to keep publishing."""
+    return RESERVE_LEFT in text.split(_SEPARATOR)
 
 
 def is_cut_off(text: str | None) -> bool:

@@ -18,6 +18,7 @@ from typing import ClassVar, Final, Literal, Protocol, TypeVar
 
 import trio
 
+from leveret.broker.global_parameters import decode_parameter_value, global_parameters
 from leveret.broker.outside_users import (
     ChainLink,
     LoginAttempt,
@@ -155,6 +156,7 @@ class AccessControl:
         catalog: Catalog | None = None,
         loopback_users: Collection[str] | None = None,
         chain: Sequence[ChainLink] = INTERNAL_ONLY,
+        has_strict_pairs: bool = False,
         answer_lifetime_s: float = 15.0,
     ) -> None:
         """Check access against the users and permissions in `model`.
@@ -166,9 +168,11 @@ class AccessControl:
         loopback_users: the users who may log in only from this machine. None means the users that
             the catalog marks as loopback-only.
         chain: the back ends that a login tries, in order.
+        has_strict_pairs: see the setting `auth.strict_pairs`.
         answer_lifetime_s: how long a connection may rely on a back end's answers.
         """
         self.chain = chain
+        self._has_strict_pairs = has_strict_pairs
         self.answer_lifetime_s = answer_lifetime_s
         self._model = model
         self._in_thread = in_thread
@@ -264,13 +268,15 @@ class AccessControl:
             name, tags, rules, expires_at_ms = await link.authenticator.log_in(attempt)
             if not is_loopback and self._is_loopback_name(name):
                 raise LoginRefused(f"user '{name}' can only connect via localhost")
+        password = attempt.password if self._has_strict_pairs else None
         attempt = replace(attempt, name=name, password=None)
         if link.authorizer is None:
             user = self.authenticate_without_password(name, is_loopback=is_loopback)
             tags, rules = tags + user.tags, None
         elif link.authorizer is not link.authenticator:
-            grant = await link.authorizer.log_in(attempt)
-            tags, rules = tags + grant.tags, grant.rules
+            grant = await link.authorizer.log_in(replace(attempt, password=password))
+            gives_tags = not (self._has_strict_pairs and link.authorizer.name == "http")
+            tags, rules = tags + grant.tags if gives_tags else tags, grant.rules
         return OutsideUser(
             name, tags, rules, expires_at_ms=expires_at_ms, link=link, attempt=attempt
         )
@@ -352,6 +358,11 @@ class AccessControl:
         if not is_loopback and (user.loopback_only if listed is None else name in listed):
             raise LoginRefused(f"user '{name}' can only connect via localhost")
         return user
+
+    def global_parameter(self, name: str) -> object:
+        """Return the value of a global parameter that affects logins, or None."""
+        found = global_parameters(self._model).get(name)
+        return None if found is None else decode_parameter_value(found)
 
     def may_open(self, user: Subject, vhost: str) -> bool:
         """Return whether `user` has any permissions in `vhost`."""

@@ -6,11 +6,12 @@ The error texts are those of RabbitMQ 4.0.5, because clients' test suites match 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from decimal import Decimal
 from typing import Final
 
 from leveret.amqp import errors
-from leveret.amqp.fields import Timestamp, TypedInt, Value, decode_table
+from leveret.amqp.fields import Long, Timestamp, TypedInt, Value, decode_table
 
 from . import stream_arguments
 from .routing.exchange_types import (
@@ -142,6 +143,7 @@ _QUEUE_ARGUMENT_VALIDATORS: Final[dict[str, Callable[[object], str | None]]] = {
     "x-max-age": stream_arguments.check_max_age,
     "x-stream-max-segment-size-bytes": _check_non_negative,
     "x-stream-compact": _check_boolean,
+    "x-stream-delete-retention": _check_non_negative,
     "x-initial-cluster-size": _check_positive,
     "x-quorum-initial-group-size": _check_positive,
     "x-dead-letter-strategy": _make_choice_validator(
@@ -151,6 +153,19 @@ _QUEUE_ARGUMENT_VALIDATORS: Final[dict[str, Callable[[object], str | None]]] = {
 }
 """The validators of known queue arguments, in checking order. Unknown arguments are stored but
 ignored."""
+
+_TYPE_BY_CHECK: Final[Mapping[object, type]] = {
+    _check_boolean: bool,
+    _check_rate: float,
+    **dict.fromkeys((_check_integer, _check_non_negative, _check_positive), int),
+    **dict.fromkeys((_check_expires, _check_priority, _check_queue_version), int),
+}
+QUEUE_ARGUMENT_TYPES: Final[Mapping[str, type]] = {
+    **{name: _TYPE_BY_CHECK.get(check, str) for name, check in _QUEUE_ARGUMENT_VALIDATORS.items()},
+    "x-dead-letter-exchange": str,
+    "x-stream-filter-size-bytes": int,
+}
+"""The type of each queue argument, for the protocols whose clients send only strings."""
 
 _EQUIVALENCE_KEYS: Final = (
     *_QUEUE_ARGUMENT_VALIDATORS,
@@ -202,6 +217,13 @@ def check_queue_arguments(
             raise errors.precondition_failed(f"invalid property 'non-durable' {where}")
         if exclusive:
             raise errors.precondition_failed(f"invalid property 'exclusive-owner' {where}")
+
+
+def parse_rate(text: str) -> Value:
+    """Return a number from a protocol that has only strings. Invalid text stays text."""
+    with suppress(ValueError):
+        return Long(text) if text.isdecimal() and len(text) < 19 else float(text)
+    return text
 
 
 def check_exchange_name(arguments: Mapping[str, object], key: str, where: str) -> None:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from leveret.actors import tell
+from leveret.actors.pacing import PacedQueue
 from leveret.catalog.commands import Changed, Created, Deleted, Restored
 from leveret.catalog.model import Binding, Exchange, Permission, Policy, Queue, TopicPermission
 
 from .queues.expiry_override import is_expiry_binding
-from .queues.messages import LeaderTimerFired, RoleChanged
+from .queues.messages import LeaderTimerFired
 
 if TYPE_CHECKING:
     from leveret.catalog.commands import Event
@@ -30,18 +32,31 @@ class CatalogFollower:
         self._policies = directory.policies
         self._applied_policy_version = directory.catalog.model.policy_version
         self._logs = directory.logs
+        # Each of these holds the uids of queues that haven't been looked at since a change.
+        self._maybe_deleted = PacedQueue(self._remove_if_deleted)
+        self._maybe_led = PacedQueue(self._start_if_needed)
+        self._policy_changes = PacedQueue(self._apply_policy)
         directory.catalog.on_change(self._on_catalog_changed, include_bindings=True)
         directory.logs.on_role_change(self._on_role_changed)
 
     def _on_role_changed(self, shard_number: int, shard: Shard) -> None:
         """Notify the queues in a shard that the shard's leader has changed."""
-        for queue in self._catalog.model.queues_in_shard(shard_number):
-            ref = self._directory.queue_actors.get(queue.uid)
-            if ref is None and self._has_background_work(queue):
-                ref = self._directory.queue(queue.uid)
-            if ref is not None:
-                tell(ref, RoleChanged())
-        shard.drop_deleted_queues(self._catalog.model)
+        uids = self._catalog.model.queue_uids(shard_number)
+        self._directory.role_changes.extend(filter(self._directory.queue_actors.__contains__, uids))
+        if shard.is_leader:
+            self._maybe_led.extend(uids)
+            shard.drop_deleted_queues(self._catalog.model)
+
+    def _start_if_needed(self, uid: int) -> None:
+        queue = self._catalog.model.queue_by_uid(uid)
+        is_stopped = uid not in self._directory.queue_actors
+        if queue is not None and is_stopped and self._has_background_work(queue):
+            self._directory.queue(uid)
+            self._directory.role_changes.extend((uid,))
+
+    def _remove_if_deleted(self, uid: int) -> None:
+        if self._catalog.model.queue_by_uid(uid) is None:
+            self._directory.remove_queue(uid)
 
     def _on_catalog_changed(self, event: Event) -> None:
         self._update_system_queues(event)
@@ -73,7 +88,8 @@ class CatalogFollower:
             case Restored():
                 self._directory.publish_cache_version += 1
                 self._apply_policy_changes()
-                self._directory.remove_deleted_actors()
+                self._directory.remove_deleted_exchanges()
+                self._maybe_deleted.extend(self._directory.queue_actors)
                 for number, shard in self._logs.shards.items():
                     # This node may have become a shard's leader before it learned about the shard's
                     # queues.
@@ -102,13 +118,17 @@ class CatalogFollower:
             # One change can affect several policies, and the first event has handled them all.
             return
         self._applied_policy_version = model.policy_version
-        for vhost in model.vhosts():
-            for queue in model.queues(vhost.name):
-                definition = self._policies.queue_definition(queue)
-                if queue.uid in self._directory.queue_actors:
-                    self._directory.update_policy(queue, definition)
-                elif definition and self._has_background_work(queue):
-                    self._wake_queue(queue)
+        # Running queues come first, because their clients notice a delay.
+        self._policy_changes.extend(chain(self._directory.queue_actors, model.queue_uids()))
+
+    def _apply_policy(self, uid: int) -> None:
+        queue = self._catalog.model.queue_by_uid(uid)
+        if queue is not None:
+            definition = self._policies.queue_definition(queue)
+            if uid in self._directory.queue_actors:
+                self._directory.update_policy(queue, definition)
+            elif definition and self._has_background_work(queue):
+                self._wake_queue(queue)
 
     def _wake_queue(self, queue: Queue) -> None:
         """Wake the queue's actor, so that its leader checks for pending work."""

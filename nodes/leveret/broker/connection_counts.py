@@ -59,8 +59,12 @@ class ConnectionCounts:
         links.on_up(self._on_link_up)
         links.on_down(self._on_link_down)
 
-    def add_connection(self, connection_number: int, user: str, vhost: str) -> None:
+    def add_connection(
+        self, connection_number: int, user: str, vhost: str, *, is_internal: bool = False
+    ) -> None:
         """Admit a local connection, and count it until `remove_connection`.
+
+        is_internal: the node connects to itself, which doesn't count toward a virtual host's limit.
 
         Raises:
             VirtualHostRefused: a connection limit is reached, or the virtual host is missing.
@@ -68,6 +72,7 @@ class ConnectionCounts:
         known = self._catalog.model.vhost(vhost)
         if known is None:
             raise VirtualHostRefused(f"vhost {vhost} not found")
+        vhost = "" if is_internal else vhost
         of_vhost, of_user = CountKey("vhost connections", vhost), CountKey("user connections", user)
         if self._is_limit_reached(of_vhost):
             raise VirtualHostRefused(

@@ -10,9 +10,10 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from leveret.actors import ActorStopped, Ref, tell
+from leveret.actors.pacing import PacedQueue
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
-from leveret.histories.records import is_history_queue
+from leveret.task_protocol.histories.records import is_history_queue
 from leveret.transport import NodeId, Peers
 
 from .announcements.event_exchange import EventExchange
@@ -27,7 +28,7 @@ from .queues.expiry_override import effective_arguments
 from .queues.features import resolve_features
 from .queues.idle_reaper import IdleQueueReaper
 from .queues.interfaces import MoveDestination, QueueActorState
-from .queues.leader.queue_leader import QueueLeader
+from .queues.leases import LapseCounter
 from .queues.logs.last_messages import LastMessageReader
 from .queues.logs.queue_logs import QueueLogs
 from .queues.messages import (
@@ -38,11 +39,13 @@ from .queues.messages import (
     QueueDeleted,
     QueueFailed,
     ReleaseMemory,
+    RoleChanged,
 )
 from .queues.parking import DeadLetterParking
 from .queues.peer_dispatch import PEER_CHANNEL, QueuePeerDispatcher
 from .queues.quarantine import QuarantinedQueue
 from .queues.queue import QueueActor
+from .reconnections import Reconnections
 from .routing.explain import describe_routes, explain_routing
 from .tracing.recorder import TraceRecorder
 
@@ -139,6 +142,7 @@ class ActorDirectory:
             spans=spans,
         )
         self.connection_counts = ConnectionCounts(catalog, links)
+        self.reconnections = Reconnections(links, self.supports_format)
         self.parking = DeadLetterParking(
             catalog,
             self.queue,
@@ -148,9 +152,13 @@ class ActorDirectory:
             now_ms=wall_clock_ms,
         )
         self._links = links
+        self.lapses = LapseCounter()
+        self.lapses.watch(links)
         self._supervisor = supervisor
         self.queue_actors: dict[int, Ref[QueueMessage]] = {}
         """The running queue actors, by uid."""
+        self.role_changes = PacedQueue(self._tell_role_changed)
+        """The uids of the running queues that haven't yet been told of their shard's new leader."""
         self.logs = QueueLogs(
             node=node,
             boot=boot,
@@ -373,11 +381,17 @@ class ActorDirectory:
         actor_state = self._actor_states.get(uid)
         return 0 if actor_state is None else actor_state.unacked
 
+    def has_consumers(self, uid: int) -> bool:
+        """Return whether a queue that this node leads has a consumer."""
+        actor_state = self._actor_states.get(uid)
+        leader = None if actor_state is None else actor_state.leader
+        return leader is not None and leader.subscribed_count > 0
+
     def wants_messages(self, uid: int) -> bool:
         """Return whether a queue that this node leads is empty, and has an idle consumer."""
         actor_state = self._actor_states.get(uid)
         leader = None if actor_state is None else actor_state.leader
-        return isinstance(leader, QueueLeader) and leader.dispatcher.wants_messages
+        return leader is not None and leader.wants_messages
 
     def actor_counts(self) -> tuple[int, int]:
         """Return how many exchange and queue actors there are."""
@@ -482,7 +496,16 @@ class ActorDirectory:
         # messages may exceed a limit or have a TTL.
         ref = self.queue(uid)
         if ref is not None:
+            if self.role_changes.waiting:
+                self.role_changes.handle_now(uid)  # An earlier leader must not get these effects.
             tell(ref, CommandsApplied(effects))
+
+    def _tell_role_changed(self, uid: int) -> None:
+        ref = self.queue_actors.get(uid)
+        if ref is not None:
+            state = self.queue_state(uid)
+            has_messages = state is not None and state.live_count > 0
+            ref.tell_in_background(RoleChanged(), is_first=has_messages)
 
     # The following methods are called by `CatalogFollower`.
 
@@ -533,11 +556,9 @@ class ActorDirectory:
             tell(ref, ReleaseMemory())
             ref.close()
 
-    def remove_deleted_actors(self) -> None:
-        """Stop the actors of all exchanges and queues that are no longer in the catalog."""
+    def remove_deleted_exchanges(self) -> None:
+        """Stop the actors of all exchanges that are no longer in the catalog."""
         model = self.catalog.model
         for vhost, name in list(self._exchanges):
             if model.exchange(vhost, name) is None:
                 self.remove_exchange(vhost, name)
-        for uid in [uid for uid in self.queue_actors if model.queue_by_uid(uid) is None]:
-            self.remove_queue(uid)

@@ -37,11 +37,18 @@ StartPosition = tuple[str, int]
 """The position at which a stream consumer starts, as (kind, value).
 
 The kind is "first", "last", "next", "offset", "time", "ago" or "sequence"."""
+UNREACHABLE_SEQUENCE: Final = 1 << 62
+"""No stream gets this long, so a consumer that starts here is only counted."""
 START_AT_SEQUENCE: Final = "sequence"
 StreamFilter = tuple[tuple[str, ...], bool]
 """A stream consumer's filter values, and whether it also wants messages that have none."""
 
-STREAM_ONLY_ARGUMENTS: Final = ("x-max-age", "x-stream-max-segment-size-bytes", "x-stream-compact")
+STREAM_ONLY_ARGUMENTS: Final = (
+    "x-max-age",
+    "x-stream-max-segment-size-bytes",
+    "x-stream-compact",
+    "x-stream-delete-retention",
+)
 """The queue arguments that only streams accept."""
 
 TIMESTAMP_MAX_MS: Final = 2**63 - 1

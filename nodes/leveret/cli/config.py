@@ -17,6 +17,7 @@ from leveret.node.configuration.rabbitmq.files import (
     read_conf_files,
     read_plugins,
 )
+from leveret.node.configuration.rabbitmq.translation import NOT_ENFORCED
 from leveret.node.configuration.sections import SECTIONS, SETTINGS, environment_name
 from leveret.node.configuration.settings import Setting, settings_of
 
@@ -74,12 +75,19 @@ def show(config_file: Path | None, assignments: tuple[str, ...], *, as_json: boo
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="RabbitMQ's enabled_plugins [default: the one beside the first FILE].",
 )
-def convert(files: tuple[Path, ...], plugins: Path | None) -> None:
+@click.option(
+    "--waive",
+    metavar="KEY",
+    multiple=True,
+    help="Do without a setting that Leveret can't enforce. You can repeat this option.",
+)
+def convert(files: tuple[Path, ...], plugins: Path | None, waive: tuple[str, ...]) -> None:
     """Turn a rabbitmq.conf into a leveret.toml.
 
     The command prints the new file. It lists the settings that have no effect, both in the file
     and on stderr. A FILE can also be a folder, such as conf.d. Later files override earlier ones.
-    The command also reads the advanced.config beside the first FILE.
+    The command also reads the advanced.config beside the first FILE, and the conf.d beside a single
+    rabbitmq.conf. It fails if Leveret can't enforce a setting that restricts access.
 
     \b
     Examples:
@@ -87,6 +95,8 @@ def convert(files: tuple[Path, ...], plugins: Path | None) -> None:
       leveret config convert rabbitmq.conf conf.d --plugins enabled_plugins
     """  # noqa: D301 - click's marker against rewrapping
     folder = files[0].parent
+    if files[0].name == "rabbitmq.conf" and len(files) == 1 and (folder / "conf.d").is_dir():
+        files += (folder / "conf.d",)
     try:
         entries = read_conf_files([one for one in files if not _is_erlang(one)], os.environ)
         for file in (*filter(_is_erlang, files), folder / "advanced.config"):
@@ -94,6 +104,16 @@ def convert(files: tuple[Path, ...], plugins: Path | None) -> None:
         conversion = convert_settings(entries, read_plugins(plugins or folder / "enabled_plugins"))
     except RabbitmqFileError as error:
         raise BadConfiguration(str(error)) from error
+    conversion.waive(waive)
+    if (folder / "rabbitmq-env.conf").exists():
+        conversion.notices.append("rabbitmq-env.conf is NOT converted; check it for addresses")
+    if conversion.unenforced:
+        raise BadConfiguration(
+            "\n".join(
+                f"{key} ({origin}): {NOT_ENFORCED}; to do without it, pass --waive {key}"
+                for key, origin in conversion.unenforced.items()
+            )
+        )
     click.echo(conversion.to_toml(), nl=False)
     for notice in conversion.notices:
         click.echo(f"leveret: {notice}", err=True)

@@ -245,7 +245,10 @@ def run_until_signal(
     from leveret.server.environment import SYSTEM_ENVIRONMENT  # noqa: PLC0415 - imports the whole broker
 
     section = config.management
-    websockets = section.websocket_listen or section.websocket_tls_listen
+    websockets = any(
+        one.websocket_listen or one.websocket_tls_listen
+        for one in config.websocket_sections.values()
+    )
     is_managed = bool(section.listen or section.tls_listen or section.metrics_listen or websockets)
     environment = replace(
         SYSTEM_ENVIRONMENT,

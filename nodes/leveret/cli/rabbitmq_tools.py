@@ -27,7 +27,8 @@ DATA_DIR_VARIABLE: Final = "LEVERET_NODE_DATA_DIR"
 _SILENT: Final = frozenset({"-s", "--silent"})
 _QUIET: Final = _SILENT | {"-q", "--quiet"}
 _FLAGS: Final = _QUIET | {
-    *("-l", "--longnames", "--offline", "--online", "--table-headers", "--no-table-headers")
+    *("-l", "--longnames", "--offline", "--online", "--table-headers", "--no-table-headers"),
+    "--global",
 }
 _OPTIONS: Final = frozenset({"-n", "--node", "-t", "--timeout", "--erlang-cookie", "--formatter"})
 _WAITS: Final = frozenset({"await_startup", "await_online_nodes", "wait"})
@@ -38,6 +39,17 @@ _CHECKS: Final = _WAITS | {
     *("version", "server_version", "enable_feature_flag"),
 }
 """The commands that need only the node's status. Leveret has no feature flags to enable."""
+_FEATURE_FLAGS: Final = (
+    *("classic_mirrored_queue_version", "classic_queue_type_delivery_support", "feature_flags_v2"),
+    *("direct_exchange_routing_v2", "drop_unroutable_metric", "empty_basic_get_metric"),
+    *("implicit_default_bindings", "listener_records_in_ets", "maintenance_mode_status"),
+    *("message_containers", "message_containers_deaths_v2", "quorum_queue", "restart_streams"),
+    *("quorum_queue_non_voters", "stream_filtering", "stream_queue", "tracking_records_in_ets"),
+    *("stream_sac_coordinator_unblock_group", "stream_single_active_consumer", "user_limits"),
+    *("stream_update_config_command", "virtual_host_metadata", "detailed_queues_endpoint"),
+    *("khepri_db", "rabbitmq_4.0.0", "rabbitmq_4.1.0", "rabbitmq_4.2.0"),
+)
+"""RabbitMQ's flags. They are listed as enabled, so that scripts that enable them go on."""
 _PROTOCOLS: Final = ("amqp", "mqtt", "stomp", "stream")
 _PROTOCOL_ALIASES: Final = {f"{name}s": f"{name}/ssl" for name in _PROTOCOLS}
 
@@ -56,18 +68,71 @@ def main(tool: str, arguments: list[str]) -> int:
     if options.get("--formatter", "table") not in {"table", "pretty_table", "json"}:
         sys.stderr.write("Error: use --formatter table, pretty_table or json\n")
         return USAGE_EXIT_CODE
-    if not words or words[0] not in _CHECKS:
-        _run_ctl(words, options)
-    name, argument = words[0], "".join(words[1:2]).lower()
-    timeout = options.get("-t") or options.get("--timeout") or ""
-    timeout_s = float(timeout) if timeout.isdecimal() else STARTUP_TIMEOUT_S
     try:
-        status = _await_check(name, argument, timeout_s if name in _WAITS else 0)
+        if words and words[0] in _CHECKS:
+            lines: list[str] | None = _run_check(words, options)
+        else:
+            lines = _run_list(words, options)
     except CheckFailed as error:
         sys.stderr.write(f"Error: {error}\n")
         return UNAVAILABLE_EXIT_CODE
-    sys.stdout.writelines(f"{line}\n" for line in _describe(name, status, options))
+    if lines is None:
+        _run_ctl(words, options)
+    sys.stdout.writelines(f"{line}\n" for line in lines)
     return 0
+
+
+def _run_check(words: list[str], options: dict[str, str]) -> list[str]:
+    name, argument = words[0], "".join(words[1:2]).lower()
+    timeout = options.get("-t") or options.get("--timeout") or ""
+    timeout_s = float(timeout) if timeout.isdecimal() else STARTUP_TIMEOUT_S
+    return _describe(
+        name, _await_check(name, argument, timeout_s if name in _WAITS else 0), options
+    )
+
+
+def _run_list(words: list[str], options: dict[str, str]) -> list[str] | None:
+    """Return a list that rabbitmqctl prints differently from `leveret ctl`. Else return None."""
+    formatter = options.get("--formatter", "table")
+    match [part for word in words for part in word.split("=", 1)]:
+        case ["list_feature_flags", *_]:
+            _call_node("status")
+            rows = [{"name": name, "state": "enabled"} for name in sorted(_FEATURE_FLAGS)]
+            if formatter == "json":
+                return [json.dumps(rows)]
+        case ["list_global_parameters"] if formatter == "table":
+            found = _call_node("list_global_parameters")
+            rows = [{"name": one["name"], "value": _to_json(one["value"])} for one in found]
+        case ["list_vhost_limits", "-p" | "--vhost", vhost] if formatter == "table":
+            found = _call_node("list_vhost_limits", vhost=vhost)
+            return [*_heading(words, options), _format_limits(found, "max-queues")]
+        case ["list_user_limits", "--user", user] if formatter == "table":
+            found = _call_node("list_user_limits", user=user)
+            return [*_heading(words, options), _format_limits(found, "max-channels")]
+        case _:
+            return None
+    lines = ["\t".join(rows[0])] * _has_headers(options)
+    for row in rows:  # Names come from users, and must not control the terminal.
+        lines.append("\t".join(one if one.isprintable() else ascii(one) for one in row.values()))
+    return [*_heading(words, options), *lines]
+
+
+def _format_limits(found: list[dict[str, Any]], other_limit: str) -> str:
+    """Show a missing limit as -1, which is how Ansible has set it."""
+    return _to_json({"max-connections": -1, other_limit: -1} | found[0]["limits"] if found else {})
+
+
+def _to_json(value: object) -> str:
+    return json.dumps(value, separators=(",", ":"))
+
+
+def _heading(words: list[str], options: dict[str, str]) -> list[str]:
+    what = words[0].removeprefix("list_").replace("_", " ")
+    return [f"Listing {what} ..."] if _QUIET.isdisjoint(options) else []
+
+
+def _has_headers(options: dict[str, str]) -> bool:
+    return _SILENT.isdisjoint(options) and "--no-table-headers" not in options
 
 
 def _run_python(*arguments: str) -> NoReturn:
@@ -83,10 +148,8 @@ def _run_ctl(words: list[str], options: dict[str, str]) -> NoReturn:
     if formatter == "json":
         flags = ["--json"]
     elif formatter == "table" and "".join(words[:1]).startswith("list_") and "--json" not in words:
-        has_headers = _SILENT.isdisjoint(options) and "--no-table-headers" not in options
-        flags = ["--quiet", *["--table-headers"] * has_headers]
-        if _QUIET.isdisjoint(options):
-            sys.stdout.write(f"Listing {words[0].removeprefix('list_').replace('_', ' ')} ...\n")
+        flags = ["--quiet", *["--table-headers"] * _has_headers(options)]
+        sys.stdout.writelines(f"{line}\n" for line in _heading(words, options))
     if len(folders := _data_folders()) == 1:
         os.environ[DATA_DIR_VARIABLE] = str(folders[0])
     end = words.index("--") if "--" in words else len(words)
@@ -96,12 +159,17 @@ def _run_ctl(words: list[str], options: dict[str, str]) -> NoReturn:
 def _describe(name: str, status: dict[str, Any], options: dict[str, str]) -> list[str]:
     """Return the output of a check that has passed."""
     if options.get("--formatter") == "json":
-        return [json.dumps({"result": "ok", **status})]
+        return [json.dumps({"result": "ok", "is_under_maintenance": False, **status})]
     match name:
         case "ping":
             return ["Ping succeeded"]
         case "version" | "server_version":
             return [status["version"]]
+        case "status":  # Scripts look for the first line, also with --quiet.
+            return [
+                f"RabbitMQ version: {status['rabbitmq_version']}",
+                f"Node {status['name']} is fully booted and running Leveret {status['version']}",
+            ]
         case "alarms":
             no_alarms = f"Node {status['name']} reported no alarms, local or clusterwide"
             return list(status["alarms"]) or [no_alarms]
@@ -145,22 +213,21 @@ def _data_folders() -> list[Path]:
     return []
 
 
-def _read_status() -> dict[str, Any]:
+def _call_node(operation: str, **arguments: str) -> Any:  # noqa: ANN401 - any JSON
     for folder in _data_folders():
         try:
             with socket.socket(socket.AF_UNIX) as control:
                 control.settimeout(REPLY_TIMEOUT_S)
                 with chdir(folder):  # The full path may be too long for a socket.
                     control.connect("control.sock")
-                control.sendall(b'{"do": "status"}\n')
+                control.sendall(f"{json.dumps({'do': operation, **arguments})}\n".encode())
                 with control.makefile("rb") as replies:
                     reply = json.loads(replies.readline())
         except (OSError, ValueError):
             continue
         if "error" in reply:
             raise CheckFailed(reply["error"]["text"])
-        status: dict[str, Any] = reply["ok"]
-        return status
+        return reply["ok"]
     raise CheckFailed("no node answers; if it is running, set LEVERET_NODE_DATA_DIR to its folder")
 
 
@@ -169,7 +236,8 @@ def _await_check(name: str, argument: str, timeout_s: float) -> dict[str, Any]:
     deadline = time.monotonic() + timeout_s
     while True:
         try:
-            _check(name, argument, status := _read_status())
+            status: dict[str, Any] = _call_node("status")
+            _check(name, argument, status)
         except CheckFailed:
             if time.monotonic() >= deadline:
                 raise
@@ -224,7 +292,8 @@ def _change_plugins(words: list[str]) -> int:
         enabled = set(files.IMAGE_PLUGINS if found is None else found)
         match words:
             case ["list", *_]:
-                sys.stdout.writelines(f"[E*] {name}\n" for name in sorted(enabled))
+                mark = "" if {"-m", "--minimal"} & set(words) else "[E*] "
+                sys.stdout.writelines(f"{mark}{name}\n" for name in sorted(enabled))
                 return 0
             case ["is_enabled", *names]:
                 return 0 if enabled.issuperset(names) else UNAVAILABLE_EXIT_CODE

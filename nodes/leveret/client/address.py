@@ -165,6 +165,9 @@ def _parse_single_url(url: str, tls: ssl.SSLContext | None, name: str) -> Connec
         mechanisms=parameters.mechanisms,
         identity=unquote(user),
         heartbeat_s=parameters.heartbeat_s,
+        is_heartbeat_chosen=parameters.is_heartbeat_chosen,
+        fallback_heartbeat_s=parameters.fallback_heartbeat_s,
+        uses_alarm_reserve=parameters.uses_alarm_reserve,
         frame_max=parameters.frame_max,
         channel_max=parameters.channel_max,
         connection_name=name or parameters.name,
@@ -181,25 +184,29 @@ def _parse_single_url(url: str, tls: ssl.SSLContext | None, name: str) -> Connec
     )
 
 
-def announced_addresses(urls: object, *, is_secure: bool) -> tuple[Address, ...]:
+def announced_addresses(urls: object, *, is_secure: bool) -> dict[Address, str | None]:
     """Return the usable addresses in the broker's `cluster_addresses` property.
+
+    Each comes with the name in its node's certificate, if that differs from the host.
 
     Examples:
         >>> [str(a) for a in announced_addresses(["amqp://10.0.0.2:5672", "amqp://0.0.0.0:1"],
         ...     is_secure=False)]
         ['10.0.0.2:5672']
     """
-    scheme = "amqps" if is_secure else "amqp"
-    usable: list[Address] = []
+    scheme, port = ("amqps", TLS_PORT) if is_secure else ("amqp", PORT)
+    usable: dict[Address, str | None] = {}
     for url in urls if isinstance(urls, list) else []:
         if not isinstance(url, str) or not url.startswith(f"{scheme}://"):
             continue
-        try:
-            addresses = parse_url(url).addresses if not is_secure else _parse_tls_hosts(url)
-        except InvalidUrl:
-            continue
-        usable += [address for address in addresses if not _is_unspecified(address.host)]
-    return tuple(usable)
+        parts = split_url(url)
+        with suppress(InvalidUrl):
+            name = UrlParameters(parts.query).server_name or None  # it can't turn the check off
+            for host in parts.netloc.rpartition("@")[2].split(","):
+                address = _parse_address(host, port)
+                if not _is_unspecified(address.host):
+                    usable[address] = name
+    return usable
 
 
 def merge_addresses(groups: Iterable[Iterable[Address]]) -> tuple[Address, ...]:
@@ -210,11 +217,6 @@ def merge_addresses(groups: Iterable[Iterable[Address]]) -> tuple[Address, ...]:
         2
     """
     return tuple(dict.fromkeys(address for group in groups for address in group))
-
-
-def _parse_tls_hosts(url: str) -> tuple[Address, ...]:
-    hosts = split_url(url).netloc.rpartition("@")[2]
-    return tuple(_parse_address(host, TLS_PORT) for host in hosts.split(","))
 
 
 def _is_unspecified(host: str) -> bool:

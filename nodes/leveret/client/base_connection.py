@@ -16,15 +16,13 @@ from .results import Guarantee, connection_statistics
 
 CLOSE_TIMEOUT_S: Final = 3.0
 """Timeout for the broker's reply when the client closes or cancels a consumer."""
-SILENT_HALF_INTERVALS_MAX: Final = 4
-"""The broker is considered dead once it has been silent for this many half heartbeat intervals."""
 OUTPUT_BYTES_MAX: Final = 4 * 1024 * 1024
 """A publisher without confirms waits while the output buffer holds more than this many bytes."""
-PARTITION_GRACE_S: Final = 0.5
+PARTITION_GRACE_S: Final = 0.2
 """Delay before the client leaves a node that reports being cut off from its cluster.
 
-The delay is short because the node has already waited for an election, and publishers should
-stall for less than 3 s in total."""
+The delay is short because the node has already waited for up to 3 s, and a worker then holds its
+redelivered tasks for another second."""
 REPEATED_PARTITION_GRACE_S: Final = 2.0
 """Replaces `PARTITION_GRACE_S` if the client has only just left another cut-off node.
 
@@ -40,12 +38,28 @@ class BaseConnection:
         self._reconnect_policy = reconnect_policy
         self._address: Address | None = None
         self._failed_over_at_s = float("-inf")
+        self._handshake_deadline_s = 0.0
+        self._reply_timeout_s = 0.0
+        """How long the handshake waits for the broker's next reply."""
 
     def _set_target(self, target: ConnectionTarget) -> None:
         self._target, self._login = target, target.login
         self._password_file = PasswordFile(target.password_file) if target.password_file else None
         if self._password_file is not None:
             self._login = replace(self._login, password=self._password_file.password)
+
+    def _start_attempt(self, now_s: float) -> float:
+        """Start the clock of a connection attempt. Return the timeout for the first reply."""
+        self._handshake_deadline_s = now_s + self._target.connect_timeout_s
+        self._reply_timeout_s = self._reconnect_policy.greeting_timeout_s
+        return self._reply_timeout_s
+
+    def _start_handshake(self, address: Address) -> None:
+        self._address = address
+        self._follow_password_file()
+        self._core.start_handshake(
+            self._login, has_several_addresses=len(self._target.addresses) > 1
+        )
 
     def _follow_password_file(self) -> None:
         """If the file has a new password, use it now and for later logins."""
@@ -69,6 +83,11 @@ class BaseConnection:
     def blocked(self) -> str | None:
         """The broker's reason for blocking publishers, or None. `publish` waits while it is set."""
         return self._core.blocked
+
+    @property
+    def is_on_reserve(self) -> bool:
+        """Whether the broker has an alarm, and this connection publishes from its reserve."""
+        return self._core.is_on_reserve
 
     @property
     def guarantee(self) -> Guarantee:
@@ -115,29 +134,37 @@ class BaseConnection:
         return core.is_cut_off and core.wire.is_robust and len(self._reconnect_policy.addresses) > 1
 
     def _session_deadline(self, deadline_s: float, now_s: Callable[[], float]) -> float:
-        """Return the time at which to give up on the current socket.
+        """Return the time at which to give up on the current socket, after input has arrived.
 
-        Until the connection is ready, this is the previous deadline, `deadline_s`. After that,
-        there is a deadline only while the node is cut off from its cluster.
+        Once the connection is ready, there is a deadline only while the node is cut off from its
+        cluster. `deadline_s` is the previous deadline.
         """
-        if self._core.state is not State.READY:
+        core = self._core
+        if core.state is State.READY and deadline_s == float("inf") and core.blocked is None:
             return deadline_s
+        if core.state is State.SHAKING:
+            self._reply_timeout_s = self._reconnect_policy.login_timeout_s
+            return min(self._handshake_deadline_s, now_s() + self._reply_timeout_s)
+        self._reconnect_policy.add_announced_addresses(
+            core.server_properties.get("cluster_addresses")
+        )
         if self._should_fail_over:
             now = now_s()
             was_recent = now - self._failed_over_at_s < _RECENT_FAILOVER_S
             return min(
                 deadline_s, now + (REPEATED_PARTITION_GRACE_S if was_recent else PARTITION_GRACE_S)
             )
-        if deadline_s != float("inf"):
-            self._reconnect_policy.add_announced_addresses(
-                self._core.server_properties.get("cluster_addresses")
-            )
-        return float("inf")
+        return float("inf") if core.was_ready else self._handshake_deadline_s
 
-    def _fail_over(self, now_s: float) -> ConnectionLost:
-        """Record that the client is leaving a cut-off node, and return the error to report."""
-        self._failed_over_at_s = now_s
-        return ConnectionLost(
-            "the client disconnected from its node, because that node is cut off from the "
-            f"cluster: {self._core.blocked}"
+    def _deadline_error(self, now_s: float) -> ConnectionLost:
+        """Return the error for a socket whose deadline has passed."""
+        if self._core.is_cut_off:
+            self._failed_over_at_s = now_s
+            return ConnectionLost(
+                "the client disconnected from its node, because that node is cut off from the "
+                f"cluster: {self._core.blocked}"
+            )
+        is_early = now_s < self._handshake_deadline_s
+        return self._core.handshake_timeout_error(
+            self._reply_timeout_s if is_early else self._target.connect_timeout_s
         )

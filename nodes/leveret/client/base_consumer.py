@@ -16,7 +16,9 @@ from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
+from .restoring import restore
 from .serializers import DEFAULT_SERIALIZERS, JSON, RAW
+from .type_tags import TYPES_HEADER, read_header
 from .typed_values import ValidationError, annotations_of, classes_in, converter, is_typed
 
 if TYPE_CHECKING:
@@ -225,6 +227,7 @@ class BaseConsumer(Generic[C, H]):
         self._set_up()
         annotation = _value_annotation(handler)
         is_checked = annotation not in (object, Any) and (strict or is_typed(annotation))
+        self._annotation = annotation
         self._convert = converter(annotation) if is_checked else None
         # Many publishers send JSON without a content type.
         self._fallback = JSON if is_checked and bytes not in classes_in(annotation) else RAW
@@ -240,7 +243,10 @@ class BaseConsumer(Generic[C, H]):
         if self._convert is None:
             return value
         try:
-            return self._convert(value)
+            if TYPES_HEADER not in message.headers:
+                return self._convert(value)
+            tag = read_header(message.headers[TYPES_HEADER], message.body)
+            return restore(value, tag, self._annotation)
         except ValidationError as error:
             raise Undecodable(f"the body doesn't fit the handler's annotation: {error}") from error
 

@@ -12,7 +12,9 @@ from leveret.amqp.fields import Table, Value
 from . import tracing
 from .core.content import header_template
 from .errors import Misuse
-from .serializers import JSON, Serializer
+from .payloads import with_type_tags
+from .serializers import JSON, Json, Msgpack, Serializer
+from .type_tags import is_builtin
 
 A = TypeVar("A")
 C = TypeVar("C")
@@ -186,10 +188,20 @@ class MessageFormat:
     """
 
     def __init__(self, serializer: Serializer, *, propagates: bool) -> None:
-        self.encode = serializer.encode
+        self._serializer = serializer
+        self._has_type_tags = isinstance(serializer, Json | Msgpack)
         self.default_properties = Properties(content_type=serializer.content_type, delivery_mode=2)
         """The properties of a message without headers."""
         self._propagates_trace_context = propagates and tracing.is_available
+
+    def encode(
+        self, value: object, properties: Properties | None, headers: Mapping[str, Value] | None
+    ) -> tuple[bytes, Properties | None]:
+        """Return a message's body and properties. None stands for the default properties."""
+        body, properties = self._serializer.encode(value), properties or self.properties(headers)
+        if self._has_type_tags and not is_builtin(value):
+            properties = with_type_tags(properties or self.default_properties, value, body)
+        return body, properties
 
     def properties(self, headers: Mapping[str, Value] | None) -> Properties | None:
         """Return a message's properties, or None if the default properties will do."""

@@ -510,7 +510,8 @@ class Channel(ChannelDeclarations):
                 await message.ack()
                 if message.is_end_marker:
                     break
-                found.append(message)
+                if not message.is_tombstone:
+                    found.append(message)
         return found
 
     async def delete_key(self, stream: str | Queue, key: str) -> None:

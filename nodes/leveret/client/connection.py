@@ -10,7 +10,6 @@ from __future__ import annotations
 import secrets
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from random import Random
 from typing import Final, Self
@@ -19,7 +18,6 @@ from leveret.amqp import HEARTBEAT
 
 from . import sockets
 from .address import Address, ConnectionTarget, parse_url
-from .base_connection import SILENT_HALF_INTERVALS_MAX
 from .channel import Channel
 from .connection_io import ConnectionIO
 from .core.connection import ConnectionCore, State, closed_by_program_error
@@ -110,8 +108,6 @@ class Connection(ConnectionIO):
         self._set_target(target)
         self._dial = dial
         self._background: BackgroundTask | None = None
-        self._has_sent = False
-        self._has_received = False
 
     async def __aenter__(self) -> Self:
         if self._background is not None:
@@ -288,12 +284,13 @@ class Connection(ConnectionIO):
         Returns whether the connection became ready, and the error that ended it.
         """
         core = self._core
-        timeout_s = self._target.connect_timeout_s
+        timeout_s = self._start_attempt(self._loop.now())
         deadline = self._loop.now() + timeout_s
         stream = None
         try:
             with self._loop.cancel_scope(deadline):
-                stream = await self._dial(address, self._target.tls, self._target.server_hostname)
+                name = self._reconnect_policy.server_hostname(address)
+                stream = await self._dial(address, self._target.tls, name)
         except sockets.DISCONNECT_ERRORS as stream_error:
             return False, ConnectionLost(describe_transport_error(stream_error))
         if stream is None:
@@ -301,12 +298,10 @@ class Connection(ConnectionIO):
         if core.state is State.CLOSED:
             stream.close()
             return False, ConnectionLost("the connection was closed by the program")
-        self._address = address
         self._stream, self._unsent = stream, b""
         try:
-            self._follow_password_file()
-            core.start_handshake(self._login)
-            error = await self._run_session(stream, deadline, timeout_s)
+            self._start_handshake(address)
+            error = await self._run_session(stream, deadline)
         finally:
             with self._send_lock:
                 stream.close()
@@ -314,7 +309,7 @@ class Connection(ConnectionIO):
         core.on_connection_lost(error)
         return was_ready, core.wire.failure or error
 
-    async def _run_session(self, stream: Stream, deadline: float, timeout_s: float) -> ClientError:
+    async def _run_session(self, stream: Stream, deadline: float) -> ClientError:
         """Read and write until the transport fails or closes, and return the reason."""
         errors: list[ClientError] = []
         async with self._loop.open_nursery() as nursery:
@@ -330,10 +325,8 @@ class Connection(ConnectionIO):
                 nursery.start_soon(self._password_file_loop)
             with handshake:
                 await self._read_loop(stream, stop, handshake)
-            if handshake.cancelled_caught and self._core.is_cut_off:
-                stop(self._fail_over(self._loop.now()))
-            elif handshake.cancelled_caught:
-                stop(self._core.handshake_timeout_error(timeout_s))
+            if handshake.cancelled_caught:
+                stop(self._deadline_error(self._loop.now()))
         return errors[0]
 
     async def _read_loop(
@@ -346,7 +339,8 @@ class Connection(ConnectionIO):
                 data = await stream.receive(size)
                 if not data:
                     break
-                self._has_received, self._unanswered_since_s = True, None
+                if data != HEARTBEAT:
+                    self._unanswered_since_s = None
                 core.receive(data)
                 if len(data) == size:
                     size = min(size * 2, RECEIVE_BYTES_MAX)
@@ -357,18 +351,22 @@ class Connection(ConnectionIO):
                     handshake.deadline = deadline
                 while core.is_buffer_full:
                     await self._reader_wakeup.wait()
-            await self._flush_close_ok(stream)
+            await self._flush_close_ok()
         except sockets.DISCONNECT_ERRORS as error:
             stop(ConnectionLost(describe_transport_error(error)))
         else:
             stop(core.wire.failure or ConnectionLost(core.describe_silent_close()))
 
-    async def _flush_close_ok(self, stream: Stream) -> None:
-        """Send the final close-ok, if the broker has closed the connection."""
-        last = self._core.wire.take_output()
-        if last and self._core.wire.failure is not None:
+    async def _flush_close_ok(self) -> None:
+        """Let the writer send the final close-ok, if the broker has closed the connection.
+
+        The writer may be in the middle of a frame, so nobody else may send.
+        """
+        if self._core.wire.output and self._core.wire.failure is not None:
             with self._loop.cancel_scope(self._loop.now() + 1):
-                await stream.send_all(last)
+                self._drained = self._drained or Outcome()
+                self._writer_wakeup.wake()
+                await self._loop.wait_for(self._drained)
 
     async def _write_loop(self, stream: Stream, stop: Callable[[ClientError], None]) -> None:
         core = self._core
@@ -382,7 +380,7 @@ class Connection(ConnectionIO):
                         # A heartbeat doesn't count as traffic, or else every second heartbeat would
                         # be skipped.
                         if data != HEARTBEAT:
-                            self._has_sent = True
+                            core.heartbeats.has_sent = True
                         await stream.send_all(data)
                 if not data:
                     if self._drained is not None:
@@ -403,24 +401,8 @@ class Connection(ConnectionIO):
     async def _heartbeat_loop(self, stop: Callable[[ClientError], None]) -> None:
         """Send heartbeats while idle, and stop the session if the broker stays silent."""
         core = self._core
-        with suppress(ClientError):
-            await self._loop.wait_for(core.ready)  # until then, the handshake's deadline applies
-        interval_s = core.heartbeat_s
-        silent_half_intervals = 0
-        while interval_s:
-            await self._loop.sleep(interval_s / 2)
-            if not self._has_sent:
-                core.send_heartbeat()
-            self._has_sent = False
-            silent_half_intervals = (
-                0
-                if self._has_received or self._reader_wakeup.has_waiter
-                else silent_half_intervals + 1
-            )
-            self._has_received = False
-            if silent_half_intervals >= SILENT_HALF_INTERVALS_MAX:
-                stop(
-                    ConnectionLost(
-                        f"the broker was silent for {silent_half_intervals * interval_s / 2:g} s"
-                    )
-                )
+        await self._loop.wait_for(core.logged_in)  # until then, the handshake's deadline applies
+        while core.heartbeats.tick_s != float("inf"):
+            await self._loop.sleep(core.heartbeats.tick_s)
+            if (error := core.on_heartbeat_tick()) is not None:
+                stop(error)

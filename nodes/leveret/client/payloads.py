@@ -13,7 +13,9 @@ from leveret.amqp import Properties
 from leveret.amqp.fields import Value
 
 from .core.content import Body, body_bytes, header_template
+from .round_trips import refuse_changes, tag_of
 from .serializers import JSON, MSGPACK, Serializer
+from .type_tags import TYPES_HEADER, is_builtin, write_header
 from .typed_values import is_typed_class
 
 
@@ -54,7 +56,23 @@ def encode_payload(
         return body_bytes(payload), properties  # type: ignore[arg-type]  # it checks the type
     properties = _copy_properties(properties)
     properties.content_type = properties.content_type or JSON.content_type
-    return _serializer_for(properties.content_type).encode(payload), properties
+    body = _serializer_for(properties.content_type).encode(payload)
+    return body, with_type_tags(properties, payload, body)
+
+
+def with_type_tags(properties: Properties, value: object, body: bytes) -> Properties:
+    """Return the properties for `body`, with the tags of the typed values in `value`, if any.
+
+    Raises:
+        ValueChanged: a typed value wouldn't arrive as it is.
+    """
+    tag = None if is_builtin(value) else tag_of(value)
+    if tag is None:
+        return properties
+    refuse_changes(tag)
+    properties = _copy_properties(properties)
+    properties.headers = {**(properties.headers or {}), TYPES_HEADER: write_header(tag, body)}
+    return properties
 
 
 def _copy_properties(properties: Properties | None) -> Properties:

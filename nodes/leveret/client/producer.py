@@ -76,14 +76,12 @@ class Producer(BaseProducer[Connection, Publisher]):
             >>> trio.run(main)
             NO_ROUTE
         """
-        body = self._message_format.encode(value)
+        body, properties = self._message_format.encode(value, properties, headers)
         if self._rate_limiter.is_limited:
             loop = self._publisher._loop
             await loop.sleep_until(self._rate_limiter.reserve(loop.now()))
         self._sent += 1
-        await self._publisher.send(
-            body, routing_key, properties=properties or self._message_format.properties(headers)
-        )
+        await self._publisher.send(body, routing_key, properties=properties)
 
     async def send_all(self, values: Iterable[object] | AsyncIterable[object]) -> int:
         """Publish all values, wait for their confirms, and return how many were sent.

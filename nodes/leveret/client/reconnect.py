@@ -13,12 +13,22 @@ from .errors import ClientError, ConnectFailed
 log = logging.getLogger("leveret.client")
 
 BACKOFF_MIN_S: Final = 0.05
-BACKOFF_MAX_S: Final = 10.0
-"""Maximum delay before the client tries all broker addresses again."""
+BACKOFF_MAX_S: Final = 2.0
+"""Maximum delay before the client tries all broker addresses again.
+
+When a cluster comes back from an outage, applications wait this much longer."""
 SHORT_SESSION_S: Final = 1.0
 """A connection that lasts less than this counts as short-lived.
 
 After two short-lived connections in a row, the client backs off before it reconnects."""
+HURRIED_GREETING_S: Final = 1.0
+"""In a hurried round, the time that an address gets for its first reply."""
+FIRST_HURRIED_GREETING_S: Final = 2.0
+"""Replaces `HURRIED_GREETING_S` until the first connection, before which no time has been lost."""
+HURRIED_LOGIN_S: Final = 3.0
+"""In a hurried round, the time that an address gets for each later reply of the handshake."""
+_CLOCK_SLACK_S: Final = 0.05
+"""How much too early a timeout may fire, with a coarse clock."""
 _HIDDEN_HOST_TEXT: Final = (
     "the URL's host (hidden, because the URL may have been misread: in a password, write @ as "
     "%40 and / as %2F)"
@@ -71,6 +81,9 @@ class ReconnectPolicy:
     `give_up_after_s` seconds. Backoff also applies if the broker keeps closing new connections at
     once.
 
+    If there are several addresses, a round is hurried, so that a silent node doesn't keep the
+    client from the healthy ones. If that cuts an attempt short, the next round takes its time.
+
     Examples:
         >>> from random import Random
         >>> from leveret.client.address import parse_url
@@ -91,7 +104,15 @@ class ReconnectPolicy:
         self._may_leak_password = target.may_leak_password
         self._give_up_after_s = give_up_after_s
         self._backoff = Backoff(rng)
-        self._next_index = 0
+        self._connect_timeout_s = target.connect_timeout_s
+        self._address: Address | None = None
+        """The address of the latest attempt."""
+        self._announced_urls: object = None
+        self._announced_names: dict[Address, str | None] = {}
+        self._server_hostname = target.server_hostname
+        self._is_hurried = True
+        self._was_cut_short = False
+        """Whether an attempt of this round has failed only because the round is hurried."""
         self._failures: list[tuple[str, str]] = []
         self._attempt_started_at_s = 0.0
         self._lost_at_s = 0.0
@@ -101,26 +122,58 @@ class ReconnectPolicy:
 
     def reset(self, now_s: float) -> None:
         """Forget earlier attempts and successes, for example in a forked child."""
+        self._start_rounds(now_s)
+        self._has_ever_connected = False
+
+    def _start_rounds(self, now_s: float) -> None:
         self._failures = []
         self._lost_at_s = now_s
-        self._has_ever_connected = False
+        self._is_hurried, self._was_cut_short = True, False
+
+    @property
+    def greeting_timeout_s(self) -> float:
+        """How long the current attempt may wait for the broker's first reply."""
+        if not self._is_hurried or len(self.addresses) == 1:
+            return self._connect_timeout_s
+        hurried_s = HURRIED_GREETING_S if self._has_ever_connected else FIRST_HURRIED_GREETING_S
+        return min(hurried_s, self._connect_timeout_s)
+
+    @property
+    def login_timeout_s(self) -> float:
+        """How long the current attempt may wait for each later reply of the handshake.
+
+        After one silent address, the others get all their time, because logins may just be slow.
+        """
+        if not self._is_hurried or self._was_cut_short or len(self.addresses) == 1:
+            return self._connect_timeout_s
+        return HURRIED_LOGIN_S
 
     def next_address(self, now_s: float) -> Address:
         """Return the address to try now."""
         self._attempt_started_at_s = now_s
-        address = self.addresses[self._next_index % len(self.addresses)]
-        self._next_index += 1
-        return address
+        index = self.addresses.index(self._address) + 1 if self._address in self.addresses else 0
+        self._address = self.addresses[index % len(self.addresses)]
+        return self._address
 
     def add_announced_addresses(self, urls: object) -> None:
         """Add the addresses that a cluster announces, in its property `cluster_addresses`."""
-        announced = announced_addresses(urls, is_secure=self._is_secure)
-        self.addresses = merge_addresses([self._configured_addresses, announced])
+        if urls is not self._announced_urls:
+            self._announced_urls = urls
+            announced = self._announced_names = announced_addresses(urls, is_secure=self._is_secure)
+            self.addresses = merge_addresses([self._configured_addresses, announced])
+
+    def server_hostname(self, address: Address) -> str | None:
+        """Return the name to verify at `address`, as in `Address.tls_server_name`.
+
+        A node that TLS has verified may vouch for the name of another node, as for its address.
+        """
+        if self._server_hostname == "" or address in self._configured_addresses:
+            return self._server_hostname
+        return self._announced_names.get(address) or self._server_hostname
 
     def on_session_ended(self, now_s: float) -> None:
         """Record that a connection was established, and has now ended."""
-        self._failures = []
-        self._lost_at_s = now_s
+        self._start_rounds(now_s)
         self._has_ever_connected = True
         if now_s - self._attempt_started_at_s < SHORT_SESSION_S:
             self._short_session_count += 1
@@ -137,9 +190,18 @@ class ReconnectPolicy:
         self._failures.append((str(address) if is_shown else _HIDDEN_HOST_TEXT, str(error)))
         if is_permanent_refusal(error):
             return error
+        waited_s = now_s - self._attempt_started_at_s
+        self._was_cut_short |= self.greeting_timeout_s - _CLOCK_SLACK_S <= waited_s and (
+            self.greeting_timeout_s < self._connect_timeout_s
+        )
         if self._is_round_over:
             del self._failures[: -len(self.addresses)]
-            if not self._has_ever_connected or now_s - self._lost_at_s > self._give_up_after_s:
+            was_cut_short, self._was_cut_short = self._was_cut_short, False
+            self._is_hurried = not was_cut_short
+            is_over = (
+                not self._has_ever_connected or now_s - self._lost_at_s > self._give_up_after_s
+            )
+            if is_over and not was_cut_short:
                 return ConnectFailed(self._failures)
         return None
 

@@ -88,8 +88,8 @@ class Msgpack:
 
     def decode(self, body: bytes) -> object:
         try:
-            value: object = msgpack.unpackb(body)
-        except (msgpack.UnpackException, ValueError) as error:
+            value: object = msgpack.unpackb(body, strict_map_key=False)
+        except (msgpack.UnpackException, ValueError, TypeError) as error:
             raise ValueError(f"the body is not valid MessagePack: {error}") from None
         return value
 

@@ -46,7 +46,7 @@ class ValidationError(ValueError):
     def inside(self, parent: str) -> ValidationError:
         """Return the same error, with `parent` at the start of its path."""
         separator = "." if parent and self.field and not self.field.startswith("[") else ""
-        return ValidationError(self.reason, f"{parent}{separator}{self.field}")
+        return type(self)(self.reason, f"{parent}{separator}{self.field}")
 
 
 def to_plain(value: object) -> object:
@@ -59,7 +59,7 @@ def to_plain(value: object) -> object:
         >>> to_plain({UUID(int=1): [Decimal("1.50"), date(2030, 1, 2)]})
         {'00000000-0000-0000-0000-000000000001': ['1.50', '2030-01-02']}
     """
-    if _is_pydantic_class(type(value)):
+    if is_pydantic_class(type(value)):
         return _dump_model(value)
     import msgspec  # noqa: PLC0415 - most programs send only plain data
 
@@ -108,7 +108,7 @@ def is_typed_class(kind: type) -> bool:
         issubclass(kind, (Enum, *SCALAR_TYPES))
         or dataclasses.is_dataclass(kind)
         or hasattr(kind, "__struct_fields__")
-        or _is_pydantic_class(kind)
+        or is_pydantic_class(kind)
     )
 
 
@@ -124,7 +124,7 @@ def classes_in(annotation: object, _parents: tuple[object, ...] = ()) -> Iterato
     """
     if annotation in _parents:  # a recursive type
         return
-    bare = _unwrap(annotation)
+    bare = unwrap(annotation)
     origin, parts = get_origin(bare) or bare, get_args(bare)
     if origin is Literal:
         yield from map(type, parts)
@@ -168,7 +168,7 @@ def annotations_of(target: Callable[..., object]) -> dict[str, Any]:
     return resolved
 
 
-def _unwrap(annotation: object) -> object:
+def unwrap(annotation: object) -> object:
     """Return the type inside `Annotated`, `NewType` and the aliases of a `type` statement."""
     while True:
         if get_origin(annotation) is Annotated:
@@ -193,7 +193,7 @@ def _build_converter(annotation: object) -> Converter:
     classes = list(classes_in(annotation))
     if any(map(_is_bare_base, classes)):
         return _unchanged
-    if any(map(_is_pydantic_class, classes)):
+    if any(map(is_pydantic_class, classes)):
         with suppress(Exception):  # pydantic doesn't know one of the other classes
             return partial(_convert_with_pydantic, _pydantic_adapter(annotation))
     import msgspec.json  # noqa: PLC0415 - most programs receive only plain data
@@ -201,7 +201,7 @@ def _build_converter(annotation: object) -> Converter:
     try:
         msgspec.json.Decoder(annotation)
     except (TypeError, NameError):
-        return partial(_convert_parts, _unwrap(annotation))
+        return partial(_convert_parts, unwrap(annotation))
     return partial(_convert_with_msgspec, annotation)
 
 
@@ -212,7 +212,8 @@ def _unchanged(data: object) -> object:
 # pydantic
 
 
-def _is_pydantic_class(kind: object) -> bool:
+def is_pydantic_class(kind: object) -> bool:
+    """Return whether this is a model or a dataclass of pydantic."""
     return hasattr(kind, "__pydantic_validator__")
 
 
@@ -229,7 +230,7 @@ def _pydantic_adapter(annotation: object) -> Any:  # noqa: ANN401
 
 def _dump_model(value: object) -> object:
     kind: type = type(value)
-    if not _is_pydantic_class(kind):
+    if not is_pydantic_class(kind):
         raise TypeError(
             f"{kind.__name__} cannot be serialized. Use plain data, a dataclass, a pydantic model "
             "or a msgspec struct"
@@ -281,7 +282,7 @@ def _from_assertion(error: AssertionError) -> ValidationError:
 
 def _convert_other_class(kind: type, data: object) -> object:
     """Convert to a class that msgspec doesn't know. msgspec checks the result's type."""
-    if _is_pydantic_class(kind):
+    if is_pydantic_class(kind):
         return _convert_with_pydantic(_model_adapter(kind), data)
     return _convert_parts(kind, data) if get_origin(kind) is Iterable else data
 

@@ -30,6 +30,8 @@ _KNOWN_PARAMETERS: Final = (
     "verify",
     "server_name_indication",
     "name",
+    "alarm_reserve",
+    "fallback_heartbeat",
 )
 _PARAMETER_ALIASES: Final = {
     "auth": "auth_mechanism",
@@ -62,7 +64,12 @@ _ADVICE_FOR_UNSUPPORTED: Final = {
     "depth": "Python does not limit the length of certificate chains; remove this parameter",
     "ssl_options": "use cacertfile=…&certfile=…&keyfile=…, or pass an SSL context as tls",
 }
-_MAXIMUM_VALUES: Final = {"heartbeat": 65_535, "channel_max": 65_535, "frame_max": (1 << 32) - 1}
+_MAXIMUM_VALUES: Final = {
+    "heartbeat": 65_535,
+    "fallback_heartbeat": 65_535,
+    "channel_max": 65_535,
+    "frame_max": (1 << 32) - 1,
+}
 """The largest values that the protocol can carry. Larger values are reduced to these."""
 FRAME_MIN: Final = 4_096
 """The lowest allowed `frame_max`: every peer must accept frames of this size.
@@ -110,6 +117,9 @@ class UrlParameters:
         """The SASL mechanisms to try, in order of preference."""
         self.connect_timeout_s = self._parse_connect_timeout_s()
         self.heartbeat_s = self._parse_int("heartbeat", 60)
+        self.is_heartbeat_chosen = "heartbeat" in self._values
+        self.fallback_heartbeat_s = self._parse_int("fallback_heartbeat", 0)
+        self.uses_alarm_reserve = bool(self._parse_int("alarm_reserve", 0))
         self.channel_max = self._parse_int("channel_max", 0)
         self.frame_max = self._parse_int("frame_max", 131_072)
         if 0 < self.frame_max < FRAME_MIN:

@@ -16,3 +16,5 @@ LINK_COMPONENTS: Final = (SHOVEL, UPSTREAM, UPSTREAM_SET)
 """The `component` values of the runtime parameters that define links."""
 SHOVEL_PROGRESS: Final = "shovel-progress"
 """The `component` of the parameters in which shovels save how far they are. Never exported."""
+MOVE_PLAN: Final = "move-plan"
+"""The `component` of the parameters that hold the plan of `move_from_rabbitmq`. Never exported."""

@@ -68,6 +68,7 @@ class ShovelDefinition(LinkDefinition, frozen=True, kw_only=True):
     src_consumer_args: dict[str, Any] = {}
     src_consumer_name: str = ""
     src_prefetch_count: Prefetch = 1_000
+    src_share_connection: bool = False
     src_delete_after: Literal["never", "queue-length"] | Count = "never"
     dest_queue: str | None = None
     dest_queue_args: dict[str, Any] = {}
@@ -80,6 +81,8 @@ class ShovelDefinition(LinkDefinition, frozen=True, kw_only=True):
     dest_keep_routing: bool = False
     """Whether messages in `dest_queue` show their original exchange and routing key."""
     dest_drop_unroutable: bool = False
+    dest_demand_queue: str | None = None
+    """A queue at the destination. The shovel takes messages only while it has a consumer."""
 
     @property
     def reads_stream(self) -> bool:
@@ -103,6 +106,13 @@ class ShovelDefinition(LinkDefinition, frozen=True, kw_only=True):
                 "dest-keep-routing needs a dest-queue in this cluster: write a dest-uri without "
                 "a host, such as amqp://"
             )
+        if self.dest_demand_queue is not None and None in destinations:
+            raise DefinitionError(
+                "dest-demand-queue needs a destination in this cluster: write a dest-uri without "
+                "a host, such as amqp://"
+            )
+        if self.dest_demand_queue is not None and self.reads_stream:
+            raise DefinitionError("dest-demand-queue doesn't work with a stream as the source")
         if self.src_queue and self.src_queue == self.dest_queue and sources & destinations - {None}:
             raise DefinitionError("src-queue and dest-queue are the same queue")
         unknown = self.dest_publish_properties.keys() - {name for name, _ in PROPERTIES}

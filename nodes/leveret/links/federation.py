@@ -43,15 +43,14 @@ if TYPE_CHECKING:
 
     from .definition import UpstreamDefinition
     from .forwarder import Forwarder
-    from .link import LinkServices, OpenEnd
+    from .link import LinkServices
     from .plan import LinkKey
+    from .shared_connections import OpenEnd
 
 log = logging.getLogger(__name__)
 
 RECEIVED_FROM: Final = "x-received-from"
 BOUND_FROM: Final = "x-bound-from"
-DEMAND_POLL_INTERVAL_MIN_S: Final = 0.02
-"""How soon a federated queue is checked after it has had messages. The interval then grows."""
 
 UpstreamBinding = tuple[str, bytes]
 """A binding's routing key and encoded arguments."""
@@ -81,7 +80,6 @@ class QueueLink(FederationLink):
     ) -> None:
         super().__init__(key, upstream, services)
         self._queue = queue
-        self._poll_interval_s = DEMAND_POLL_INTERVAL_MIN_S
 
     async def prepare_source(self, end: OpenEnd) -> Source:
         name, arguments = self.key.upstream_name, _decode(self._queue.arguments)
@@ -94,12 +92,7 @@ class QueueLink(FederationLink):
         return self.services.directory.wants_messages(self._queue.uid)
 
     async def maintain(self, source: Connection, forwarder: Forwarder) -> float:
-        self._poll_interval_s = (
-            DEMAND_POLL_INTERVAL_MIN_S
-            if forwarder.unfinished
-            else min(self._poll_interval_s * 1.2, POLL_INTERVAL_S)
-        )
-        return self._poll_interval_s
+        return self.next_demand_poll_s(forwarder)
 
     def build_output(self, message: BaseMessage, header: bytes) -> Output:
         with suppress(AmqpError):  # malformed headers are forwarded as they are
@@ -259,7 +252,7 @@ class ExchangeLink(FederationLink):
 
     def position_of(self, message: BaseMessage, position: Position | None) -> Position | None:
         self._upstream_id = None if position is None else position.queue
-        return position
+        return super().position_of(message, position)
 
     def build_output(self, message: BaseMessage, header: bytes) -> Output | None:
         try:

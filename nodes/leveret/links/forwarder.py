@@ -71,6 +71,12 @@ class Transfer:
 _delivery_order: Final = attrgetter("message.delivery_tag")
 
 
+def has_capability(connection: Connection, name: str) -> bool:
+    """Return whether a broker has announced a capability."""
+    capabilities = connection.server_properties.get("capabilities")
+    return isinstance(capabilities, dict) and bool(capabilities.get(name))
+
+
 class Forwarder:
     """The messages of one connection to the source. It outlives connections to the destination."""
 
@@ -123,10 +129,7 @@ class Forwarder:
 
     def attach(self, connection: Connection, channel: ChannelCore) -> None:
         """Publish on this channel from now on. The previous channel must be closed."""
-        capabilities = connection.server_properties.get("capabilities")
-        self._can_renumber = isinstance(capabilities, dict) and bool(
-            capabilities.get("publisher_renumbering")
-        )
+        self._can_renumber = has_capability(connection, "publisher_renumbering")
         self._channel, self._next_number = channel, None
         self._has_numbered = False
         self._header_bytes_max = connection._core.wire.payload_max

@@ -24,23 +24,26 @@ from leveret.broker.vhost_ids import add_vhost_id_command, find_vhost_id
 from leveret.catalog.catalog import CatalogError
 from leveret.client import Connection, sockets
 from leveret.client.errors import ClientError, NotFound
-from leveret.client.reconnect import Backoff
+from leveret.client.reconnect import FIRST_HURRIED_GREETING_S, SHORT_SESSION_S, Backoff
 
-from .forwarder import Forwarder, Output, Transfer
+from .forwarder import Forwarder, Output, Transfer, has_capability
+from .local_connection import LocalAccess, LocalDialler
+from .shared_connections import OpenEnd, SharedConnections
 from .status import LinkState, LinkStatus
-from .uris import parse_uri, public_uri
+from .uris import credentials_in, parse_uri, public_uri
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+    from contextlib import AbstractAsyncContextManager
 
     from leveret.amqp.fields import Value
     from leveret.broker.directory import ActorDirectory
+    from leveret.client.address import Address
     from leveret.client.core.channel import ChannelCore
     from leveret.client.core.consumer import ConsumerCore
     from leveret.client.core.message import BaseMessage
 
     from .definition import LinkDefinition
-    from .local_connection import LocalDialler
     from .plan import LinkKey
 
 log = logging.getLogger(__name__)
@@ -51,6 +54,8 @@ CLEAN_UP_TIMEOUT_S: Final = 10.0
 CATALOG_TIMEOUT_S: Final = 10.0
 POLL_INTERVAL_S: Final = 1.0
 """How often an idle link checks its connections."""
+DEMAND_POLL_INTERVAL_MIN_S: Final = 0.02
+"""How soon a link looks for idle consumers after it has had messages. The interval then grows."""
 REBIND_INTERVAL_S: Final = 90.0
 """How often a link binds again at its source, in case the exchange was deleted meanwhile."""
 RECONNECT_DELAY_MAX_S: Final = 30.0
@@ -67,6 +72,7 @@ class LinkServices(NamedTuple):
 
     directory: ActorDirectory
     dialler: LocalDialler
+    shared: SharedConnections
     cluster_name: Callable[[], str]
     random_bytes: Callable[[int], bytes]
 
@@ -86,14 +92,8 @@ class End(NamedTuple):
     default_vhost: str = "/"
     target_queue: str | None = None
     """See `Session.target_queue`."""
-
-
-class OpenEnd(NamedTuple):
-    """A connection to one end of a link. `uri` has no credentials."""
-
-    connection: Connection
-    uri: str
-    vhost: str
+    is_shared: bool = False
+    """Whether links with the same URIs use one connection."""
 
 
 class Source(NamedTuple):
@@ -129,8 +129,14 @@ class Link:
         self._delays = Backoff(
             self._rng, first_s=self._delay_s, last_s=max(self._delay_s, RECONNECT_DELAY_MAX_S)
         )
+        self._lost_addresses: set[tuple[Address, ...]] = set()
+        self._login_count = 0
+        self._can_fail_over = False
+        """Whether the latest failure was that of one node, at an end that has more."""
         self._acks_early = definition.ack_mode != "on-confirm"
         self._position_header = f"x-position-{services.random_bytes(12).hex()}"
+        self._is_source_leveret = False
+        self._demand_poll_s = DEMAND_POLL_INTERVAL_MIN_S
         self._inbox: deque[BaseMessage] = deque()
         self._consumer: ConsumerCore | None = None
         self._woken = trio.Event()
@@ -152,7 +158,12 @@ class Link:
 
     def position_of(self, message: BaseMessage, position: Position | None) -> Position | None:
         """Return what identifies a message if it is delivered again, or None if nothing does."""
-        return position
+        return position if position is not None and position.label else None
+
+    def has_waited(self, message: BaseMessage) -> bool:
+        """Return whether the source has applied a message's `x-delay`, if it has one."""
+        # Leveret delays in every queue, and RabbitMQ in exchanges other than the default one.
+        return self._is_source_leveret or bool(message.exchange)
 
     def wants_messages(self) -> bool:
         """Return whether the link should consume now."""
@@ -187,6 +198,24 @@ class Link:
     def has_deliveries(self) -> bool:
         """Whether messages have arrived that the link hasn't looked at yet."""
         return bool(self._inbox)
+
+    @property
+    def is_consuming(self) -> bool:
+        """Whether the link has a consumer at its source."""
+        return self._consumer is not None and self._consumer.cancel_call is None
+
+    def split_position(self, message: BaseMessage) -> tuple[bytes, Position | None]:
+        """Return a message's content header as it was published, and its position if it has one."""
+        return take_position(message.header, self._position_header.encode())
+
+    def next_demand_poll_s(self, forwarder: Forwarder) -> float:
+        """Return how soon to ask `wants_messages` again, if it depends on idle consumers."""
+        self._demand_poll_s = (
+            DEMAND_POLL_INTERVAL_MIN_S
+            if forwarder.unfinished
+            else min(self._demand_poll_s * 1.2, POLL_INTERVAL_S)
+        )
+        return self._demand_poll_s
 
     def wake(self) -> None:
         """Run the next step soon."""
@@ -226,7 +255,12 @@ class Link:
         if reason != self.status.reason:
             log.warning("a link doesn't run", extra={**self.key.log_fields, "reason": reason})
         self.status.reason = reason
+        ran_ms = self.services.directory.now_ms() - self.status.since_ms
+        has_run = self.status.state == "running" and ran_ms >= SHORT_SESSION_S * 1000
+        can_fail_over, self._can_fail_over = self._can_fail_over, False
         self._set_state("terminated")
+        if has_run and can_fail_over and self._delay_s:
+            return
         with trio.move_on_after(self._delays.next() if self._delay_s else math.inf):
             await self._stop_requested.wait()
 
@@ -234,35 +268,65 @@ class Link:
         if state != self.status.state:
             self.status.state, self.status.since_ms = state, self.services.directory.now_ms()
 
+    def connect(self, end: End, *, replaces: bool = False) -> AbstractAsyncContextManager[OpenEnd]:
+        """Connect to one of an end's addresses, which are tried in random order.
+
+        replaces: a Leveret cluster closes the previous connection that had this option.
+        """
+        name = self.key.connection_name
+        if end.is_shared:
+            connect = partial(self._connect, end, f"{name} and others")
+            return self.services.shared.use(tuple(end.uris), connect)
+        return self._connect(end, name, replaces=replaces)
+
     @asynccontextmanager
-    async def connect(self, end: End) -> AsyncIterator[OpenEnd]:
-        """Connect to one of an end's addresses, which are tried in random order."""
+    async def _connect(
+        self, end: End, name: str, *, replaces: bool = False
+    ) -> AsyncIterator[OpenEnd]:
         choices = []
         for uri in end.uris:
-            target, is_local = parse_uri(
-                uri, default_vhost=end.default_vhost, name=self.key.connection_name
+            target, is_local = parse_uri(uri, default_vhost=end.default_vhost, name=name)
+            dial = partial(
+                self.services.dialler.dial,
+                access=LocalAccess(credentials_in(uri), end.target_queue),
             )
-            dial = partial(self.services.dialler.dial, target_queue=end.target_queue)
             choices += [
                 (replace(target, addresses=(address,)), dial if is_local else sockets.dial, uri)
                 for address in target.addresses
             ]
         self._rng.shuffle(choices)
-        failures: list[ClientError] = []
+        if len(choices) > 1:
+            # Try the address of a lost connection last, and don't wait long for a silent one.
+            choices.sort(key=lambda choice: choice[0].addresses in self._lost_addresses)
+            choices[:0] = [
+                (replace(target, connect_timeout_s=FIRST_HURRIED_GREETING_S), dial_with, uri)
+                for target, dial_with, uri in choices
+            ]
+        failures: dict[tuple[str, object], str] = {}
         async with AsyncExitStack() as stack:
             for target, dial_with, uri in choices:
                 connection = Connection(
                     target, is_robust=False, give_up_after_s=0, rng=self._rng, dial=dial_with
                 )
+                if replaces:
+                    self._login_count += 1
+                    connection._core.failover_id = self._position_header
+                    connection._core.login_count = self._login_count
                 try:
                     await stack.enter_async_context(connection)
                     _check(connection)
                 except ClientError as error:
-                    failures.append(ClientError(f"{public_uri(uri)}: {error}"))
-                else:
+                    failures[uri, target.addresses] = f"{public_uri(uri)}: {error}"
+                    continue
+                self._lost_addresses.discard(target.addresses)
+                try:
                     yield OpenEnd(connection, public_uri(uri), target.login.vhost)
-                    return
-        raise ClientError("; ".join(sorted(set(map(str, failures)))))
+                finally:
+                    if not connection.is_connected and len(choices) > 1:
+                        self._lost_addresses.add(target.addresses)
+                        self._can_fail_over = True
+                return
+        raise ClientError("; ".join(sorted(set(failures.values()))))
 
     @property
     def cluster_name(self) -> str:
@@ -281,8 +345,9 @@ class Link:
                 command = add_vhost_id_command(vhost, self.services.random_bytes)
                 await catalog.change(command, CATALOG_TIMEOUT_S)
             self._vhost_id = find_vhost_id(catalog.model, vhost)
-            async with self.connect(self.source) as end:
+            async with self.connect(self.source, replaces=True) as end:
                 connection, self.source_uri = end.connection, end.uri
+                self._is_source_leveret = has_capability(connection, "publisher_deduplication")
                 source = await self.prepare_source(end)
                 forwarder = Forwarder(
                     self.status,
@@ -367,13 +432,12 @@ class Link:
             raise consumer.error
         if consumer is not None and consumer.is_finished:
             consumer = self._consumer = None
-        name = self._position_header.encode()
         while self._inbox:
             message = self._inbox.popleft()
             if not self.accept(message):
                 continue
-            header, position = take_position(message.header, name)
-            if position is not None:  # from a queue of Leveret, which has applied the delay
+            header, position = self.split_position(message)
+            if self.has_waited(message):
                 header = _with_delay_elapsed(header)
             position = self.position_of(message, position)
             if (output := self.build_output(message, header)) is None:
@@ -452,7 +516,9 @@ def _check(connection: Connection, channel: ChannelCore | None = None) -> None:
     if channel is not None:
         channel.check_open()
     if is_cut_off(connection.blocked):
-        raise ClientError(str(connection.blocked))
+        error = ClientError(str(connection.blocked))
+        connection._core.close_with_error(error)  # such a node is slow to confirm a close
+        raise error
 
 
 @contextmanager

@@ -1,11 +1,11 @@
-"""Connects a link to its own node, in memory and without a login."""
+"""Connects a link to its own node, in memory. It logs in only if its URI names a user."""
 
 from __future__ import annotations
 
 import logging
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 import trio
 
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from leveret.actors import Ref
     from leveret.amqp import spec
     from leveret.amqp.events import Event
+    from leveret.broker.access import Account
     from leveret.broker.clients.session import Session
     from leveret.broker.connections.context import ConnectionContext
     from leveret.broker.connections.listener import Listener
@@ -30,6 +31,13 @@ LINK_USER: Final = "(link)"
 """The name that lists of connections show in place of a user."""
 PIPE_WRITES_MAX: Final = 4
 """How many writes a pipe buffers before the writer has to wait."""
+
+
+class LocalAccess(NamedTuple):
+    """How much of a login a link's URI has, and its `Session.target_queue`."""
+
+    credentials: Literal["none", "user", "password"]
+    target_queue: str | None
 
 
 class _Pipe:
@@ -80,25 +88,34 @@ class _BrokerPipe(_Pipe):
         self.disconnect()
 
 
-class _LinkHandshake(Handshake):
-    """A handshake that needs no user. Access was checked when the link was defined."""
+class _UserHandshake(Handshake):
+    """Logs in the user that a link's URI names. As in RabbitMQ, the password is optional."""
 
-    def __init__(self, target_queue: str | None, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401
+    def __init__(self, local: LocalAccess, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401
         super().__init__(*args, **kwargs)
-        self._target_queue = target_queue
+        self._local = local
         self.allowed_mechanisms = ("PLAIN",)
 
     async def run(self, number: int) -> tuple[Session, list[Event]]:
         session, events = await super().run(number)
-        session.is_link, session.target_queue = True, self._target_queue
+        session.is_link = self._local.credentials == "none"
+        session.target_queue = self._local.target_queue
         return session, events
+
+    async def _check_password(self, name: str, password: bytes) -> Account:
+        given = password if self._local.credentials == "password" else None
+        return await self._access.log_in(self._make_attempt(name, given))
+
+
+class _LinkHandshake(_UserHandshake):
+    """A handshake that needs no user. Access was checked when the link was defined."""
 
     async def _log_in(self, start_ok: spec.ConnectionStartOk) -> str:
         return LINK_USER
 
     @asynccontextmanager
     async def _admit_connection(self, number: int, user: str, vhost: str) -> AsyncIterator[None]:
-        self._connection_counts.add_connection(number, user, vhost)
+        self._connection_counts.add_connection(number, user, vhost, is_internal=True)
         try:
             yield
         except BaseException:
@@ -106,10 +123,17 @@ class _LinkHandshake(Handshake):
             raise
 
 
-class _LinkPermissions(ClientPermissions):
-    """Allows everything in the connection's virtual host, as RabbitMQ does for its own links."""
+class _UserPermissions(ClientPermissions):
+    """The permissions of a link's user. A target queue is reached through the default exchange."""
 
     has_target_queue = False
+
+    def authorize_publish(self, exchange: str, routing_key: str) -> Ref[PublishBatch] | None:
+        return super().authorize_publish("" if self.has_target_queue else exchange, routing_key)
+
+
+class _LinkPermissions(_UserPermissions):
+    """Allows everything in the connection's virtual host, as RabbitMQ does for its own links."""
 
     def check_resource(self, *_: object, **__: object) -> None:
         pass
@@ -119,14 +143,14 @@ class _LinkPermissions(ClientPermissions):
     def may_impersonate(self) -> bool:
         return True
 
-    def authorize_publish(self, exchange: str, routing_key: str) -> Ref[PublishBatch] | None:
-        return super().authorize_publish("" if self.has_target_queue else exchange, routing_key)
-
 
 def _make_actor(context: ConnectionContext[Any]) -> Amqp091Connection:
-    actor = Amqp091Connection(context)
-    permissions = actor.permissions = _LinkPermissions(context.services, context.session)
-    permissions.has_target_queue = context.session.target_queue is not None
+    actor, session = Amqp091Connection(context), context.session
+    kind = _LinkPermissions if session.is_link else _UserPermissions
+    permissions = kind(context.services, session)
+    permissions.has_target_queue = session.target_queue is not None
+    permissions.on_renewed = actor.permissions.on_renewed
+    actor.permissions = permissions
     return actor
 
 
@@ -139,19 +163,18 @@ class LocalDialler:
         self._nursery = nursery
         self._count = 0
 
-    async def dial(self, *_: object, target_queue: str | None) -> _ClientPipe:
-        """Return the client's end of a new connection. See `Session.target_queue`."""
+    async def dial(self, *_: object, access: LocalAccess) -> _ClientPipe:
+        """Return the client's end of a new connection."""
         to_broker, from_client = trio.open_memory_channel[bytes](PIPE_WRITES_MAX)
         to_client, from_broker = trio.open_memory_channel[bytes](PIPE_WRITES_MAX)
         self._count += 1
         pipe = _BrokerPipe(to_client, from_client)
-        self._nursery.start_soon(self._serve, pipe, self._count, target_queue)
+        self._nursery.start_soon(self._serve, pipe, self._count, access)
         return _ClientPipe(to_broker, from_broker)
 
-    async def _serve(self, pipe: _BrokerPipe, number: int, target_queue: str | None) -> None:
-        handler = AMQP._replace(
-            make_login=partial(_LinkHandshake, target_queue), make_actor=_make_actor
-        )
+    async def _serve(self, pipe: _BrokerPipe, number: int, access: LocalAccess) -> None:
+        handshake = _LinkHandshake if access.credentials == "none" else _UserHandshake
+        handler = AMQP._replace(make_login=partial(handshake, access), make_actor=_make_actor)
         try:
             await self._listener.serve_stream(
                 pipe,

@@ -49,9 +49,14 @@ class LinkManager(ParameterManager["LinkRunner"]):
         from .link import LinkServices  # noqa: PLC0415 - imported lazily
         from .local_connection import LocalDialler  # noqa: PLC0415
         from .runner import LinkRunner  # noqa: PLC0415
+        from .shared_connections import SharedConnections  # noqa: PLC0415
 
         dialler = LocalDialler(self._listener, nursery, self._node_name)
         services = LinkServices(
-            self._services.directory, dialler, self._cluster_name, self._services.random_bytes
+            self._services.directory,
+            dialler,
+            SharedConnections(nursery),
+            self._cluster_name,
+            self._services.random_bytes,
         )
         return LinkRunner(services, nursery, self._request_reconcile)

@@ -8,6 +8,7 @@ import msgspec
 import xxhash
 
 from leveret.broker.arguments import decode_arguments
+from leveret.broker.holds import is_held
 from leveret.broker.patterns import Pattern
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.model import Exchange, Queue
@@ -75,12 +76,16 @@ class PlannedLink(NamedTuple):
     """The virtual host and name of a queue in this cluster that the link reads or fills."""
     resource: Exchange | Queue | None = None
     """The federated exchange or queue."""
+    is_held: bool = False
+    """Whether the link waits for an operator, after a restore."""
 
 
 def plan_all(directory: ActorDirectory) -> Iterator[PlannedLink]:
     """Yield all shovels and federation links."""
     model = directory.catalog.model
-    yield from (_plan_shovel(one) for one in model.parameters() if one.component == SHOVEL)
+    for parameter in model.parameters():
+        if parameter.component == SHOVEL:
+            yield _plan_shovel(parameter)._replace(is_held=is_held(model, parameter))
     for vhost in model.vhosts():
         if any(b'"federation-upstream' in one.definition for one in model.policies(vhost.name)):
             for exchange in model.exchanges(vhost.name):
@@ -95,7 +100,10 @@ def _plan_shovel(parameter: Parameter) -> PlannedLink:
         shovel = parse_shovel(msgspec.json.decode(parameter.value))
     except DefinitionError as error:  # it was imported, or a newer release has written it
         return PlannedLink(key, None, f"the shovel can't run: {error}")
-    for uris, queue in ((shovel.src_uri, shovel.src_queue), (shovel.dest_uri, shovel.dest_queue)):
+    ends = [(shovel.src_uri, shovel.src_queue), (shovel.dest_uri, shovel.dest_queue)]
+    if shovel.dest_demand_queue is not None:  # only its leader knows its consumers
+        ends = [(shovel.dest_uri, shovel.dest_demand_queue)]
+    for uris, queue in ends:
         if queue and (vhost := local_vhost(uri_list(uris)[0])) is not None:
             return PlannedLink(key, shovel, local_queue=(vhost, queue))
     return PlannedLink(key, shovel)
@@ -121,6 +129,7 @@ def plan_federation(directory: ActorDirectory, resource: Exchange | Queue) -> It
     except ValueError as error:
         yield PlannedLink(key, None, str(error))
         return
+    members_set = model.parameter(vhost, UPSTREAM_SET, str(policy.get(UPSTREAM_SET)))
     for name, overrides in members:
         key = key._replace(upstream=name, upstream_name=resource.name)
         try:
@@ -137,6 +146,8 @@ def plan_federation(directory: ActorDirectory, resource: Exchange | Queue) -> It
             upstream,
             local_queue=(vhost, resource.name) if kind == "queue" else None,
             resource=resource,
+            is_held=is_held(model, parameter)
+            or (members_set is not None and is_held(model, members_set)),
         )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
+from leveret.broker.holds import HOLD_PREFIX
 from leveret.broker.routing.exchange_types import FEDERATION_FORMAT
 from leveret.catalog.commands import ClearParameter, Deleted, Restored
 from leveret.catalog.model import Binding, Exchange, Parameter, Policy, Queue
@@ -56,7 +57,7 @@ class LinkRunner:
             if shovel is not None and entity.component == SHOVEL:
                 shovel.stop(is_deleted=True)
         match entity:
-            case Parameter() if entity.component not in LINK_COMPONENTS:
+            case Parameter() if entity.component.removeprefix(HOLD_PREFIX) not in LINK_COMPONENTS:
                 pass
             case None | Parameter() | Policy():
                 self._plan = None
@@ -81,7 +82,10 @@ class LinkRunner:
         wanted = {
             key: one
             for key, one in planned.items()
-            if is_supported and one.definition is not None and self._belongs_here(one)
+            if is_supported
+            and one.definition is not None
+            and not one.is_held
+            and self._belongs_here(one)
         }
         for key, link in self.running.items():
             if wanted.get(key) != self._started_as[key]:

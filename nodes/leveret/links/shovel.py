@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 import trio
@@ -16,7 +16,6 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long
 from leveret.broker.channels.positions import Position
 from leveret.broker.stream_arguments import OFFSET_ARGUMENT
-from leveret.broker.vhost_ids import find_epoch
 from leveret.catalog.commands import ClearParameter, SetParameter
 from leveret.client.errors import ClientError, NotFound
 
@@ -35,7 +34,7 @@ from .link import (
     prepend_header_entry,
 )
 from .plan import PURPOSE_ARGUMENT
-from .uris import public_uri
+from .uris import local_vhost, public_uri
 
 if TYPE_CHECKING:
     from leveret.amqp.fields import Value
@@ -44,8 +43,9 @@ if TYPE_CHECKING:
 
     from .definition import ShovelDefinition
     from .forwarder import Forwarder
-    from .link import LinkServices, OpenEnd
+    from .link import LinkServices
     from .plan import LinkKey
+    from .shared_connections import OpenEnd
 
 SAVE_INTERVAL_S: Final = 5.0
 """How often a shovel saves its progress, and checks whether a queue to be drained is empty."""
@@ -63,6 +63,13 @@ class Bookmark(msgspec.Struct, frozen=True):
     offset: int
     digest: str
     is_forwarded: bool
+    label: str = ""
+
+    def is_at_same_message(self, other: Bookmark) -> bool:
+        """Return whether nothing tells the two messages apart."""
+        return (self.offset, self.digest) == (other.offset, other.digest) and (
+            self.label == other.label or not (self.label and other.label)
+        )
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -87,7 +94,7 @@ class Shovel(Link):
         super().__init__(key, definition, services)
         self._definition = definition
         self._catalog = services.directory.catalog
-        self.source = End(uri_list(definition.src_uri))
+        self.source = End(uri_list(definition.src_uri), is_shared=definition.src_share_connection)
         target_queue = definition.dest_queue if definition.dest_keep_routing else None
         self.destination = End(uri_list(definition.dest_uri), target_queue=target_queue)
         self.is_mandatory = not definition.dest_drop_unroutable
@@ -95,8 +102,12 @@ class Shovel(Link):
         self._remaining: int | None = None
         """How many more messages to accept, or None for no limit."""
         self._progress: Progress | None = None
-        self._numbering = ""
-        """Tells the stream's offsets apart from all others that the destination has seen."""
+        self._connection_label = ""
+        """Stands in for the labels of a stream that has none. It changes with each connection."""
+        self._forwarder: Forwarder | None = None
+        self._has_rivals = True
+        """Whether the source queue may have other consumers."""
+        self._count_rivals_at_s = 0.0
         self._newest: BaseMessage | None = None
         """The stream's last message that was accepted on this connection."""
         self._unchecked: Bookmark | None = None
@@ -107,6 +118,9 @@ class Shovel(Link):
 
     async def prepare_source(self, end: OpenEnd) -> Source:
         shovel, arguments = self._definition, self._definition.src_consumer_args
+        if self._forwarder is not None:  # continue exactly where the last connection broke
+            await self._save_progress(self._forwarder)
+            self._forwarder = None
         self._queue = shovel.src_queue or own_queue_name(
             f"shovel: {self.key.name} -> {self.cluster_name}:{self.key.vhost}"
         )
@@ -119,7 +133,7 @@ class Shovel(Link):
                 arguments = {**arguments, OFFSET_ARGUMENT: Long(progress.bookmark.offset)}
             elif progress.reads_from_start:
                 arguments = {**arguments, OFFSET_ARGUMENT: "first"}
-            self._numbering = progress.run + find_epoch(self._catalog.model, self.key.vhost)
+            self._connection_label = self.services.random_bytes(12).hex()
             self._unchecked, self._newest, self._bookmark_due_s = progress.bookmark, None, None
             self._is_stream_replaced, self.status.stream_offset = False, None
             if isinstance(shovel.src_delete_after, int):
@@ -167,13 +181,48 @@ class Shovel(Link):
                 await channel.declare_exchange(shovel.dest_exchange, passive=True)
 
     def wants_messages(self) -> bool:
-        return self._remaining != 0
+        if self._remaining == 0:
+            return False
+        if self._definition.dest_demand_queue is None:
+            return True
+        demand = self._demand()
+        return demand == "consumer" or (demand == "busy consumer" and not self._has_rivals)
+
+    def _demand(self) -> Literal["none", "consumer", "busy consumer"]:
+        """Return who consumes from `dest-demand-queue`. Only `dest-queue`'s consumers are busy."""
+        shovel, directory = self._definition, self.services.directory
+        vhost = local_vhost(self.destination.uris[0]) or ""
+        queue = self._catalog.model.queue(vhost, shovel.dest_demand_queue or "")
+        if queue is None or not directory.has_consumers(queue.uid):
+            return "none"
+        is_busy = queue.name == shovel.dest_queue and not directory.wants_messages(queue.uid)
+        return "busy consumer" if is_busy else "consumer"
+
+    async def _count_rivals(self, source: Connection) -> None:
+        """Find out whether the source has consumers of its own, who may be faster than ours."""
+        if trio.current_time() >= self._count_rivals_at_s and self._demand() == "busy consumer":
+            self._count_rivals_at_s = trio.current_time() + POLL_INTERVAL_S
+            async with source.channel(confirms=False) as channel:
+                there = await channel.declare_queue(self._queue, passive=True)
+            self._has_rivals = there.consumer_count > self.is_consuming
+
+    def has_waited(self, message: BaseMessage) -> bool:
+        shovel = self._definition
+        if self._is_source_leveret:
+            return not shovel.reads_stream
+        if shovel.dest_keep_routing:  # the source's consumers could have had it already
+            return True
+        # Another exchange may be the one that is meant to delay it.
+        return super().has_waited(message) and shovel.dest_exchange in {None, "", message.exchange}
 
     def accept(self, message: BaseMessage) -> bool:
         bookmark, self._unchecked = self._unchecked, None
-        if bookmark is not None and (found := _bookmark(message, is_forwarded=True)) is not None:
+        if (
+            bookmark is not None
+            and (found := self._bookmark(message, is_forwarded=True)) is not None
+        ):
             # A later offset means that retention has removed the message.
-            if found.offset == bookmark.offset and found.digest == bookmark.digest:
+            if found.is_at_same_message(bookmark):
                 if bookmark.is_forwarded:
                     message._ack()  # noqa: SLF001 - as in `Link`
                     self.status.stream_offset = found.offset
@@ -187,9 +236,12 @@ class Shovel(Link):
         return True
 
     def position_of(self, message: BaseMessage, position: Position | None) -> Position | None:
+        position = super().position_of(message, position)
         if self._definition.reads_stream and (offset := _offset_of(message)) is not None:
             self._newest, self.status.stream_offset = message, offset
-            return Position(self._numbering, offset)
+            assert self._progress is not None
+            stream = self._connection_label if position is None else position.queue
+            return Position(self._progress.run + stream, offset)
         return position
 
     def build_output(self, message: BaseMessage, header: bytes) -> Output:
@@ -247,6 +299,7 @@ class Shovel(Link):
         return {name: value for name, value in entry.items() if value is not None}
 
     async def maintain(self, source: Connection, forwarder: Forwarder) -> float:
+        self._forwarder = forwarder
         await self._check_stream(source)
         if self._definition.src_exchange and trio.current_time() >= self._rebind_at_s:
             await self._bind(source)
@@ -264,7 +317,10 @@ class Shovel(Link):
         self.is_complete = self._remaining == 0 and not forwarder.unfinished
         if self.is_complete:
             self.wake()
-        return POLL_INTERVAL_S
+        if self._definition.dest_demand_queue is None:
+            return POLL_INTERVAL_S
+        await self._count_rivals(source)
+        return self.next_demand_poll_s(forwarder)
 
     async def _check_stream(self, source: Connection) -> None:
         """If the stream is no longer the one that the bookmark is in, start again at its start."""
@@ -277,10 +333,7 @@ class Shovel(Link):
             self._is_stream_replaced = bool(length) and not self.has_deliveries
         if self._is_stream_replaced:
             assert self._progress is not None
-            run = self.services.random_bytes(12).hex()
-            await self._store(
-                replace(self._progress, run=run, bookmark=None, reads_from_start=True)
-            )
+            await self._store(replace(self._progress, bookmark=None, reads_from_start=True))
             raise ClientError("the stream was replaced, so the shovel reads it from its start")
 
     async def finish(self, forwarder: Forwarder) -> None:
@@ -323,7 +376,9 @@ class Shovel(Link):
             if self._newest is not None:
                 oldest = next(iter(forwarder.unfinished), None)
                 message = self._newest if oldest is None else oldest.message
-                progress = replace(progress, bookmark=_bookmark(message, is_forwarded=not oldest))
+                progress = replace(
+                    progress, bookmark=self._bookmark(message, is_forwarded=not oldest)
+                )
             if isinstance(self._definition.src_delete_after, int):
                 moved = progress.moved + forwarded - self._forwarded_at_save
                 progress = replace(progress, moved=moved)
@@ -337,14 +392,16 @@ class Shovel(Link):
             await self._catalog.change(command, CATALOG_TIMEOUT_S)
             self._progress = progress
 
-
-def _bookmark(message: BaseMessage, *, is_forwarded: bool) -> Bookmark | None:
-    if (offset := _offset_of(message)) is None:
-        return None
-    # Leave the properties out, because another release of the broker may convert them differently.
-    digest = xxhash.xxh3_64(message.routing_key.encode(errors="surrogateescape"))
-    digest.update(message.body)
-    return Bookmark(offset, digest.hexdigest(), is_forwarded)
+    def _bookmark(self, message: BaseMessage, *, is_forwarded: bool) -> Bookmark | None:
+        if (offset := _offset_of(message)) is None:
+            return None
+        # Leave the properties out, because another release of the broker may convert them.
+        digest = xxhash.xxh3_64(message.routing_key.encode(errors="surrogateescape"))
+        digest.update(message.body)
+        _, position = self.split_position(message)
+        return Bookmark(
+            offset, digest.hexdigest(), is_forwarded, position.label if position else ""
+        )
 
 
 def _offset_of(message: BaseMessage) -> int | None:

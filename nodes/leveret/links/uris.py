@@ -6,7 +6,7 @@ import re
 import ssl
 from dataclasses import replace
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from leveret.client.address import ConnectionTarget, parse_url, split_url, without_password
 from leveret.client.errors import InvalidUrl
@@ -55,7 +55,7 @@ def parse_uri(
     except UnicodeError:
         raise InvalidUrl("its host name is malformed") from None
     parts, login = split_url(uri), target.login
-    is_local = not parts.netloc.rpartition("@")[2]
+    is_local = not has_host(uri)
     if not parts.path:
         login = replace(login, vhost=default_vhost)
     if is_local:
@@ -63,6 +63,17 @@ def parse_uri(
     elif "heartbeat" not in query:
         login = replace(login, heartbeat_s=HEARTBEAT_S)
     return LinkUri(replace(target, login=login), is_local)
+
+
+def has_host(uri: str) -> bool:
+    """Return whether a URI names a broker. Otherwise it means this cluster."""
+    return bool(split_url(uri).netloc.rpartition("@")[2])
+
+
+def credentials_in(uri: str) -> Literal["none", "user", "password"]:
+    """Return how much of a login a URI has. The client fills in `guest` for the rest."""
+    login = split_url(uri).netloc.rpartition("@")[0]
+    return "password" if ":" in login else "user" if login else "none"
 
 
 @lru_cache(maxsize=4_096)  # every list of links, and every new plan, asks about all URIs

@@ -1,7 +1,8 @@
 """Resource alarms, which block publishers and report the reason to them.
 
-A memory or disk alarm on one node blocks publishers on all nodes, because replicated messages are
-stored on several nodes. Consumers keep running, so their acknowledgements free up space.
+A memory alarm on one node blocks publishers on all nodes, because replicated messages are stored on
+several nodes. Disk alarms do so only if some Raft group has no majority with room. Consumers keep
+running, so their acknowledgements free up space.
 
 A node that has lost its quorum blocks only its own publishers. Otherwise, messages that are waiting
 for a leader would fill its memory.
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
     from leveret.amqp.fields import Value
     from leveret.broker.access import ThreadRunner
+    from leveret.consensus import DiskSpace
     from leveret.storage import Disk, Journal
     from leveret.transport import NodeId, Peers
 
@@ -37,6 +39,9 @@ MEMORY_TRIM_INTERVAL_S: Final = 5.0
 
 _ALARM_NAMES: Final = {LOW_ON_MEMORY: "memory", LOW_ON_DISK: "disk"}
 """The short name of each alarm, by its reason. Reasons are reported to publishers in this order."""
+
+_DISK_FULL: Final = "disk full"
+"""Sent along with a disk alarm, once the node's replicas should be paused."""
 
 
 class ActiveAlarm(NamedTuple):
@@ -57,6 +62,8 @@ class Alarms:
         *,
         node: NodeId,
         free_limit_bytes: int,
+        disk_space: DiskSpace,
+        has_room: Callable[[], bool],
         memory: MemoryMonitor,
         quorum_monitor: QuorumMonitor,
         in_thread: ThreadRunner,
@@ -65,6 +72,8 @@ class Alarms:
     ) -> None:
         """Monitor free disk space, memory use and the quorum.
 
+        disk_space: is kept up to date with the disk alarms.
+        has_room: returns whether messages can be stored despite the disk alarms.
         on_change: called with the reason when publishers must be blocked, and with None when they
             may continue.
         on_event: called with an event's routing key and headers when an alarm of this node is set
@@ -75,6 +84,8 @@ class Alarms:
         self._peers = peers
         self._node = node
         self._free_limit_bytes = free_limit_bytes
+        self._disk_space = disk_space
+        self._has_room = has_room
         self._memory = memory
         self._quorum_monitor = quorum_monitor
         self._in_thread = in_thread
@@ -84,11 +95,15 @@ class Alarms:
         """The last reported reason for blocking publishers, or None if they aren't blocked."""
         self.has_lost_quorum = False
         """Whether this node can't reach a majority of the cluster."""
-        self._nodes_by_alarm: dict[str, set[int]] = {reason: set() for reason in _ALARM_NAMES}
+        self._nodes_by_alarm: dict[str, set[int]] = {
+            LOW_ON_MEMORY: set(),
+            LOW_ON_DISK: disk_space.low_nodes,
+        }
         """For each alarm reason, the nodes that have this alarm."""
         peers.on_message(CHANNEL, self._on_peer_alarms)
         peers.on_up(self._send_alarms)
         peers.on_down(lambda peer: self._set_alarms(peer, frozenset()))
+        peers.on_tick(self._check_quorum)  # clients leave sooner than after the next poll
         # Also check at each new journal segment, because a fast publisher could fill the remaining
         # disk space between two polls.
         journal.on_new_segment(self._check_alarms)
@@ -144,6 +159,9 @@ class Alarms:
         last_trim_s = -MEMORY_TRIM_INTERVAL_S
         while True:
             self._check_alarms()
+            # Repeat this, because a starting peer may have linked before it listened for alarms.
+            for peer in self._peers.up_nodes if self._node in self._disk_space.full_nodes else ():
+                self._send_alarms(peer)
             now_s = trio.current_time()
             if (
                 self._node in self._nodes_by_alarm[LOW_ON_MEMORY]
@@ -152,24 +170,32 @@ class Alarms:
                 # Return freed memory to the system. Otherwise the allocator keeps it, and the alarm
                 # never clears.
                 last_trim_s = now_s
-                await self._in_thread(self._memory.trim)
+                async with self._peers.announced_pause():
+                    await self._in_thread(self._memory.trim)
             await trio.sleep(POLL_INTERVAL_S)
 
     def _check_alarms(self) -> None:
         low = set()
         if self._journal.is_blocked or self._disk.free_bytes() < self._free_limit_bytes:
             low.add(LOW_ON_DISK)
+            # Nodes with equal disks raise their alarms at about the same time, each when it starts
+            # a segment. Filling that segment first keeps all their replicas complete.
+            if self._journal.is_blocked or self._journal.available_bytes < self._free_limit_bytes:
+                low.add(_DISK_FULL)
         if self._memory.is_above_watermark():
             low.add(LOW_ON_MEMORY)
         before = self._local_alarms()
         if low != before:
             self._set_alarms(self._node, low)
             if self._on_event is not None:
-                for reason in sorted(low ^ before):
+                for reason in sorted((low ^ before) - {_DISK_FULL}):
                     key = "alarm.set" if reason in low else "alarm.cleared"
                     self._on_event(key, {"source": _ALARM_NAMES[reason]})
             for peer in self._peers.up_nodes:
                 self._send_alarms(peer)
+        self._check_quorum()
+
+    def _check_quorum(self) -> None:
         if self._quorum_monitor.is_lost() != self.has_lost_quorum:
             self.has_lost_quorum = not self.has_lost_quorum
             log.warning(
@@ -178,19 +204,24 @@ class Alarms:
                 else "a majority of the cluster's nodes can be reached again",
                 extra={"linked": sorted(self._peers.up_nodes)},
             )
-            self._notify_if_changed()
+        self._notify_if_changed()
 
     def _local_alarms(self) -> set[str]:
-        return {reason for reason, low in self._nodes_by_alarm.items() if self._node in low}
+        alarms = {reason for reason, low in self._nodes_by_alarm.items() if self._node in low}
+        return alarms | {_DISK_FULL} if self._node in self._disk_space.full_nodes else alarms
 
     def _send_alarms(self, peer: int) -> None:
         self._peers.send(peer, CHANNEL, sorted(self._local_alarms()))  # type: ignore[arg-type]
 
     def _on_peer_alarms(self, peer: int, payload: object) -> None:
         reasons = payload if isinstance(payload, tuple) else ()
-        self._set_alarms(peer, {reason for reason in self._nodes_by_alarm if reason in reasons})
+        self._set_alarms(
+            peer, {reason for reason in (*_ALARM_NAMES, _DISK_FULL) if reason in reasons}
+        )
 
     def _set_alarms(self, node: int, reasons: set[str] | frozenset[str]) -> None:
+        full_nodes = self._disk_space.full_nodes
+        (full_nodes.add if _DISK_FULL in reasons else full_nodes.discard)(node)
         for reason, low in self._nodes_by_alarm.items():
             before = bool(low)
             if reason in reasons:
@@ -199,8 +230,13 @@ class Alarms:
                 low.discard(node)
             if bool(low) != before:
                 title = _ALARM_NAMES[reason]
+                effect = (
+                    "the other nodes store the messages"
+                    if reason == LOW_ON_DISK and self._has_room()
+                    else "publishers have to wait"
+                )
                 log.warning(
-                    (f"{title} alarm: publishers have to wait, because a node is low on {title}")
+                    f"{title} alarm: {effect}, because a node is low on {title}"
                     if low
                     else f"{title} alarm is over",
                     extra={"nodes": sorted(low)},
@@ -209,9 +245,12 @@ class Alarms:
 
     def _notify_if_changed(self) -> None:
         reasons = [reason for reason, low in self._nodes_by_alarm.items() if low]
+        if LOW_ON_DISK in reasons and self._has_room():
+            reasons.remove(LOW_ON_DISK)
         if self.has_lost_quorum:
             reasons.append(NO_MAJORITY)
         reason = text_of(reasons)
         if reason != self.reason:
+            log.info("publishers are %s", "unblocked" if reason is None else f"blocked: {reason}")
             self.reason = reason
             self._on_change(reason)

@@ -6,16 +6,18 @@ import logging
 import re
 import ssl
 from dataclasses import replace
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 import trio
 
 from .configuration.text_files import find_pem_problem
+from .configuration.tls_limits import limit_context
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from .configuration.sections import AmqpSection, ManagementSection
+    from .configuration.sections import AmqpSection, NodeConfig
 
 log = logging.getLogger(__name__)
 
@@ -23,7 +25,6 @@ POLL_INTERVAL_S: Final = 10.0
 """How often to check whether the certificate files have changed."""
 
 _PEM_LABEL: Final = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----")
-_VERSIONS: Final = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 _VERIFY_MODES = {
     "none": ssl.CERT_NONE,
     "optional": ssl.CERT_OPTIONAL,
@@ -38,8 +39,7 @@ def server_context(config: AmqpSection) -> ssl.SSLContext:
         OSError: a file cannot be read, or is invalid (ssl.SSLError).
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    versions = [_VERSIONS[name] for name in config.tls_versions]
-    context.minimum_version, context.maximum_version = min(versions), max(versions)
+    limit_context(context, config.tls_versions, config.tls_depth)
     if config.tls_ciphers:
         context.set_ciphers(config.tls_ciphers)
     assert config.tls_certificate is not None, "checked when the configuration was read"
@@ -75,6 +75,32 @@ def _tls_file_paths(config: AmqpSection) -> list[Path]:
     return [path for path in paths if path is not None]
 
 
+def _settings_by_port(config: NodeConfig) -> dict[str, AmqpSection]:
+    """Return the TLS settings of each kind of port."""
+    amqp, management = config.amqp, config.management
+    web = replace(
+        amqp,
+        tls_versions=management.tls_versions or amqp.tls_versions,
+        tls_ciphers=management.tls_ciphers or amqp.tls_ciphers,
+    )
+    if management.tls_certificate is not None:
+        web = replace(
+            web,
+            tls_certificate=management.tls_certificate,
+            tls_key=management.tls_key,
+            tls_key_password=management.tls_key_password,
+        )
+    # The endpoint `/ws` checks for a required certificate, because browsers may share its port.
+    websocket = replace(web, tls_verify="none" if amqp.tls_verify == "none" else "optional")
+    https = replace(web, tls_verify=management.tls_verify, tls_depth=management.tls_depth)
+    if config.websocket_protocols("management"):
+        https = websocket
+    elif management.tls_ca is not None:
+        https = replace(https, tls_ca=management.tls_ca, tls_crl=None)
+    found = {"https": https, "websocket": websocket}
+    return found | {"clients": amqp} if amqp.tls_certificate and amqp.tls_key else found
+
+
 class ClientCertificates:
     """The SSL contexts for client connections, reloaded when the certificate files change.
 
@@ -82,41 +108,18 @@ class ClientCertificates:
     in use.
     """
 
-    def __init__(
-        self, config: AmqpSection, management: ManagementSection, *, has_websockets: bool
-    ) -> None:
+    def __init__(self, config: NodeConfig) -> None:
         """Read the files.
-
-        has_websockets: MQTT or STOMP clients connect to the HTTPS port, too.
 
         Raises:
             OSError: a file cannot be read, or is invalid (ssl.SSLError).
         """
-        self._config = config
-        # Browsers log in with passwords, so the client certificate is optional for HTTPS. The
-        # WebSocket endpoint `/ws` checks for it separately.
-        requests_certificate = has_websockets and config.tls_verify != "none"
-        self._https_config = replace(
-            config, tls_verify="optional" if requests_certificate else "none"
-        )
-        if management.tls_certificate is not None:
-            self._https_config = replace(
-                self._https_config,
-                tls_certificate=management.tls_certificate,
-                tls_key=management.tls_key,
-                tls_key_password=management.tls_key_password,
-            )
-        if config.tls_certificate is None or config.tls_key is None:  # only HTTPS uses TLS
-            self._config = self._https_config
+        self._settings = _settings_by_port(config)
         self._load_contexts()
 
-    def context(self) -> ssl.SSLContext:
-        """Return the SSL context for a new client connection."""
-        return self._context
-
-    def https_context(self) -> ssl.SSLContext:
-        """Return the SSL context for a new connection to the management port."""
-        return self._https_context
+    def context(self, port: str = "clients") -> ssl.SSLContext:
+        """Return the SSL context for a new connection. `port` may be `https` or `websocket`."""
+        return self._contexts[port]
 
     def reload(self) -> None:
         """Read the files again.
@@ -129,9 +132,10 @@ class ClientCertificates:
 
     def _load_contexts(self) -> None:
         self._loaded_signatures = self._file_signatures()
-        https = server_context(self._https_config)
-        https.set_alpn_protocols(["h2", "http/1.1"])
-        self._context, self._https_context = server_context(self._config), https
+        contexts = {port: server_context(one) for port, one in self._settings.items()}
+        for port in ("https", "websocket"):
+            contexts[port].set_alpn_protocols(["h2", "http/1.1"])
+        self._contexts = contexts
 
     async def watch_files(self) -> None:
         """Reload the files whenever they change, until cancelled."""
@@ -152,7 +156,7 @@ class ClientCertificates:
     def _file_signatures(self) -> list[tuple[int, int, int] | None]:
         """Return the inode, modification time and size of each file; None for a missing file."""
         signatures: list[tuple[int, int, int] | None] = []
-        for path in (*_tls_file_paths(self._config), *_tls_file_paths(self._https_config)):
+        for path in chain.from_iterable(map(_tls_file_paths, self._settings.values())):
             try:
                 status = path.stat()
             except OSError:

@@ -5,6 +5,9 @@ How parts are grouped can depend on timing, which another node wouldn't reproduc
 publishing, the processor stores its grouping as a *plan*. The plan is a message in a separate
 queue, which keeps only the latest plan. A node that takes over publishes the planned groups with
 the same sequence numbers, and forms new groups from the remaining parts.
+
+After a rollback, the plan may be older or newer than the source queue. So a planned group has its
+own random label for its number, and names its parts by their labels as well as their positions.
 """
 
 from __future__ import annotations
@@ -16,11 +19,11 @@ import msgpack
 import msgspec
 import trio
 
-from leveret.actors import tell
 from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.amqp.fields import Long
 from leveret.amqp.properties import Properties
-from leveret.broker.publishing.batch import PublishBatch
+from leveret.broker.queues.replicated.labels import LabelMaker, Span, add_span, span_index
+from leveret.broker.queues.replicated.machine import LABEL_FORMAT
 
 from .destination import Destination
 from .expressions import Expression
@@ -47,8 +50,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-PLAN_BATCH_ID: Final = -1
-"""The batch ID that marks a published message as the stored grouping plan, not as output."""
 WAITING_BYTES_MAX: Final = 64 << 20
 """The maximum total size of the parts that are waiting to be joined."""
 INTEGER_KEY_MAX: Final = 10**18
@@ -78,6 +79,9 @@ class PartGroup:
         self.sequences: list[int] = []
         """The sequence numbers of the group's messages in the source queue, set when the group
         closes."""
+        self.label = ""
+        self.part_labels: list[Span] = []
+        """See `PlannedGroup`. Both are set when the group closes."""
 
     @property
     def messages(self) -> list[InputMessage]:
@@ -104,6 +108,15 @@ class PlannedGroup(msgspec.Struct, array_like=True, frozen=True):
     key: int | str
     sequences: list[int]
     incomplete_reason: str = ""
+    label: str = ""
+    """The label of the joined message's number. Like `part_labels`, it is empty before format 7."""
+    part_labels: list[Span] = []
+
+    def has_part(self, part: InputMessage) -> bool:
+        """Return whether the message at one of the group's positions is the planned one."""
+        spans = self.part_labels
+        index = span_index(spans, part.sequence)
+        return index == len(spans) or spans[index][1] == part.label
 
 
 class AggregateActor(ProcessorActor):
@@ -134,6 +147,7 @@ class AggregateActor(ProcessorActor):
         self._groups_being_stored: list[PartGroup] = []
         """The groups in the plan that is being stored."""
         self._is_storing_plan = False
+        self._group_labels = LabelMaker()
         self._inherited_groups: dict[int, PlannedGroup] = {}
         """The groups that a previous leader stored in its plan, by the sequence number of each
         part."""
@@ -185,8 +199,6 @@ class AggregateActor(ProcessorActor):
                         message.group,
                         f"not all parts arrived within {self._definition.within_s:g} s",
                     )
-            case PublishBatch() if message.epoch == PLAN_BATCH_ID:
-                self._on_plan_written(is_stored=not (message.is_refused or message.is_dropped))
             case _RetryStoringGroups():
                 self._write_plan()
             case _:
@@ -210,8 +222,13 @@ class AggregateActor(ProcessorActor):
 
     def process(self, input_message: InputMessage) -> None:
         """Add a part to its group, and close the group if it is complete."""
-        if input_message.sequence in self._inherited_groups:
-            self._resume_inherited_group(self._inherited_groups[input_message.sequence])
+        if (planned := self._inherited_groups.get(input_message.sequence)) is not None:
+            state = self.context.directory.queue_state(self.context.source_uid)
+            is_ahead = state is not None and planned.sequences[-1] >= state.next_sequence
+            if planned.has_part(input_message) and not is_ahead:
+                self._resume_inherited_group(planned)
+            else:
+                self._dissolve_inherited_group(planned)
             return
         try:
             key = _normalize_key(
@@ -285,6 +302,21 @@ class AggregateActor(ProcessorActor):
         self._waiting_count -= len(group.messages)
         self._waiting_bytes -= sum(one.size_bytes for one in group.messages)
         self._closed_groups.append(group)
+        directory = self.context.directory
+        if directory.cluster_format() >= LABEL_FORMAT:
+            for part in sorted(group.messages, key=lambda one: one.sequence):
+                add_span(group.part_labels, part.sequence + 1, part.label)
+            own_label = self._group_labels.current(directory.now_ms(), self.context.random_bytes)
+            group.label = group.part_labels[0][1] + own_label
+
+    def _dissolve_inherited_group(self, planned: PlannedGroup) -> None:
+        """Forget a group that was planned for other messages, and group its parts again."""
+        self._missing_inherited_parts.pop(planned.sequences[0], None)
+        for sequence in planned.sequences:
+            if self._inherited_groups.get(sequence) is planned:
+                del self._inherited_groups[sequence]
+                if (part := self.unacked.get(sequence)) is not None:
+                    self.process(part)
 
     def _resume_inherited_group(self, planned: PlannedGroup) -> None:
         """Publish a group from a previous leader's plan, once all its parts have been delivered."""
@@ -301,6 +333,7 @@ class AggregateActor(ProcessorActor):
         del self._missing_inherited_parts[planned.sequences[0]]
         group = PartGroup(planned.key)
         group.incomplete_reason, group.sequences = planned.incomplete_reason, planned.sequences
+        group.label, group.part_labels = planned.label, planned.part_labels
         for sequence in planned.sequences:
             self._inherited_groups.pop(sequence, None)
             if (input_message := self.unacked.get(sequence)) is None:
@@ -338,30 +371,27 @@ class AggregateActor(ProcessorActor):
             *still_queued,
             *(
                 PlannedGroup(
-                    context.source_uid, group.key, group.sequences, group.incomplete_reason
+                    context.source_uid,
+                    group.key,
+                    group.sequences,
+                    group.incomplete_reason,
+                    group.label,
+                    group.part_labels,
                 )
                 for group in (*self._planned_groups, *self._closed_groups)
             ),
         ]
         body = msgspec.json.encode(plan)
-        batch = PublishBatch(
-            connection=self.ref,
-            channel=0,
-            epoch=PLAN_BATCH_ID,
-            exchange="",
-            routing_key=context.plan_queue,
-            mandatory=False,
-            first_confirm=0,
-        )
         header = Properties(content_type=JSON_CONTENT_TYPE).encode(len(body))
-        batch.records = [encode_record(encode_route("", context.plan_queue), header, body)]
-        batch.size_bytes = len(batch.records[0])
-        batch.is_sent = True
+        record = encode_record(encode_route("", context.plan_queue), header, body)
         self._is_storing_plan = True
         self._groups_being_stored, self._closed_groups = self._closed_groups, []
-        exchange = context.directory.exchange(context.vhost, "")
-        if exchange is None or not tell(exchange, batch):
-            batch.reject()
+        self.publish_as_node(
+            "",
+            context.plan_queue,
+            [record],
+            lambda result: self._on_plan_written(is_stored=result.is_stored),
+        )
 
     def _any_in_queue(self, sequences: Sequence[int]) -> bool:
         """Return whether the source queue still has any of these messages."""
@@ -397,7 +427,9 @@ class AggregateActor(ProcessorActor):
             for one in group.messages:
                 self.fail_message(one, failure)
             return
-        self.publish_output(group.messages, [joined], first_sequence=group.sequences[0])
+        self.publish_output(
+            group.messages, [joined], first_sequence=group.sequences[0], label=group.label
+        )
 
     def _join_parts(self, group: PartGroup, parts: Sequence[InputMessage]) -> OutputMessage:
         """Join parts into one message.
@@ -429,6 +461,7 @@ class AggregateActor(ProcessorActor):
 
     def reset(self) -> None:
         super().reset()
+        self._group_labels = LabelMaker()
         self._open_groups.clear()
         self._closed_groups.clear()
         self._planned_groups.clear()

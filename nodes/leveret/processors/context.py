@@ -14,13 +14,12 @@ from .definition import encode_output_settings, failed_queue_name, plan_queue_na
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from leveret.actors import Ref, Supervisor, TimerWheel
+    from leveret.actors import Supervisor
     from leveret.amqp.fields import Value
     from leveret.broker.access import ThreadRunner
+    from leveret.broker.clients.services import BrokerServices
     from leveret.broker.directory import ActorDirectory
-    from leveret.broker.publishing.batch import PublishBatch
     from leveret.catalog.model import Parameter
-    from leveret.storage import SyncBarrier
 
     from .allowed_hosts import AllowedHost
     from .definition import ProcessorDefinition
@@ -29,9 +28,8 @@ if TYPE_CHECKING:
 class NodeServices(NamedTuple):
     """The node's services that processors use."""
 
-    directory: ActorDirectory
+    broker: BrokerServices
     supervisor: Supervisor
-    timers: TimerWheel
     in_thread: ThreadRunner
     is_blocked: Callable[[], bool]
     """Returns whether an alarm is blocking publishers."""
@@ -39,8 +37,6 @@ class NodeServices(NamedTuple):
     """Returns whether this node leads the catalog, and so declares the processors' queues."""
     web_hosts: Sequence[AllowedHost]
     """The hosts that processors may call."""
-    sync_barrier: SyncBarrier
-    """Used to delay a web call until the message that caused the call is on disk."""
 
 
 class ProcessorStats:
@@ -68,8 +64,10 @@ class ProcessorContext:
         self.vhost = parameter.vhost
         self.name = parameter.name
         self.source_uid = source_uid
-        self.directory = services.directory
-        self.timers = services.timers
+        self.broker = broker = services.broker
+        self.directory = broker.directory
+        self.timers = broker.timers
+        self.random_bytes = broker.random_bytes
         self.is_blocked = services.is_blocked
         self.failed_queue = failed_queue_name(parameter.name, definition)
         self.plan_queue = plan_queue_name(parameter.name)
@@ -81,13 +79,6 @@ class ProcessorContext:
         don't drop the new output as duplicates."""
         self.log_fields = {"processor": self.name, "vhost": self.vhost}
         """The fields that identify this processor in log records."""
-
-    def exchange_actor(self, name: str) -> Ref[PublishBatch] | None:
-        """Return an exchange's actor, or None if the exchange is missing or internal."""
-        known = self.directory.catalog.model.exchange(self.vhost, name)
-        if known is None or known.internal:
-            return None
-        return self.directory.exchange(self.vhost, name)
 
     def routes_per_message(self, exchange: str) -> bool:
         """Return whether an exchange may route messages with the same key to different queues."""

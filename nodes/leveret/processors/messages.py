@@ -16,7 +16,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Value
 from leveret.amqp.json_tables import table_to_json
 from leveret.amqp.properties import Properties
-from leveret.broker.queues.replicated.message_attributes import DELAY_HEADER, may_have_attributes
+from leveret.broker.queues.replicated.message_attributes import DELAY_HEADER
 
 from .expressions import Expression, Template
 
@@ -48,19 +48,20 @@ class ProcessingFailed(Exception):
 class InputMessage:
     """A message that was delivered to a processor.
 
-    The source queue's `uid` and the message's `sequence` number identify it, even after a
-    redelivery.
+    The source queue's `uid` and the message's `sequence` number and `label` identify it, even after
+    a redelivery.
     """
 
     def __init__(self, uid: int, sequence: int, data: bytes | memoryview) -> None:
         self.uid = uid
         self.sequence = sequence
+        self.label = ""
         self._data = data
 
     @property
     def id(self) -> str:
         """An ID that stays the same when the message is redelivered."""
-        return f"{self.uid}-{self.sequence}"
+        return f"{self.uid}-{self.sequence}-{self.label}".removesuffix("-")
 
     @cached_property
     def record(self) -> Record:
@@ -151,14 +152,12 @@ class OutputMessage(NamedTuple):
     routing_key: str
     record: bytes
     """The route, header and body, encoded in the format in which queues store messages."""
-    has_ttl: bool
-    """Whether the message has an expiration."""
 
 
 def build_output(exchange: str, routing_key: str, header: bytes, body: bytes) -> OutputMessage:
     """Build an output message from its route, header and body."""
     record = encode_record(encode_route(exchange, routing_key), header, body)
-    return OutputMessage(exchange, routing_key, record, may_have_attributes(header))
+    return OutputMessage(exchange, routing_key, record)
 
 
 def with_headers(properties: Properties, headers: Mapping[str, Value]) -> Properties:

@@ -9,15 +9,13 @@ ID after each small block of consecutive source messages.
 from __future__ import annotations
 
 from itertools import groupby
-from typing import TYPE_CHECKING, Final
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from leveret.broker.publishing.batch import PublishBatch
 from leveret.broker.publishing.publisher_sequence import PublisherSequence
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from leveret.actors import Ref
+    from collections.abc import Collection, Iterator, Sequence
 
     from .context import ProcessorContext
     from .messages import InputMessage, OutputMessage
@@ -35,6 +33,16 @@ BATCH_BYTES_MAX: Final = 1 << 20
 BATCH_MESSAGES_MAX: Final = 1_000
 
 
+class OutputRun(NamedTuple):
+    """Consecutive output messages with the same route."""
+
+    exchange: str
+    routing_key: str
+    sequence: PublisherSequence | None
+    """The sequence number before the first message, or None if they aren't deduplicated."""
+    records: list[bytes]
+
+
 class OutputBatch:
     """The output messages for one or more source messages, tracked until all are confirmed."""
 
@@ -45,17 +53,19 @@ class OutputBatch:
         output_messages: Sequence[OutputMessage],
         *,
         first_sequence: int,
+        label: str = "",
         context: ProcessorContext,
     ) -> None:
         """Assign sequence numbers to the output messages.
 
         first_sequence: the position in the source queue from which these numbers are derived.
+        label: the label of these numbers. The default is that of the first source message.
         """
         self.batch_id = batch_id
         self.source_messages = source_messages
         self.output_messages = output_messages
         self.in_flight_count = 0
-        """The number of published messages that queues haven't confirmed or refused yet."""
+        """The number of runs that queues haven't confirmed or refused yet."""
         self.is_partly_stored = False
         """Whether any of the output has been stored."""
         self.size_bytes = sum(len(one.record) for one in output_messages)
@@ -70,71 +80,50 @@ class OutputBatch:
             block, index_in_block = divmod(first_sequence, MULTI_OUTPUT_BLOCK_SIZE)
             self._base_sequence = index_in_block * SEQUENCE_NUMBERS_PER_MESSAGE
         kind = "" if len(output_messages) <= 1 else "s"
-        self._publisher_id: str | None = (
-            f"processor {context.definition_hash} {context.source_uid} {block}{kind}"
+        label = label or min(source_messages, key=attrgetter("sequence")).label
+        publisher_id: str | None = (
+            f"processor {context.definition_hash} {context.source_uid} {label}{block}{kind}"
         )
         if len(output_messages) > 1 and context.routes_per_message(output_messages[0].exchange):
             # Don't deduplicate: each queue gets only some of the messages, and can't track so many
             # gaps in the sequence numbers.
-            self._publisher_id = None
-        self._unsent: list[tuple[str, str, int, list[bytes]]] = []
-        """The output that still has to be published.
-
-        Each item has an exchange, a routing key, the sequence number before its first record,
-        and the records."""
+            publisher_id = None
+        self._unsent: list[OutputRun] = []
         previous_sequence = self._base_sequence
         for (exchange, key), group in groupby(
             output_messages, lambda one: (one.exchange, one.routing_key)
         ):
             for records in _split_records([one.record for one in group]):
-                self._unsent.append((exchange, key, previous_sequence, records))
+                sequence = (
+                    None
+                    if publisher_id is None
+                    else PublisherSequence(publisher_id, previous_sequence)
+                )
+                self._unsent.append(OutputRun(exchange, key, sequence, records))
                 previous_sequence += len(records)
-        self._has_ttl = any(one.has_ttl for one in output_messages)
 
     @property
     def has_unsent(self) -> bool:
         """Whether some of the output still has to be published."""
         return bool(self._unsent)
 
-    def take_publish_batches(self, reply_to: Ref[object]) -> list[PublishBatch]:
-        """Return the batches to publish now. Each is sent back to `reply_to` when it completes."""
-        rest, self._unsent = self._unsent, []
-        batches: list[PublishBatch] = []
-        for exchange, key, previous_sequence, records in rest:
-            batch = PublishBatch(
-                connection=reply_to,
-                channel=0,
-                epoch=self.batch_id,
-                exchange=exchange,
-                routing_key=key,
-                mandatory=False,
-                first_confirm=1,
-                publisher_sequence=None
-                if self._publisher_id is None
-                else PublisherSequence(self._publisher_id, previous_sequence),
-            )
-            batch.records = records
-            batch.size_bytes = sum(map(len, records))
-            batch.has_attributes = self._has_ttl
-            self.in_flight_count += len(records)
-            batches.append(batch)
-        return batches
+    def take_unsent(self) -> list[OutputRun]:
+        """Return the runs to publish now. Pass each one to `on_complete` afterwards."""
+        runs, self._unsent = self._unsent, []
+        self.in_flight_count += len(runs)
+        return runs
 
-    def on_complete(self, batch: PublishBatch) -> None:
-        """Record the result of a batch (or part of one), keeping refused messages for a retry."""
-        count = len(batch.records)
-        taken = min(batch.accepted_count, count)
-        self.in_flight_count -= count
-        self.is_partly_stored = self.is_partly_stored or taken > 0
-        if taken < count:
-            previous_sequence = (
-                0
-                if batch.publisher_sequence is None
-                else batch.first_publisher_sequence - 1 + taken
+    def on_complete(self, run: OutputRun, refused: Collection[int]) -> None:
+        """Record the result of a run, and keep the messages at these positions for a retry."""
+        self.in_flight_count -= 1
+        self.is_partly_stored |= len(refused) < len(run.records)
+        for _, consecutive in groupby(enumerate(sorted(refused)), lambda one: one[1] - one[0]):
+            positions = [position for _, position in consecutive]
+            sequence = run.sequence and run.sequence._replace(
+                last_sequence=run.sequence.last_sequence + positions[0]
             )
-            self._unsent.append(
-                (batch.exchange, batch.routing_key, previous_sequence, batch.records[taken:])
-            )
+            records = run.records[positions[0] : positions[-1] + 1]
+            self._unsent.append(run._replace(sequence=sequence, records=records))
 
 
 def _split_records(records: list[bytes]) -> Iterator[list[bytes]]:

@@ -9,37 +9,30 @@ duplicates.
 from __future__ import annotations
 
 import logging
-import math
 from bisect import insort
+from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 import trio
 
-from leveret.actors import Actor, ActorStopped, tell
-from leveret.broker.publishing.batch import ChannelIdentity, PublishBatch
+from leveret.actors import ActorStopped, tell
+from leveret.broker.channels.in_process import InProcessChannel, PublishResult
+from leveret.broker.labels import MessageLabels
 from leveret.broker.queues.messages import (
-    Attach,
-    ConsumerCancelled,
-    ConsumerFailed,
     Deliver,
-    DeliveriesWritten,
-    Detach,
     ExclusiveUseConflict,
-    LeaderChanged,
-    LocalConsumer,
     QueueFailed,
     QueueGone,
-    Settle,
 )
+from leveret.broker.queues.replicated.machine import LABEL_FORMAT
+from leveret.consensus import Durability
 
 from .expressions import ExpressionError
 from .messages import InputMessage, ProcessingFailed, build_failed_output
-from .output_batch import OutputBatch
+from .output_batch import OutputBatch, OutputRun
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-
-    from leveret.broker.queues.queue import QueueMessage
 
     from .context import ProcessorContext, ProcessorStats
     from .messages import OutputMessage
@@ -72,19 +65,15 @@ class _RetryPublish:
         self.destination = destination
 
 
-class _AttachResult:
-    """The result of an attempt to become the queue's consumer."""
-
-    def __init__(self, consumer: LocalConsumer, refusal_reason: str | None) -> None:
-        self.consumer = consumer
-        self.refusal_reason = refusal_reason
+class _LabelsFetched:
+    """Says that the labels of the waiting deliveries have arrived."""
 
 
 class _RetryAttach:
     """A timer message that retries becoming the queue's consumer."""
 
 
-class ProcessorActor(Actor[object]):
+class ProcessorActor(InProcessChannel):
     """The base class of all processors. Subclasses implement `process`."""
 
     buffered_bytes_max = BUFFERED_BYTES_MAX
@@ -101,16 +90,23 @@ class ProcessorActor(Actor[object]):
 
         nursery: runs the processor's async work, and is cancelled when the processor stops.
         """
+        super().__init__(context.broker, context.vhost, f'processor "{context.name}"')
         self.context = context
         self.stats = stats
         self._trace_recorder = context.directory.recorder
-        self._trace_origin = ChannelIdentity(context.vhost, f'processor "{context.name}"', 0, "")
         self._nursery = nursery
         self.prefetch = prefetch
         """The consumer's prefetch limit, which `prepare` may still change."""
-        self._consumer: LocalConsumer | None = None
+        self._attach_scope: trio.CancelScope | None = None
+        """Not None while the processor is the queue's consumer, or is becoming it."""
+        self._attachment = 0
+        """Identifies the leader of the latest delivery. Another leader may reuse positions."""
         self.unacked: dict[int, InputMessage] = {}
         """The unacknowledged messages, by sequence number."""
+        self._labels = MessageLabels(context.directory, context.source_uid, context.random_bytes)
+        self._own_label = ""
+        self._unlabelled: list[Deliver] = []
+        """The deliveries that wait for their labels."""
         self._unconfirmed_batches: dict[int, OutputBatch] = {}
         self._last_batch_id = 0
         self._postponed_batches: dict[str, list[OutputBatch]] = {}
@@ -119,8 +115,8 @@ class ProcessorActor(Actor[object]):
         """The total size of the messages in `unacked`."""
         self.output_bytes = 0
         """The total size of the unconfirmed output."""
-        self._pending_credits: list[DeliveriesWritten] = []
-        """The messages that return delivery credit to the source queue.
+        self._pending_credits: list[Deliver] = []
+        """The deliveries whose credit the source queue hasn't got back.
 
         They are held back while the processor's buffer is full."""
         self.is_stopping = False
@@ -134,39 +130,29 @@ class ProcessorActor(Actor[object]):
     def receive(self, message: object) -> None:
         """Handle one message from the actor's mailbox."""
         match message:
-            case Deliver():
-                self._on_deliver(message)
-            case PublishBatch():
-                self._on_publish_complete(message)
+            case _LabelsFetched():
+                self._process_labelled()
             case _RetryPublish():
                 for output in self._postponed_batches.pop(message.destination, ()):
                     self._send_batch(output)
-            case LeaderChanged():
-                if message.consumer is self._consumer:
-                    held = list(self.unacked)
-                    self._tell_queue(Attach(message.consumer, held, is_reattach=True))
-            case ConsumerCancelled() | ConsumerFailed():
-                # The unacknowledged messages will be redelivered, here or to another consumer.
-                if message.consumer is self._consumer:
-                    self.restart_consumer()
             case _RetryAttach():
-                if self._consumer is None:
+                if self._attach_scope is None:
                     self._attach_consumer()
-            case _AttachResult():
-                self._on_attach_result(message)
             case StopProcessor():
                 self.is_stopping = True
                 self.context.timers.send_after(STOP_TIMEOUT_S, self.ref, _StopTimeout())
                 self._stop_if_idle()
             case _StopTimeout():
                 self._stop_now()
+            case _:
+                super().receive(message)
 
     def flush(self) -> None:
         """Let the queue deliver more, unless too much data is buffered."""
         if self._pending_credits and not self.is_buffer_full:
             pending, self._pending_credits = self._pending_credits, []
-            for written in pending:
-                self._tell_queue(written)
+            for deliveries in pending:
+                self.grant_credit(deliveries)
 
     # The following methods consume from the source queue.
 
@@ -179,66 +165,82 @@ class ProcessorActor(Actor[object]):
         return self._unacked_bytes + self.output_bytes >= self.buffered_bytes_max
 
     def _attach_consumer(self) -> None:
+        if not self.is_stopping:
+            self._attach_scope = trio.CancelScope()
+            self._nursery.start_soon(self._request_attach, self._attach_scope)
+
+    async def _request_attach(self, scope: trio.CancelScope) -> None:
+        with scope:
+            await self.prepare()
+            await trio.lowlevel.checkpoint_if_cancelled()  # a stopping node starts no queue's actor
+            refusal, tag = None, f"processor {self.context.name}"
+            try:
+                # A second consumer would take some of the messages that must be joined.
+                await self.consume_as_node(self.context.source_uid, tag, prefetch=self.prefetch)
+            except ExclusiveUseConflict:
+                refusal = "the processor's queue has another consumer"
+            except QueueGone:
+                refusal = "the processor's queue was deleted"
+            except (QueueFailed, ActorStopped) as error:
+                refusal = str(error)
+            if scope is self._attach_scope:
+                self.stats.waits_for = refusal
+                if refusal is not None:
+                    self._attach_scope = None
+                    self._retry_later(_RetryAttach())
+
+    def on_consumer_lost(self) -> None:
+        """Start again. The unacknowledged messages are redelivered, here or elsewhere."""
+        self.restart_consumer()
+
+    def on_deliveries(self, deliveries: Deliver) -> None:
+        """Process messages, once their labels are known."""
         if self.is_stopping:
-            return
-        consumer = self._consumer = LocalConsumer(
-            number=self.context.directory.next_consumer_number(),
-            connection=self.ref,
-            channel=0,
-            tag=f"processor {self.context.name}",
-            no_ack=False,
-            # Consume exclusively, because a second consumer would take some of the messages that
-            # must be joined.
-            exclusive=True,
-            prefetch=self.prefetch,
-            priority=0,
-        )
-        consumer.timeout_ms = 0
-        self._nursery.start_soon(self._request_attach, consumer)
-
-    async def _request_attach(self, consumer: LocalConsumer) -> None:
-        await self.prepare()
-        consumer.prefetch = self.prefetch
-        queue = self.context.directory.queue(self.context.source_uid)
-        refusal = None
-        try:
-            if queue is None:
-                raise QueueGone  # noqa: TRY301 - the same error as from the queue's actor
-            await queue.ask(Attach(consumer), within_s=math.inf)
-        except ExclusiveUseConflict:
-            refusal = "the processor's queue has another consumer"
-        except QueueGone:
-            refusal = "the processor's queue was deleted"
-        except (QueueFailed, ActorStopped) as error:
-            refusal = str(error)
-        tell(self.ref, _AttachResult(consumer, refusal))
-
-    def _on_attach_result(self, message: _AttachResult) -> None:
-        if message.consumer is not self._consumer:
-            return
-        self.stats.waits_for = message.refusal_reason
-        if message.refusal_reason is not None:
-            self._consumer = None
-            self._retry_later(_RetryAttach())
-
-    def _on_deliver(self, message: Deliver) -> None:
-        consumer = message.consumer
-        size_bytes = sum(map(len, message.records))
-        self._pending_credits.append(
-            DeliveriesWritten(consumer, message.attachment, len(message.records), size_bytes)
-        )
-        if consumer is not self._consumer or self.is_stopping:
             return  # detaching the consumer requeues these messages
-        if message.uid not in self._trace_recorder.untraced_queues:
-            batch = message.sequences, message.records, message.redelivered
+        self._pending_credits.append(deliveries)
+        if deliveries.uid not in self._trace_recorder.untraced_queues:
+            batch = deliveries.sequences, deliveries.records, deliveries.redelivered
             self._trace_recorder.on_delivered(
-                message.uid, self._trace_origin, "", *batch, no_ack=False
+                deliveries.uid, self.identity, "", *batch, no_ack=False
             )
-        for sequence, record in zip(message.sequences, message.records, strict=True):
-            self._drop_unacked(sequence)
-            input_message = self.unacked[sequence] = InputMessage(message.uid, sequence, record)
-            self._unacked_bytes += input_message.size_bytes
-            self.process(input_message)
+        self._unlabelled.append(deliveries)
+        self._unacked_bytes += sum(map(len, deliveries.records))
+        self._process_labelled()
+
+    def _process_labelled(self) -> None:
+        wake = partial(tell, self.ref, _LabelsFetched())
+        while self._unlabelled and not self.is_stopping:
+            message = self._unlabelled[0]
+            is_final = self._are_positions_final()
+            if is_final and not self._labels.ensure(message.sequences, wake):
+                return
+            del self._unlabelled[0]
+            if message.attachment != self._attachment:
+                self._attachment, self._own_label = message.attachment, ""
+            self._unacked_bytes -= sum(map(len, message.records))
+            for sequence, record in zip(message.sequences, message.records, strict=True):
+                self._drop_unacked(sequence)
+                input_message = self.unacked[sequence] = InputMessage(message.uid, sequence, record)
+                label = self._labels[sequence] if is_final else ""
+                input_message.label = label or self._fallback_label()
+                self._unacked_bytes += input_message.size_bytes
+                self.process(input_message)
+
+    def _are_positions_final(self) -> bool:
+        """Return whether the queue delivers only messages that a new leader has, too."""
+        directory = self.context.directory
+        queue = directory.catalog.model.queue_by_uid(self.context.source_uid)
+        return (
+            queue is not None
+            and directory.queue_features(queue).durability is not Durability.WRITTEN
+        )
+
+    def _fallback_label(self) -> str:
+        """Return a label for a message that has none. After a failure, its output may repeat."""
+        if self.context.directory.cluster_format() < LABEL_FORMAT:
+            return ""  # nodes of the previous release must get the same numbers
+        self._own_label = self._own_label or self.context.random_bytes(8).hex()
+        return self._own_label
 
     def _drop_unacked(self, sequence: int) -> None:
         input_message = self.unacked.pop(sequence, None)
@@ -288,11 +290,13 @@ class ProcessorActor(Actor[object]):
         output_messages: Sequence[OutputMessage],
         *,
         first_sequence: int | None = None,
+        label: str = "",
     ) -> None:
         """Publish the output, and acknowledge the source messages once it is confirmed.
 
         first_sequence: the position in the source queue from which the output's sequence numbers
             are derived. The default is the position of the first source message.
+        label: the label of these numbers. The default is that of the first source message.
         """
         self._last_batch_id += 1
         first_sequence = source_messages[0].sequence if first_sequence is None else first_sequence
@@ -301,6 +305,7 @@ class ProcessorActor(Actor[object]):
             source_messages,
             output_messages,
             first_sequence=first_sequence,
+            label=label,
             context=self.context,
         )
         self._unconfirmed_batches[output.batch_id] = output
@@ -331,33 +336,32 @@ class ProcessorActor(Actor[object]):
             self.stats.waits_for = "an alarm blocks all publishers"
             self._postpone_batch(output)
             return
-        for publish_batch in output.take_publish_batches(self.ref):
-            exchange = self.context.exchange_actor(publish_batch.exchange)
-            publish_batch.is_sent, publish_batch.sender = True, self._trace_origin
-            publish_batch.is_always_traced = self._trace_recorder.should_record_output(
-                self.context.source_uid, publish_batch.records[0]
+        for run in output.take_unsent():
+            self.publish_as_node(
+                run.exchange,
+                run.routing_key,
+                run.records,
+                partial(self._on_published, output, run),
+                sequence=run.sequence,
+                is_traced=self._trace_recorder.should_record_output(
+                    self.context.source_uid, run.records[0]
+                ),
             )
-            if exchange is None:
-                self.stats.waits_for = (
-                    f"there is no exchange {publish_batch.exchange!r} to publish to"
-                )
-                publish_batch.accepted_count = 0
-                tell(self.ref, publish_batch)
-            elif not tell(exchange, publish_batch):
-                publish_batch.reject()
         if not output.in_flight_count:  # there was no output
             self._finish_output(output)
 
-    def _on_publish_complete(self, publish_batch: PublishBatch) -> None:
-        output = self._unconfirmed_batches.get(publish_batch.epoch)
-        if output is None:
+    def _on_published(self, output: OutputBatch, run: OutputRun, result: PublishResult) -> None:
+        if output.batch_id not in self._unconfirmed_batches:
             return
-        if publish_batch.is_dropped and not publish_batch.exchange:
+        refused = result.refused
+        if result.is_exchange_missing:
+            self.stats.waits_for = f"there is no exchange {run.exchange!r} to publish to"
+        elif result.unroutable and not run.exchange:
             # A missing queue is an error, but an exchange without bindings may be intentional.
-            self.stats.waits_for = f"there is no queue {publish_batch.routing_key!r}"
-            self.context.declare_if_failed_queue(publish_batch.routing_key)
-            publish_batch.accepted_count = 0
-        output.on_complete(publish_batch)
+            self.stats.waits_for = f"there is no queue {run.routing_key!r}"
+            self.context.declare_if_failed_queue(run.routing_key)
+            refused += result.unroutable
+        output.on_complete(run, refused)
         if output.in_flight_count:
             return
         if output.has_unsent:
@@ -377,9 +381,9 @@ class ProcessorActor(Actor[object]):
         if self.context.source_uid not in self._trace_recorder.untraced_queues:
             trace_details = str(len(output.output_messages)), output.destination
             self._trace_recorder.on_settled(
-                self.context.source_uid, self._trace_origin, "processed", sequences, *trace_details
+                self.context.source_uid, self.identity, "processed", sequences, *trace_details
             )
-        self._tell_queue(Settle(sequences))
+        self.ack_as_node(self.context.source_uid, sequences)
         self._stop_if_idle()
 
     # The following methods stop the processor.
@@ -407,19 +411,17 @@ class ProcessorActor(Actor[object]):
 
     def reset(self) -> None:
         """Discard all work in progress and detach, which requeues the unfinished messages."""
-        consumer, self._consumer = self._consumer, None
+        if self._attach_scope is not None:
+            self._attach_scope.cancel()
+            self._attach_scope = None
         self.unacked.clear()
+        self._unlabelled.clear()
+        self._own_label = ""
         self._unconfirmed_batches.clear()
         self._postponed_batches.clear()
         self._pending_credits.clear()
         self._unacked_bytes = self.output_bytes = 0
-        if consumer is not None:
-            self._tell_queue(Detach(consumer))
-
-    def _tell_queue(self, message: QueueMessage) -> None:
-        queue = self.context.directory.queue(self.context.source_uid)
-        if queue is not None:
-            tell(queue, message)
+        self.cancel_as_node()
 
     def _retry_later(self, message: object) -> None:
         self.context.timers.send_after(RETRY_DELAY_S, cast("object", self.ref), message)  # type: ignore[arg-type]

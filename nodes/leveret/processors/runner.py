@@ -17,6 +17,7 @@ from leveret.broker.announcements.event_exchange import (
     EVENT_EXCHANGE,
     EVENT_VHOST,
 )
+from leveret.broker.holds import is_held
 from leveret.catalog.commands import Bind, DeleteQueue, Refusal, Restored, Unbind
 from leveret.catalog.model import EMPTY_TABLE, Binding, Parameter
 
@@ -107,8 +108,8 @@ class ProcessorRunner:
         self._on_change = on_change
         self._services = services
         self._nursery = nursery
-        self._directory = services.directory
-        self._model = services.directory.catalog.model
+        self._directory = services.broker.directory
+        self._model = services.broker.directory.catalog.model
         self._pending_changes: Counter[tuple[str, str]] = Counter()
         """For each queue, the number of submitted catalog changes that await a reply."""
         self._retry_at_s: dict[tuple[str, str], float] = {}
@@ -174,7 +175,12 @@ class ProcessorRunner:
                 parameter.vhost, source_queue_name(parameter.name, definition)
             )
             is_valid_source = queue is not None and is_bindable and not source_queue_problem(queue)
-            if queue is not None and is_valid_source and self._directory.logs.is_leader_of(queue):
+            if (
+                queue is not None
+                and is_valid_source
+                and self._directory.logs.is_leader_of(queue)
+                and not is_held(self._model, parameter)
+            ):
                 wanted[parameter.vhost, parameter.name] = (parameter, definition, queue)
         if self._services.leads_catalog():
             for (vhost, name), spec in internal_queues.items():
@@ -265,7 +271,7 @@ class ProcessorRunner:
                     now_ms=self._directory.now_ms,
                     in_thread=self._in_thread,
                     on_blocked=partial(setattr, stats, "waits_for"),
-                    sync_barrier=self._services.sync_barrier,
+                    sync_barrier=self._services.broker.sync_barrier,
                 )
                 try:
                     yield lambda nursery: ConcurrentActor(

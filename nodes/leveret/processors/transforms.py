@@ -11,7 +11,6 @@ import msgpack
 from leveret.amqp.delivery import encode_record, encode_route
 from leveret.amqp.fields import Long, encode_shortstr, encode_value
 from leveret.amqp.properties import Properties, with_body_size, with_table_entry
-from leveret.broker.queues.replicated.message_attributes import may_have_attributes
 
 from .definition import SplitDefinition, TransformDefinition
 from .destination import Destination
@@ -135,12 +134,11 @@ class Splitter:
                 f"splitting the message would produce {size_bytes} bytes including headers, but "
                 f"the limit is {PARTS_BYTES_MAX}"
             )
-        has_attributes = may_have_attributes(common)
         records = (
             encode_record(route, _part_header(common, number, len(body)), body)
             for number, body in enumerate(bodies, 1)
         )
-        return [OutputMessage(exchange, key, record, has_attributes) for record in records]
+        return [OutputMessage(exchange, key, record) for record in records]
 
     def _split_body(self, input_message: InputMessage) -> tuple[list[bytes], Properties]:
         properties, value = input_message.properties.copy(), input_message.body

@@ -91,11 +91,12 @@ from .environment import SYSTEM_ENVIRONMENT, Environment
 from .listeners import ClientListeners, with_bound_ports
 from .startup import (
     GUEST,
+    hold_what_reaches_outside,
     import_when_supported,
     register_node,
     remove_other_nodes,
     run_unless_stopped,
-    start_new_epochs,
+    wait_until_imported,
     wait_until_voters,
 )
 
@@ -350,6 +351,10 @@ async def _run_broker(
                 stop, partial(_join_cluster, context, stack, introductions, nursery)
             ):
                 stack.environment.tune_gc()
+                if stack.environment.collect_garbage is not None:
+                    nursery.start_soon(
+                        stack.environment.collect_garbage, stack.peers, services.count_things
+                    )
                 directory.events.start(stack.leads_catalog)
                 await listeners.serve(nursery)
                 nursery.start_soon(context.processors.run)
@@ -384,12 +389,10 @@ async def _join_cluster(
     membership, replicas, catalog = stack.membership, stack.replicas, stack.catalog
     if stack.force_new_cluster.is_restored:
         await remove_other_nodes(context.config, membership, catalog)
-    may_have_lost_data = stack.force_new_cluster.is_requested
+        await hold_what_reaches_outside(catalog)
     # Finish a forced new cluster first. If a restart forced it a second time, nodes that had joined
     # in between would be cut off.
     await stack.force_new_cluster.finish(stack.journal)
-    if may_have_lost_data:
-        await start_new_epochs(catalog, stack.environment)
     is_founder = await bootstrap_if_new(
         membership,
         disk=stack.disk,
@@ -408,6 +411,7 @@ async def _join_cluster(
     await wait_until_voters(replicas, membership.members if is_founder else [stack.node])
     if is_founder:
         await context.placer.wait_until_placed()
+    await wait_until_imported(later, lambda: map(stack.peers.newest_format, stack.all_members()))
     return True
 
 
@@ -455,6 +459,7 @@ def _build_services(
             catalog=catalog,
             loopback_users=config.node.loopback_users,
             chain=auth_chain.links,
+            has_strict_pairs=config.auth.strict_pairs,
             answer_lifetime_s=config.auth.cache_ttl_s,
         ),
         timers=timers,
@@ -508,14 +513,12 @@ def _build_context(
         certificates=listeners.certificates,
         processors=ProcessorManager(
             NodeServices(
-                directory=services.directory,
+                broker=services,
                 supervisor=supervisor,
-                timers=services.timers,
                 in_thread=stack.environment.in_thread,
                 is_blocked=lambda: alarms.reason is not None,
                 leads_catalog=stack.leads_catalog,
                 web_hosts=stack.config.processors.web_hosts,
-                sync_barrier=stack.journal.sync_barrier,
             )
         ),
         links=LinkManager(
@@ -551,6 +554,8 @@ def _build_alarms(
         stack.peers,
         node=stack.node,
         free_limit_bytes=config.storage.disk_free_limit_bytes,
+        disk_space=stack.replicas.disk_space,
+        has_room=stack.replicas.has_room,
         memory=MemoryMonitor(stack.environment.memory, config.node.memory_watermark),
         quorum_monitor=QuorumMonitor(
             node=stack.node,

@@ -5,7 +5,6 @@ The simulator and `leveret.testing` run the real node code with a different `Env
 
 from __future__ import annotations
 
-import gc
 import secrets
 import time
 from dataclasses import dataclass, field
@@ -17,6 +16,7 @@ import trio
 from leveret.broker.passwords import hash_password
 from leveret.consensus import NEWEST_FORMAT
 from leveret.node.machine.descriptor_limit import raise_descriptor_limit
+from leveret.node.machine.garbage import run_collections, tune_garbage_collection
 from leveret.node.machine.memory import ProcessMemory, UnknownMemory, make_process_memory
 from leveret.node.machine.stalls import watch_stalls
 from leveret.storage import Disk, KernelSyncer, RealDisk, ThreadSyncer, pick_syncer
@@ -31,15 +31,9 @@ if TYPE_CHECKING:
     from leveret.management.operations.table import OperationTable
     from leveret.node.configuration.sections import NodeConfig
     from leveret.storage.syncers import Syncer
-    from leveret.transport import SocketFactory
+    from leveret.transport import Peers, SocketFactory
 
 T = TypeVar("T")
-
-GC_THRESHOLDS: Final = (10_000, 3, 30)
-"""Thresholds for the garbage collector, raised from the default of 700.
-
-Handling a message creates no reference cycles, so frequent collections would be wasted. A closed
-connection leaves a few hundred objects (about 50 KB) in cycles."""
 
 
 class ManagementServer(Protocol):
@@ -76,6 +70,7 @@ class Environment:
     raise_descriptor_limit: tries to allow enough open files for the given number of connections,
         and returns the number that fits.
     tune_gc: called once, after all long-lived objects have been created.
+    collect_garbage: runs the collections that `tune_gc` has turned off, until cancelled.
     client_sockets, peer_sockets: socket factories for clients and for other nodes.
     transport_config: chunk sizes and limits of the links to other nodes.
     hash_password: hashes a password with a salt; called through `in_thread`.
@@ -93,6 +88,7 @@ class Environment:
     secure_random_bytes: Callable[[int], bytes]
     in_thread: ThreadRunner
     tune_gc: Callable[[], None]
+    collect_garbage: Callable[[Peers, Callable[[], int]], Awaitable[None]] | None = None
     raise_descriptor_limit: Callable[[int], int] = lambda connections: connections
     client_sockets: SocketFactory = trio.socket
     peer_sockets: SocketFactory = trio.socket
@@ -128,19 +124,13 @@ async def _in_thread(work: Callable[[], T], *, limiter: trio.CapacityLimiter | N
     return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=limiter)
 
 
-def _tune_garbage_collection() -> None:
-    """Stop the garbage collector from scanning objects that live as long as the process."""
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(*GC_THRESHOLDS)
-
-
 SYSTEM_ENVIRONMENT: Final = Environment(
     open_disk=open_real_disk,
     wall_clock_ms=lambda: time.time_ns() // 1_000_000,
     secure_random_bytes=secrets.token_bytes,
     in_thread=_in_thread,
-    tune_gc=_tune_garbage_collection,
+    tune_gc=tune_garbage_collection,
+    collect_garbage=run_collections,
     raise_descriptor_limit=raise_descriptor_limit,
     memory=make_process_memory(),
     has_control_socket=True,

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from leveret.broker.connections.certificates import UserNameSource
 from leveret.broker.connections.listener import Listener, ListenerConfig
 from leveret.broker.connections.protocol_handler import ProtocolHandler
-from leveret.broker.connections.server_info import ServerInfo
+from leveret.broker.connections.server_info import LoginRules, ServerInfo
+from leveret.broker.global_parameters import cluster_display_name
 from leveret.node.configuration.sections import is_ipv6_only, is_wildcard_host
-from leveret.node.definitions.global_parameters import cluster_display_name
 from leveret.node.endpoints import Endpoints
 from leveret.node.machine.descriptor_limit import descriptors_needed
 from leveret.node.members.membership import is_loopback_host
@@ -85,7 +85,7 @@ class ClientListeners:
             "stream": make_stream_handler(self._stream_hub, is_tls=False),
             "stream_tls": make_stream_handler(self._stream_hub, is_tls=True),
         }
-        if config.mqtt.listen or config.mqtt.tls_listen or config.mqtt.websocket:
+        if config.mqtt.listen or config.mqtt.tls_listen or self._has_websocket("mqtt"):
             self._handlers["mqtt"] = make_mqtt_handler(
                 services.directory,
                 stack.peers,
@@ -96,7 +96,9 @@ class ClientListeners:
             )
         self.listener = Listener(
             services,
-            _server_info(config, stack.catalog.model, services.directory.supports_format),
+            _server_info(
+                config, stack.catalog.model, stack.node, services.directory.supports_format
+            ),
             _listener_config(config, connections_max=_connection_limit(config, stack.environment)),
             sockets=stack.environment.client_sockets,
         )
@@ -135,17 +137,19 @@ class ClientListeners:
             self._sockets_by_protocol[name] = _ProtocolSockets(
                 handler, await bound(plain), await bound(secured)
             )
-        has_https = config.management.tls_listen or config.management.websocket_tls_listen
+        has_https = config.management.tls_listen or any(
+            one.websocket_tls_listen for one in config.websocket_sections.values()
+        )
         if has_https or any(port.tls for port in self._sockets_by_protocol.values()):
-            has_websockets = config.mqtt.websocket or config.stomp.websocket
-            self.certificates = ClientCertificates(
-                config.amqp, config.management, has_websockets=has_websockets
-            )
+            self.certificates = ClientCertificates(config)
 
     def websocket_handler(self, name: str) -> ProtocolHandler | None:
         """Return the protocol's handler for WebSocket clients, or None if that is disabled."""
-        wanted = {"mqtt": self._config.mqtt.websocket, "stomp": self._config.stomp.websocket}
-        return self._handlers[name] if wanted[name] else None
+        return self._handlers[name] if self._has_websocket(name) else None
+
+    def _has_websocket(self, protocol: str) -> bool:
+        keys = "websocket", "websocket_listen", "websocket_tls_listen"
+        return any(self._config.value(f"{protocol}.{key}") for key in keys)
 
     @property
     def endpoints(self) -> Endpoints:
@@ -257,24 +261,48 @@ def _listener_config(config: NodeConfig, *, connections_max: int) -> ListenerCon
 
 
 def _server_info(
-    config: NodeConfig, model: CatalogModel, supports_format: Callable[[int], bool]
+    config: NodeConfig, model: CatalogModel, own_id: int, supports_format: Callable[[int], bool]
 ) -> ServerInfo:
     return ServerInfo(
         product=config.amqp.server_product,
         version=config.amqp.server_version,
         own_version=version(),
         cluster_name=partial(cluster_display_name, model, config.node.cluster_name),
+        # This node comes last, because a client that has lost it should try the others first.
         # The processes of one machine share an address, so remove duplicates.
         addresses=lambda: dict.fromkeys(
-            address for node in model.nodes() for address in node.addresses
+            address
+            for node in sorted(model.nodes(), key=lambda node: node.id == own_id)
+            for address in node.addresses
         ),
         supports_format=supports_format,
         channel_max=config.amqp.channel_max,
         frame_max=config.amqp.frame_max,
         heartbeat_s=config.amqp.heartbeat_s,
         refused_login_delay_s=config.limits.refused_login_delay_s,
-        anonymous_user=config.node.anonymous_user,
-        mechanisms=config.amqp.login_mechanisms,
-        default_vhost=config.node.default_vhost,
-        mqtt_vhost=config.mqtt.vhost or config.node.default_vhost,
+        login_rules=_login_rules(config),
     )
+
+
+def _login_rules(config: NodeConfig) -> dict[str, LoginRules]:
+    node = config.node
+    general = LoginRules(
+        config.amqp.login_mechanisms,
+        node.anonymous_user,
+        node.anonymous_password,
+        node.default_vhost,
+    )
+    rules = {"amqp": general}
+    for name, own in (("mqtt", config.mqtt), ("stomp", config.stomp)):
+        rules[name] = general._replace(
+            mechanisms=own.login_mechanisms or general.mechanisms, vhost=own.vhost or general.vhost
+        )
+        if own.anonymous_user is not None:
+            rules[name] = rules[name]._replace(
+                anonymous_user=own.anonymous_user, anonymous_password=own.anonymous_password
+            )
+    rules["mqtt"] = rules["mqtt"]._replace(
+        needs_user_name=config.mqtt.needs_user_name,
+        uses_vhost_mappings=config.mqtt.uses_vhost_mappings,
+    )
+    return rules

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Final, TypeVar
+from urllib.parse import urlencode
 
+import msgspec
 import trio
 
+from leveret.broker.connections.certificates import name_to_verify
+from leveret.broker.holds import hold_command
 from leveret.broker.passwords import hasher_for
-from leveret.broker.vhost_ids import new_epoch_commands
 from leveret.catalog import Catalog, CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import (
     AddVirtualHost,
@@ -39,10 +42,12 @@ from leveret.node.configuration.sections import (
 )
 from leveret.node.definitions.files import read_definitions
 from leveret.node.definitions.merge import already_exists, is_supported_by_all, submit_all
+from leveret.node.definitions.policies import reaches_outside
 from leveret.node.definitions.schema import (
     Definitions,
     DefinitionsError,
     ImportContext,
+    TopicPermissionDefinition,
     definition_to_command,
     truncate_list,
 )
@@ -60,6 +65,8 @@ log = logging.getLogger(__name__)
 GUEST: Final = "guest"
 WAIT_LOG_INTERVAL_S: Final = 5.0
 """How often a starting node logs what it is waiting for."""
+TLS_NAMES_LENGTH_MAX: Final = 200
+"""The room for a host and a certificate's name in a URL, which the catalog limits to 255 bytes."""
 POLL_INTERVAL_S: Final = 0.05
 """How often a starting node checks the condition that it is waiting for."""
 IMPORT_BATCH_MAX: Final = 500
@@ -204,15 +211,20 @@ async def remove_other_nodes(config: NodeConfig, membership: Membership, catalog
                 await catalog.change(RemoveNode(node), WAIT_LOG_INTERVAL_S)
 
 
-async def start_new_epochs(catalog: Catalog, environment: Environment) -> None:
-    """Keep links from repeating message numbers, after the cluster has lost its newest data."""
+async def hold_what_reaches_outside(catalog: Catalog) -> None:
+    """Make a restored cluster's links and web calls wait for an operator."""
     while True:
         with suppress(CatalogTimeout):
             await catalog.barrier(WAIT_LOG_INTERVAL_S)
-            for command in new_epoch_commands(catalog.model, environment.secure_random_bytes):
-                with suppress(ChangeRefused):  # the virtual host was just deleted
-                    await catalog.change(command, WAIT_LOG_INTERVAL_S)
-            return
+            held = [one for one in catalog.model.parameters() if reaches_outside(one)]
+            await submit_all(catalog, [hold_command(one) for one in held], WAIT_LOG_INTERVAL_S)
+            break
+    if held:
+        log.warning(
+            "this cluster was restored, so its links to other brokers and its calls to web "
+            "services wait. To start them, run `leveret ctl start_held`",
+            extra={"count": len(held)},
+        )
 
 
 async def import_when_supported(catalog: Catalog, pending: deque[PendingDefinition]) -> None:
@@ -225,10 +237,33 @@ async def import_when_supported(catalog: Catalog, pending: deque[PendingDefiniti
             await trio.sleep(POLL_INTERVAL_S)
 
 
+async def wait_until_imported(
+    pending: Collection[PendingDefinition], member_formats: Callable[[], Iterable[int]]
+) -> None:
+    """Wait for `import_when_supported`, unless a member is known to be too old.
+
+    A new cluster reaches the newest format only a moment after its start, and the remaining
+    definitions may restrict access.
+
+    member_formats: returns the newest format of each member, or 0 if it isn't connected.
+    """
+    next_log_s = trio.current_time() + WAIT_LOG_INTERVAL_S
+    needed = max((command.required_format for _, command in pending), default=0)
+    while pending and not any(0 < newest < needed for newest in member_formats()):
+        if trio.current_time() >= next_log_s:
+            next_log_s += WAIT_LOG_INTERVAL_S
+            log.warning(
+                "this node serves no clients until its definitions are imported, which needs all "
+                "members; start the missing ones, or remove them"
+            )
+        await trio.sleep(POLL_INTERVAL_S)
+
+
 def client_urls(amqp: AmqpSection, peer_address: Address) -> tuple[str, ...]:
     """Return the AMQP URLs at which clients can reach this node.
 
-    If no address is advertised, a wildcard host is replaced with the host of `peer_address`.
+    If no address is advertised, a wildcard host is replaced with the host of `peer_address`. If
+    the node's certificate doesn't contain a host, the URL also names what the client must verify.
     """
 
     def reached(listen: Collection[Address]) -> list[Address]:
@@ -239,7 +274,18 @@ def client_urls(amqp: AmqpSection, peer_address: Address) -> tuple[str, ...]:
 
     plain = amqp.advertise or reached(amqp.listen)
     secured = amqp.tls_advertise or reached(amqp.tls_listen)
-    return (*(f"amqp://{address}" for address in plain), *(f"amqps://{at}" for at in secured))
+    return (
+        *(f"amqp://{address}" for address in plain),
+        *(f"amqps://{address}{_tls_name_query(amqp, address.host)}" for address in secured),
+    )
+
+
+def _tls_name_query(amqp: AmqpSection, host: str) -> str:
+    with suppress(OSError, ValueError):  # the listener reports a bad certificate
+        name = amqp.tls_certificate and name_to_verify(amqp.tls_certificate.read_bytes(), host)
+        if name and len(host + name) <= TLS_NAMES_LENGTH_MAX:
+            return f"/?{urlencode({'server_name_indication': name})}"
+    return ""
 
 
 def _replaces_guest(pending: Collection[PendingDefinition]) -> bool:
@@ -285,6 +331,11 @@ def _commands_for(
             pending.append((definition.title, definition_to_command(definition, import_context)))
         except DefinitionsError as error:
             mistakes.append(str(error))
+            if isinstance(definition, TopicPermissionDefinition):
+                # Without it, the user could use every routing key.
+                nothing = msgspec.structs.replace(definition, write="", read="")
+                pending.append((nothing.title, nothing.command(import_context)))
+                mistakes[-1] += " (it allows nothing until you run set_topic_permissions)"
     if mistakes:
         log.error(
             "some definitions were not imported, because they are invalid; correct them in the "

@@ -17,6 +17,7 @@ import os
 from typing import Final
 
 from leveret.client import eventlet_support as _eventlet_support  # noqa: F401 - before trio
+from leveret.task_protocol.ids import new_id as uuid
 
 # `log` is left out of `__all__`, because `import *` would replace a program's own `log`.
 from . import canvas, execute, local, log, messaging, registry, stamps  # noqa: F401
@@ -32,7 +33,6 @@ from .canvas import (
     xstarmap,
 )
 from .compat.celery_alias import install_as_celery
-from .protocol.ids import new_id as uuid
 from .result import AsyncResult, EagerResult, GroupResult, ResultSet
 from .results.join_guard import allow_join_result
 from .routing import Broadcast, Exchange, Queue

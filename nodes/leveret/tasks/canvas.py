@@ -327,6 +327,10 @@ class chord(_CompositeSignature):  # noqa: N801 - Celery's name
         """Convert nested dictionaries to signatures."""
         header = self.kwargs["header"]
         if isinstance(header, Mapping):
+            # Celery gives a frozen chord the ID of its header, which none of its tasks may get.
+            id_ = (header.get("options") or {}).get("task_id")
+            if id_ is not None and id_ == self.options.get("task_id"):
+                self.header_id = self.options.pop("task_id")
             header = header["kwargs"]["tasks"]
         self.kwargs["header"] = to_signatures(header, self._app)
         self.body = maybe_signature(self.body, self._app)

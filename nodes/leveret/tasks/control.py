@@ -13,6 +13,10 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from uuid import uuid4
 
 from leveret.client import NotFound, Properties
+from leveret.task_protocol.names import (
+    REVOCATION_STREAM,
+    REVOCATION_STREAM_ARGUMENTS,
+)
 
 from . import states
 from .endpoint.unique_keys import KEY_HEADER, release_key
@@ -31,14 +35,8 @@ if TYPE_CHECKING:
 
     WorkerNames = str | Sequence[str] | None
 
-REQUEST_EXCHANGE: Final = "celery.pidbox"
-REPLY_EXCHANGE: Final = "reply.celery.pidbox"
 REPLY_TIMEOUT_S: Final = 1.0
 """The default time to wait for the workers' replies."""
-REVOCATION_STREAM: Final = "celery.revoked"
-"""The stream that stores revoked task IDs for workers that start later."""
-REVOCATION_STREAM_ARGUMENTS: Final = {"x-queue-type": "stream", "x-max-age": "1D"}
-"""Revocations expire after a day, so a revoked task that is delivered later still runs."""
 
 
 STAMPS_HEADER: Final = "stamps"

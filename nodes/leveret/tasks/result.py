@@ -12,20 +12,21 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
+from leveret.task_protocol.ids import process_tag
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import EXTENDED_FIELDS, TaskMeta
+
 from . import endpoint, states
-from .endpoint.async_bridge import await_future, run_in_thread
-from .endpoint.result_cache import EXTENDED_FIELDS, TaskMeta, decoded_result
-from .endpoint.result_queue import RESULT_STREAM
+from .endpoint.async_bridge import await_future
+from .endpoint.result_cache import decoded_result, discarded_error
 from .exceptions import (
-    BackendGetMetaError,
     ImproperlyConfigured,
     TaskRevokedError,
     TimeoutError,  # noqa: A004
 )
-from .protocol.ids import process_tag
+from .protocol.tagged import untag
 from .results.base import ResultBase, control_options
 from .results.join_guard import (  # noqa: F401 - where Celery has it
     allow_join_result,
@@ -50,8 +51,6 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 DEFAULT_INTERVAL_S: Final = 0.5
 """The default number of seconds between calls of the `on_interval` callback of `get`."""
-THREAD_WAIT_S: Final = 10.0
-"""How long a thread waits for a result at a time, so that it ends if its `await` is cancelled."""
 
 
 class AsyncResult(ResultBase, Generic[T]):
@@ -64,6 +63,8 @@ class AsyncResult(ResultBase, Generic[T]):
     """Whether the task has `ignore_result` set, in which case no result will arrive."""
     _task: RunnableTask[..., Any, Any] | None = None
     """The task, if it is known. Its return annotation gives the value its type."""
+    _keeps_tags = False
+    """Whether the value is returned with its type tags, because a workflow converts it."""
 
     def __init__(
         self,
@@ -232,11 +233,7 @@ class AsyncResult(ResultBase, Generic[T]):
         try:
             self.app.look_up(self.id, math.inf if timeout is None else timeout)
             if self.app.replies.was_evicted(self.id) and self.app.reply_to() != RESULT_STREAM:
-                raise BackendGetMetaError(
-                    f"the result of task {self.id} was discarded, because your program did not "
-                    "keep the AsyncResult that delay() returned. Keep that object, or use a "
-                    "Leveret broker, which stores results"
-                )
+                raise discarded_error(self.id)
             while on_interval is not None and not future.done() and time.monotonic() < deadline:
                 with suppress(builtins.TimeoutError):
                     future.result(min(interval or DEFAULT_INTERVAL_S, deadline - time.monotonic()))
@@ -258,21 +255,20 @@ class AsyncResult(ResultBase, Generic[T]):
             return cast("T", None)
         self._check_results_enabled()
         replies = self.app.replies
-        if not replies.has_final_state(self.id) and (
-            self.id[-12:] != process_tag() or replies.may_have_missed(self.id)
-        ):
-            if (own_meta := finishing_task_meta(self.id)) is not None:
-                return self._value_or_raise(own_meta, propagate=True)
-            await self.app._watch_result(self.id)
-            wait = partial(self._wait_blocking, THREAD_WAIT_S, None, None, None)
-            while not replies.has_final_state(self.id):
-                with suppress(TimeoutError):
-                    await run_in_thread(wait)
-        future = replies.when_ready(self.id)
+        future, watcher = replies.when_ready(self.id), None
         try:
+            if not future.done() and (
+                self.id[-12:] != process_tag() or replies.may_have_missed(self.id)
+            ):
+                if (own_meta := finishing_task_meta(self.id)) is not None:
+                    return self._value_or_raise(own_meta, propagate=True)
+                watcher = self.app._result_watcher()
+                watcher.add(self.id)
             meta = await await_future(future)
         finally:
             replies.cancel_wait(self.id, future)
+            if watcher is not None:
+                watcher.remove(self.id)
         return self._value_or_raise(meta, propagate=True)
 
     def _check_results_enabled(self) -> None:
@@ -282,9 +278,11 @@ class AsyncResult(ResultBase, Generic[T]):
             )
 
     def _decode(self, meta: TaskMeta) -> object:
-        if self._task is not None and meta.status == states.SUCCESS:
+        if meta.status != states.SUCCESS:
+            return untag(decoded_result(meta))[0]
+        if self._task is not None:
             return self._task._convert_result(meta.result)
-        return decoded_result(meta)
+        return meta.result if self._keeps_tags else untag(meta.result)[0]
 
     def _value_or_raise(self, meta: TaskMeta, *, propagate: bool) -> T:
         if propagate and self.parent is not None:

@@ -12,7 +12,8 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from zoneinfo import ZoneInfo, available_timezones
 
-from .config import clock
+from leveret.task_protocol import clock
+
 from .config.crontab_fields import (
     CronField,
     InvalidSchedule,

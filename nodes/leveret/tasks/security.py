@@ -22,7 +22,8 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey, RSAPubl
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from cryptography.x509 import Certificate, load_pem_x509_certificate
 
-from .config import clock
+from leveret.task_protocol import clock
+
 from .config.configuration import Configuration
 from .exceptions import ImproperlyConfigured, SecurityError
 from .protocol import serialization

@@ -1,32 +1,44 @@
-"""Task states, with the same names as in Celery.
-
-A task goes from PENDING to STARTED (if tracked), and then to SUCCESS, FAILURE or REVOKED. Between
-attempts it is in RETRY. `update_state` can set custom states.
-"""
+"""Task states and their precedence: Celery's `celery.states`."""
 
 from __future__ import annotations
 
 from typing import Final
 
-PENDING: Final = "PENDING"
-"""The task is waiting, or its ID is unknown."""
-RECEIVED: Final = "RECEIVED"
-STARTED: Final = "STARTED"
-SUCCESS: Final = "SUCCESS"
-FAILURE: Final = "FAILURE"
-REVOKED: Final = "REVOKED"
-REJECTED: Final = "REJECTED"
-RETRY: Final = "RETRY"
-IGNORED: Final = "IGNORED"
+from leveret.task_protocol.states import (
+    ALL_STATES,
+    EXCEPTION_STATES,
+    FAILURE,
+    IGNORED,
+    PENDING,
+    PROPAGATE_STATES,
+    READY_STATES,
+    RECEIVED,
+    REJECTED,
+    RETRY,
+    REVOKED,
+    STARTED,
+    SUCCESS,
+    UNREADY_STATES,
+)
 
-READY_STATES: Final = frozenset({SUCCESS, FAILURE, REVOKED})
-"""States in which the task has finished."""
-UNREADY_STATES: Final = frozenset({PENDING, RECEIVED, STARTED, REJECTED, RETRY})
-EXCEPTION_STATES: Final = frozenset({RETRY, FAILURE, REVOKED})
-"""States in which the result is an exception."""
-PROPAGATE_STATES: Final = frozenset({FAILURE, REVOKED})
-"""States in which `get` raises the result."""
-ALL_STATES: Final = READY_STATES | UNREADY_STATES
+__all__ = [
+    "ALL_STATES",
+    "EXCEPTION_STATES",
+    "FAILURE",
+    "IGNORED",
+    "PENDING",
+    "PROPAGATE_STATES",
+    "READY_STATES",
+    "RECEIVED",
+    "REJECTED",
+    "RETRY",
+    "REVOKED",
+    "STARTED",
+    "SUCCESS",
+    "UNREADY_STATES",
+    "precedence",
+    "state",
+]
 
 _ORDER: Final = (SUCCESS, FAILURE, None, REVOKED, STARTED, RECEIVED, REJECTED, RETRY, PENDING)
 

@@ -363,7 +363,9 @@ class Task(RunnableTask[P, R, T]):
 
     def on_replace(self, sig: Signature) -> None:
         """Called when the task is replaced. If you override it, call the base method."""
-        raise Replaced(sig)
+        replaced = Replaced(sig)
+        self._set_next_attempt(replaced)
+        raise replaced
 
     def add_to_chord(self, sig: Signature) -> AnyResult:
         """Add `sig` to the header of this call's chord. It is sent when this call succeeds.
@@ -397,6 +399,21 @@ class Task(RunnableTask[P, R, T]):
 
 
 _ORIGINAL_APPLY_ASYNC: Final = Task.apply_async
+
+
+class PendingTask(Task[..., Any, Any]):
+    """The class of a task until its first use, if its app's `task_cls` isn't imported yet."""
+
+    def __getattribute__(self, name: str) -> Any:
+        if name.startswith("_") or name in {"name", "has_default_class"}:
+            return super().__getattribute__(name)
+        app = self._app or current_app()
+        app._apply_task_class([self], app.Task)
+        return getattr(self, name)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        _ = self.run  # gives the task its real class
+        return self(*args, **kwargs)
 
 
 class TaskDecorator(Protocol):

@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from leveret.client import Properties
 from leveret.client import tracing as messages
-from leveret.histories.records import QUEUE_PREFIX as WORKFLOWS
+from leveret.task_protocol.events import EXCHANGE as EVENTS
+from leveret.task_protocol.histories.records import QUEUE_PREFIX as WORKFLOWS
+from leveret.task_protocol.names import RESULT_STREAM
 
 from . import signals, states
-from .endpoint.result_queue import DIRECT_REPLY_QUEUE, RESULT_STREAM
-from .events import EXCHANGE as EVENTS
+from .endpoint.result_queue import DIRECT_REPLY_QUEUE
 from .exceptions import ImproperlyConfigured
 from .runtime.current import current_call
 

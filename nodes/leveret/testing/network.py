@@ -215,6 +215,12 @@ class MemorySocket(trio.socket.SocketType):
             await self._outgoing.waiters.park()
         return sent
 
+    async def wait_writable(self) -> None:
+        await trio.lowlevel.checkpoint()
+        self._check_usable(self._outgoing)
+        if len(self._outgoing.unread_data) >= WINDOW_BYTES:
+            await self._outgoing.waiters.park()
+
     def send_now(self, data: Buffer) -> int:
         """Send as much as fits into the window, and return the number of bytes sent."""
         pipe = self._outgoing

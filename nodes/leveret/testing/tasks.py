@@ -11,8 +11,8 @@ from unittest.mock import patch
 import trio
 from trio.testing import wait_all_tasks_blocked
 
+from leveret.task_protocol import clock
 from leveret.tasks import App
-from leveret.tasks.config import clock
 from leveret.tasks.endpoint.background import background_nursery
 from leveret.tasks.worker import Worker
 
@@ -100,7 +100,7 @@ async def _run_worker(
     app.conf.broker_url = url
     test_worker = Worker(app, **{"concurrency": 4, "heartbeats": False, **options})  # type: ignore[arg-type]  # as Worker says
     with (
-        patch("leveret.tasks.config.clock.now", now),
+        patch("leveret.task_protocol.clock.now", now),
         patch("leveret.tasks.worker.thread_pool.run_sync_in_thread", _run_in_thread_holding_clock),
         patch("leveret.tasks.endpoint.shared_loop.wait_for_job", _wait_holding_clock),
         # Make idle threads exit at once, because the virtual clock wouldn't wait for their timeout.

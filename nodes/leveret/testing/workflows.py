@@ -11,8 +11,8 @@ from unittest.mock import patch
 import trio
 from trio.testing import MockClock
 
-from leveret.histories import records
-from leveret.tasks.endpoint.result_cache import TaskMeta
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.worker import Worker
 from leveret.tasks.workflows import messages
 from leveret.tasks.workflows.activation import WorkflowActivation
@@ -45,6 +45,7 @@ def killing(when: Kill | None) -> Iterator[None]:
             await record(steps, step, meta, retry_at_ms)
         else:
             lost.add(key)
+            steps.reader.has_unrecorded_work = True
             steps.reader.stop = trio.Event()
             steps.reader.stop.set()
 

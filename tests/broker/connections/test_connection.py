@@ -16,7 +16,8 @@ from leveret.broker.clients.flow_control import IN_FLIGHT_BYTES_MAX
 from leveret.broker.connections.connection import CLOSE_TIMEOUT_S, WRITTEN_REPORT_MESSAGES
 from leveret.broker.connections.messages import Blocked, ClientDisconnected
 from leveret.broker.queues.leader.queue_leader import QueueLeader
-from leveret.broker.queues.messages import DeliveriesWritten, LeaderChanged
+from leveret.broker.queues.messages import LeaderChanged
+from leveret.broker.queues.protocol import DeliveriesWritten
 from leveret.broker.queues.queue import QueueActor, QueueMessage
 from leveret.catalog.commands import DeleteQueue
 from tests.broker.node_lab import HEADER, Client, Lab, lab

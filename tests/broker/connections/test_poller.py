@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import select
 import socket
 from collections.abc import AsyncIterator
@@ -15,9 +16,9 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from leveret.actors import Actor, Ref, pacing, supervise
 from leveret.broker.clients.flow_control import FlowControl
 from leveret.broker.connections import poller as poller_module
-from leveret.broker.connections.messages import EventsReceived, TaskCrashed
+from leveret.broker.connections.messages import ClientDisconnected, EventsReceived, TaskCrashed
 from leveret.broker.connections.poller import SocketPoller
-from leveret.broker.connections.reader import PACED_BYTES_MIN, read_socket
+from leveret.broker.connections.reader import PACED_BYTES_MIN, SocketReader
 from tests.support.socket_pairs import socket_pair
 
 pytestmark = pytest.mark.skipif(not hasattr(select, "epoll"), reason="there is no poller here")
@@ -56,7 +57,9 @@ class Connection(Actor[object]):
     def receive(self, message: object) -> None:
         if isinstance(message, TaskCrashed):
             self.has_crashed = True
-            self.ref.close()
+            self.scope.cancel()
+        elif isinstance(message, ClientDisconnected):
+            self.scope.cancel()
         elif isinstance(message, EventsReceived):
             message.is_handled = True
             if message.events == [b"bye"]:
@@ -69,9 +72,14 @@ async def connected(count: int) -> AsyncIterator[tuple[Queue, list[Connection]]]
     queue, poller, connections = Queue(), SocketPoller(), []
 
     async def read(stream: Any, connection: Connection, ref: Ref[object]) -> None:
-        with connection.scope:
-            codec = cast("Any", connection)
-            await read_socket(stream, codec, ref, connection.flow, lambda _, size: size, 0, poller)
+        reader = SocketReader(stream, cast("Any", connection), ref, connection.flow, nursery)
+        reader.lifecycle_pattern = re.compile(b"join")
+        reader.start(lambda _, size: size, poller)
+        try:
+            with connection.scope:
+                await trio.sleep_forever()
+        finally:
+            reader.stop()
         connection.has_ended = True
 
     with ExitStack() as stack:
@@ -112,6 +120,16 @@ async def test_sockets_beyond_the_limit_get_the_next_turn(monkeypatch: pytest.Mo
         await send(connections, b"a", b"b", b"c")
 
     assert [{b"a", b"b"}, {b"c"}] == queue.batches
+
+
+async def test_a_message_passes_a_crowd_that_joins(mock_clock: MockClock) -> None:
+    async with connected(151) as (queue, connections):
+        joins = [b"join %d" % number for number in range(150)]
+        await send(connections, *joins, b"message")
+
+    assert {*joins, b"message"} == set().union(*queue.batches)
+    assert b"message" in queue.batches[1]
+    assert max(map(len, queue.batches)) <= pacing.BURST_STEPS_MAX
 
 
 async def test_a_blocked_client_is_not_read_but_the_others_are() -> None:

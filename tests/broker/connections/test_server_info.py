@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from leveret.broker.connections.server_info import ADDRESSES_BYTES_MAX, ServerInfo
+from leveret.broker.connections.server_info import ADDRESSES_BYTES_MAX, LoginRules, ServerInfo
 
 
 def greeting(addresses: list[str]) -> ServerInfo:
@@ -17,8 +17,7 @@ def greeting(addresses: list[str]) -> ServerInfo:
         frame_max=4096,
         heartbeat_s=0,
         refused_login_delay_s=0,
-        mechanisms=("PLAIN",),
-        anonymous_user="",
+        login_rules={"amqp": LoginRules(("PLAIN",))},
     )
 
 

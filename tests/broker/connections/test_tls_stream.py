@@ -17,7 +17,7 @@ from trio.testing import wait_all_tasks_blocked
 from leveret.actors import Ref
 from leveret.broker.clients.flow_control import FlowControl
 from leveret.broker.connections.poller import SocketPoller
-from leveret.broker.connections.reader import read_socket
+from leveret.broker.connections.reader import SocketReader
 from leveret.broker.connections.sockets import TlsStream
 from tests.support.socket_pairs import UnixSocket
 
@@ -113,8 +113,8 @@ async def test_the_poller_reads_all_input_before_its_end(version: ssl.TLSVersion
         assert b"login" == await stream.receive(5)
         async with trio.open_nursery() as nursery:
             ref = Ref("connection", high_watermark=1, limit=1)
-            reading = stream, cast("Any", Codec()), ref, FlowControl(), max, 0, SocketPoller()
-            nursery.start_soon(read_socket, *reading)
+            reader = SocketReader(stream, cast("Any", Codec()), ref, FlowControl(), nursery)
+            reader.start(max, SocketPoller())
             await wait_all_tasks_blocked()
             assert b", and more" == received
 
@@ -134,5 +134,8 @@ async def test_the_poller_reads_all_input_before_its_end(version: ssl.TLSVersion
             await client.send(last + client.outgoing.read())
             if end == "end of input":
                 client.socket.shutdown(socket.SHUT_WR)
+            while not ref.queued:  # noqa: ASYNC110 - nothing runs this mailbox
+                await trio.sleep(0.001)
+            reader.stop()
 
     assert b", and more" + TEXT[:40_000] + b"." * 1_000 + b"last" == received

@@ -10,7 +10,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from leveret.amqp import errors, spec
 from leveret.amqp.content import ASSEMBLY_OVERHEAD_BYTES
 from leveret.broker.clients.flow_control import FlowControl
-from leveret.broker.connections.reader import READ_BYTES, read_socket
+from leveret.broker.connections.reader import READ_BYTES, SocketReader
 from leveret.broker.connections.sockets import ClientStream
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 from leveret.broker.publishing.budget import InFlightBudget
@@ -46,7 +46,9 @@ class Sending:
     async def run(self) -> None:
         client = self._client
         stream = cast("ClientStream", self)
-        await read_socket(stream, client.server, client.ref, client.flow, lambda _, size: size)
+        async with trio.open_nursery() as nursery:
+            reader = SocketReader(stream, client.server, client.ref, client.flow, nursery)
+            reader.start(lambda _, size: size)
 
     def hang_up(self) -> None:
         self._rest = b""

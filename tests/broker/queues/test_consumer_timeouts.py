@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from leveret.broker.queues.leader.consumer import Consumer
 from leveret.broker.queues.leader.consumer_timeouts import ACK_TIMEOUT_GRACE_MS, ConsumerTimeouts
 
@@ -22,7 +24,7 @@ def test_without_a_timeout_nothing_is_looked_at() -> None:
     holder.held_messages[1] = 0
     timeouts.add_consumer(holder, 0)
 
-    assert timeouts.next_check_ms is None
+    assert timeouts.deadline_ms == math.inf
     assert timeouts.find_overdue([holder], 10**9) == []
 
 
@@ -37,7 +39,9 @@ def test_the_consumers_own_timeout_goes_before_the_queues_and_that_before_the_no
     ]:
         timeouts = ConsumerTimeouts(queue_ms)
         timeouts.add_consumer(consumer(own_ms=own_ms, node_ms=node_ms), 0)
-        assert timeouts.next_check_ms == (None if due_ms is None else due_ms + ACK_TIMEOUT_GRACE_MS)
+        assert timeouts.deadline_ms == (
+            math.inf if due_ms is None else due_ms + ACK_TIMEOUT_GRACE_MS
+        )
 
 
 def test_what_is_held_for_too_long_is_found_and_the_next_look_is_at_the_next_oldest() -> None:
@@ -47,7 +51,7 @@ def test_what_is_held_for_too_long_is_found_and_the_next_look_is_at_the_next_old
 
     assert timeouts.find_overdue([holder], ACK_TIMEOUT_GRACE_MS + 99) == []
     assert timeouts.find_overdue([holder], ACK_TIMEOUT_GRACE_MS + 100) == [(holder, [1])]
-    assert timeouts.next_check_ms == ACK_TIMEOUT_GRACE_MS + 150
+    assert timeouts.deadline_ms == ACK_TIMEOUT_GRACE_MS + 150
 
 
 def test_what_is_handed_out_between_two_looks_is_found_in_time() -> None:
@@ -55,11 +59,11 @@ def test_what_is_handed_out_between_two_looks_is_found_in_time() -> None:
     timeouts.add_consumer(holder, 0)
     due_ms = ACK_TIMEOUT_GRACE_MS + 100
     assert timeouts.find_overdue([holder], due_ms) == []
-    assert timeouts.next_check_ms == 2 * due_ms
+    assert timeouts.deadline_ms == 2 * due_ms
 
     holder.held_messages[1] = due_ms + 1
     assert timeouts.find_overdue([holder], 2 * due_ms) == []
-    assert timeouts.next_check_ms == 2 * due_ms + 1
+    assert timeouts.deadline_ms == 2 * due_ms + 1
     assert timeouts.find_overdue([holder], 2 * due_ms + 1) == [(holder, [1])]
 
 
@@ -67,7 +71,7 @@ def test_another_timeout_of_the_queue_holds_for_the_consumers_that_are_there() -
     timeouts, holder = ConsumerTimeouts(None), consumer()
     timeouts.add_consumer(holder, 0)
     timeouts.set_queue_timeout(50, [holder], 10)
-    assert timeouts.next_check_ms == ACK_TIMEOUT_GRACE_MS + 60
+    assert timeouts.deadline_ms == ACK_TIMEOUT_GRACE_MS + 60
 
     timeouts.set_queue_timeout(None, [holder], 20)
-    assert timeouts.next_check_ms is None
+    assert timeouts.deadline_ms == math.inf

@@ -10,6 +10,7 @@ from leveret.broker.queues.features import (
 )
 from leveret.broker.queues.leader.consumer import Consumer
 from leveret.broker.queues.leader.dispatch import Dispatcher
+from leveret.broker.queues.leader.tracker import MessageTracker
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
@@ -84,13 +85,15 @@ def test_a_new_leader_lets_the_message_wait_on_and_marks_it() -> None:
     replica.apply(machine.count_requeue(7, [(1, 1)], RETRY), at_ms=1_000)
     other.machine.restore(replica.machine.snapshot())
 
-    dispatcher = Dispatcher(other.state, features=QueueFeatures(delayed_retry=RETRY))
+    dispatcher = Dispatcher(
+        MessageTracker(other.state, features=QueueFeatures(delayed_retry=RETRY))
+    )
     dispatcher.messages.scan_new_messages(1_050)
     holder = consumer()
     dispatcher.add_consumer(holder)
     [(_, first)] = dispatcher.dispatch()
     assert [delivery.sequence for delivery in first] == [2]
-    assert dispatcher.messages.next_timer_ms == 1_100
+    assert dispatcher.messages.deadline_ms == 1_100
 
     dispatcher.messages.fire_timers(1_100)
     [(_, again)] = dispatcher.dispatch()

@@ -15,9 +15,11 @@ from leveret.broker.queues.leader.consumer import WINDOW_MESSAGES, Consumer
 from leveret.broker.queues.leader.dispatch import (
     DISPATCH_ROUND_BYTES,
     MESSAGE_COST_BYTES,
+    PARKING_CONSUMERS_MIN,
     Dispatcher,
 )
-from leveret.broker.queues.leader.tracker import WATERMARK_STEP
+from leveret.broker.queues.leader.order import WATERMARK_STEP
+from leveret.broker.queues.leader.tracker import MessageTracker
 from leveret.broker.queues.replicated.state import QueueState
 from tests.support.calls import calls_of
 
@@ -46,8 +48,8 @@ def leave(dispatcher: Dispatcher, consumer: Consumer) -> None:
 def ready(dispatcher: Dispatcher) -> set[int]:
     return {
         s
-        for part in dispatcher.messages.purge_candidates()
-        for s in dispatcher.messages.ready_among(part)
+        for part in dispatcher.messages.ready.purge_candidates()
+        for s in dispatcher.messages.ready.among(part)
     }
 
 
@@ -61,7 +63,7 @@ def handed(dispatcher: Dispatcher) -> dict[int, list[int]]:
 def new_dispatcher(state: QueueState) -> Dispatcher:
     """A dispatcher of which no earlier leader delivered anything, with the mark far ahead."""
     state.delivery_watermark = 1
-    dispatcher = Dispatcher(state)
+    dispatcher = Dispatcher(MessageTracker(state))
     state.delivery_watermark = 10_000
     return dispatcher
 
@@ -85,8 +87,8 @@ def test_the_next_of_many_delayed_messages_are_found_by_a_look_at_few(monkeypatc
     monkeypatch.setattr(QueueState, "attribute", trait)
 
     assert ([1_000, 999], 1_000) == (
-        dispatcher.messages.next_delayed(2),
-        dispatcher.messages.delayed_count,
+        dispatcher.messages.timers.next_delayed(2),
+        len(dispatcher.messages.timers.delayed),
     )
     assert len(looked) < 10
 
@@ -128,9 +130,9 @@ def test_messages_that_expire_earlier_are_not_gone_through_for_a_delayed_one(mon
         steps.append(1)
         return heappop(heap)
 
-    monkeypatch.setattr("leveret.broker.queues.leader.tracker.heappop", pop)
+    monkeypatch.setattr("leveret.broker.queues.leader.heaps.heappop", pop)
 
-    assert [1_001] == dispatcher.messages.next_delayed(100)
+    assert [1_001] == dispatcher.messages.timers.next_delayed(100)
     assert len(steps) < 10
 
 
@@ -297,19 +299,19 @@ def test_a_message_that_was_overtaken_stays_marked_if_it_comes_back_unseen_again
 
 
 def test_below_the_mark_of_an_earlier_leader_messages_count_as_redelivered() -> None:
-    dispatcher = Dispatcher(queue_with(3, mark=2))
+    dispatcher = Dispatcher(MessageTracker(queue_with(3, mark=2)))
     dispatcher.add_consumer(consumer(1))
 
     ((_, deliveries),) = dispatcher.dispatch()
 
     assert [(d.sequence, d.redelivered) for d in deliveries] == [(1, True)]
-    assert dispatcher.messages.should_advance_watermark()
-    assert dispatcher.messages.next_watermark() == 2 + WATERMARK_STEP
+    assert dispatcher.messages.order.should_advance_watermark()
+    assert dispatcher.messages.order.next_watermark()[0] == 2 + WATERMARK_STEP
 
 
 def test_what_is_published_under_the_next_leader_does_not_count_as_redelivered() -> None:
     state = queue_with(1, mark=10_000)
-    dispatcher = Dispatcher(state)
+    dispatcher = Dispatcher(MessageTracker(state))
     dispatcher.add_consumer(consumer(1))
 
     state.append(state.next_sequence, 0, array("I", [1]))
@@ -356,7 +358,7 @@ def test_a_settlement_that_comes_after_all_takes_the_message_from_where_it_is() 
 
 def test_the_mark_is_wanted_when_all_before_it_went_without_this_leader() -> None:
     state = queue_with(10 * WATERMARK_STEP, mark=WATERMARK_STEP)
-    dispatcher = Dispatcher(state)
+    dispatcher = Dispatcher(MessageTracker(state))
     first = consumer(1, prefetch=1)
     dispatcher.add_consumer(first)
     dispatcher.messages.claim_held(first, [2])
@@ -365,13 +367,13 @@ def test_the_mark_is_wanted_when_all_before_it_went_without_this_leader() -> Non
     dispatcher.messages.mark_acked([2])
 
     assert handed(dispatcher) == {}
-    assert dispatcher.messages.should_advance_watermark()
-    state.delivery_watermark = dispatcher.messages.next_watermark()
+    assert dispatcher.messages.order.should_advance_watermark()
+    state.delivery_watermark = dispatcher.messages.order.next_watermark()[0]
     assert handed(dispatcher) == {1: [WATERMARK_STEP]}
 
 
 def test_a_claim_keeps_a_message_from_others() -> None:
-    dispatcher = Dispatcher(queue_with(3))
+    dispatcher = Dispatcher(MessageTracker(queue_with(3)))
     old, new = consumer(1), consumer(2)
     dispatcher.add_consumer(old, is_subscribed=False)
     dispatcher.messages.claim_held(old, [2, 99])
@@ -414,7 +416,7 @@ def test_consumers_take_turns_although_a_higher_priority_is_served_in_between() 
         for _ in range(2):
             messages.state.append(messages.state.next_sequence, 0, array("I", [10]))
             got += handed(dispatcher)
-        messages.mark_acked(range(messages.cursor))
+        messages.mark_acked(range(messages.ready.cursor))
 
     assert [1, 2, 1, 3, 1, 2, 1, 3] == got
 
@@ -531,7 +533,7 @@ class DispatcherMachine(RuleBasedStateMachine):
         held = {s for c in self.consumers.values() for s in c.held_messages}
         # The mark of the earlier leader is above all that it delivered.
         self.suspect_below = self.state.delivery_watermark = max(held, default=0) + 1
-        self.dispatcher = Dispatcher(self.state)
+        self.dispatcher = Dispatcher(MessageTracker(self.state))
         self.state.delivery_watermark = 10_000
         self.settling.clear()
         for old in self.consumers.values():
@@ -627,3 +629,45 @@ def test_new_messages_are_handed_out_at_once_as_they_would_be_one_by_one(
         return seen
 
     assert rounds(is_one_by_one=True) == rounds(is_one_by_one=False)
+
+
+def test_a_round_does_not_look_at_busy_consumers() -> None:
+    dispatcher = fresh_dispatcher(2_000)
+    workers = [consumer(number, prefetch=1) for number in range(1_000)]
+    for one in workers:
+        dispatcher.add_consumer(one)
+    assert len(handed(dispatcher)) == 1_000
+    assert handed(dispatcher) == {}
+
+    for number in range(0, 1_000, 2):
+        worker, other = workers[number], workers[number + 1]
+        (sequence,) = worker.held_messages
+        leave(dispatcher, worker)
+        assert sum(map(len, dispatcher._round_robins.values())) <= PARKING_CONSUMERS_MIN
+        assert handed(dispatcher) == {}
+        dispatcher.messages.mark_acked(list(other.held_messages))
+        assert handed(dispatcher) == {number + 1: [sequence]}
+    assert dispatcher.subscribed_count == 500
+
+
+@pytest.mark.parametrize("how", ["ack", "requeue", "written", "resumed"])
+def test_a_parked_consumer_gets_messages_once_it_has_credit(how: str) -> None:
+    dispatcher = fresh_dispatcher(500)
+    workers = [consumer(number, prefetch=1) for number in range(100)]
+    for one in workers:
+        dispatcher.add_consumer(one)
+    first = workers[0]
+    first.paused, first.unwritten_count = how == "resumed", WINDOW_MESSAGES * (how == "written")
+    handed(dispatcher)
+    assert (handed(dispatcher), first.is_parked) == ({}, True)
+
+    if how == "ack":
+        dispatcher.messages.mark_acked(list(first.held_messages))
+    elif how == "requeue":
+        dispatcher.messages.requeue(first, list(first.held_messages))
+    elif how == "written":
+        dispatcher.on_written(first, WINDOW_MESSAGES, 0)
+    else:
+        first.paused = False
+        dispatcher.unpark(first)
+    assert [*handed(dispatcher)] == [0]

@@ -15,7 +15,7 @@ from leveret.broker.queues import protocol
 from leveret.broker.queues.actions.message_groups import PurgeGroup
 from leveret.broker.queues.features import DelayedRetry, GroupSettings, QueueFeatures
 from leveret.broker.queues.group_headers import GroupOptions, read_group, read_options
-from leveret.broker.queues.leader import groups, tracker
+from leveret.broker.queues.leader import groups, order
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.message_attributes import read_attributes
@@ -32,12 +32,8 @@ class GroupLab(Lab):
         self.flagged: set[int] = set()
         self.seen: set[int] = set()
         self.durabilities: list[object] = []
-        self.format = machine.SET_GROUPS_FORMAT
         super().__init__(QueueFeatures(groups=GroupSettings("g", limit, rate), **features))
         self.names: dict[int, str] = {}
-
-    def cluster_format(self) -> int:
-        return self.format
 
     def submit(self, command, done, *durability) -> None:
         command = bytes(command)
@@ -158,9 +154,9 @@ def test_each_delivery_is_its_groups_next_and_none_is_withheld(steps, limit, ret
 
 @settings(max_examples=60, deadline=None)
 @given(steps=STEPS, limit=st.integers(0, 2), priorities=st.sampled_from([0, 2]))
-@patch.object(tracker, "GROUPS_WATERMARK_STEP", 2)
-@patch.object(tracker, "WATERMARK_STEP", 2)
-@patch.object(tracker, "WATERMARK_MARGIN", 1)
+@patch.object(order, "GROUPS_WATERMARK_STEP", 2)
+@patch.object(order, "WATERMARK_STEP", 2)
+@patch.object(order, "WATERMARK_MARGIN", 1)
 @patch.object(groups, "SKIPPED_GROUPS_MAX", 1)
 def test_every_redelivery_is_flagged_and_every_message_arrives(steps, limit, priorities):
     lab = GroupLab(limit, max_priority=priorities)
@@ -251,7 +247,7 @@ def test_a_rate_applies_to_each_group_even_while_it_is_empty():
     assert "abc" == lab.drain()
     lab.run(1)
     assert "abca" == lab.drain()
-    assert lab.clock_ms + 500 == lab.lead.messages.next_timer_ms
+    assert lab.clock_ms + 500 == lab.lead.messages.deadline_ms
 
 
 def test_an_acknowledgement_frees_its_group_only_once_the_log_has_it():

@@ -149,3 +149,22 @@ async def test_what_is_kept_outlives_its_leader(autojump_clock: MockClock) -> No
         await channel.bind_queue("parked", "dead", "")
 
         assert await take(channel, "parked", 1) == {b"1"}
+
+
+async def test_a_dead_letter_that_waits_for_room_is_not_passed_on_at_each_attempt(
+    autojump_clock: MockClock,
+) -> None:
+    def forwarding(queue: str) -> dict[str, Value]:
+        return {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": queue}
+
+    async with broker() as b, connect(b.url) as connection, connection.channel() as channel:
+        await channel.declare_queue("overflow")
+        limit: dict[str, Value] = {"x-max-length": 1, "x-overflow": "reject-publish-dlx"}
+        await channel.declare_queue("dead", arguments=forwarding("overflow") | limit)
+        await channel.declare_queue("work", arguments=forwarding("dead") | {"x-message-ttl": 0})
+        for body in (b"1", b"2"):
+            await channel.publish(body, "work")
+        await trio.sleep(10)
+
+        assert (await channel.declare_queue("overflow", passive=True)).message_count == 0
+        assert await take(channel, "dead", 2) == {b"1", b"2"}

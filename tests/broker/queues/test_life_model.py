@@ -42,6 +42,8 @@ class Message:
     deadline_ms: int | None
     due_ms: int
     returns: int = 0
+    is_new: bool = True
+    """Whether it hasn't yet been offered to the consumer."""
 
 
 @dataclass
@@ -68,16 +70,18 @@ class Model:
         if self.features.dead_letter_exchange is not None:
             self.ended.append((message.number, reason))
 
-    def expire(self, now_ms: int, spared: int | None = None) -> None:
+    def expire(self, now_ms: int) -> None:
         over = [
             m
             for m in self.ready(now_ms)
-            if m.deadline_ms is not None and m.deadline_ms <= now_ms and m.number != spared
+            if m.deadline_ms is not None and m.deadline_ms <= now_ms and not m.is_new
         ]
         self.end(sorted(over, key=lambda m: m.number), "expired")
 
-    def turn(self, now_ms: int, arrived: int | None = None) -> None:
-        self.expire(now_ms, arrived)
+    def turn(self, now_ms: int) -> None:
+        self.expire(now_ms)
+        for message in self.ready(now_ms):
+            message.is_new = False
         for message in self.ready(now_ms)[: max(PREFETCH - len(self.held), 0)]:
             self.waiting.remove(message)
             self.held.append(message)
@@ -94,6 +98,8 @@ class Model:
 
 class Lab(Alone):
     """A lead with its log, its clock and one consumer, which no other node can disturb."""
+
+    format = machine.SET_GROUPS_FORMAT
 
     def __init__(self, features: QueueFeatures) -> None:
         super().__init__(clock_ms=1_000_000)
@@ -146,6 +152,9 @@ class Lab(Alone):
         return lead
 
     # Of the log and the node
+
+    def cluster_format(self) -> int:
+        return self.format
 
     def submit(self, command: bytes, done: Callable[[object], None], *_: object) -> None:
         self.pending.append((command, done))
@@ -282,7 +291,6 @@ def test_a_lead_does_as_the_model_says(
 ) -> None:
     lab, model, number = Lab(features), Model(features), 0
     for step in steps:
-        arrived = None
         match step:
             case ("publish", ttl, delay, int(priority)):
                 number += 1
@@ -302,7 +310,6 @@ def test_a_lead_does_as_the_model_says(
                         due,
                     )
                 )
-                arrived = number
             case ("wait", int(span)):
                 lab.clock_ms += span
                 lab.turn()
@@ -332,7 +339,7 @@ def test_a_lead_does_as_the_model_says(
                     lab.lead.handle_message(NODE, protocol.ReleaseSettled([sequence]))
                     lab.submit(machine.settle(UID, [(sequence, sequence)]), lab.replies.append)
                 lab.turn()
-        model.turn(lab.clock_ms, arrived)
+        model.turn(lab.clock_ms)
 
         assert model.delivered == lab.delivered
         assert [m.number for m in model.held] == [message for _, message in lab.held]

@@ -1,4 +1,4 @@
-"""The sizes of bodies that were not counted when they came."""
+"""Messages that were stored without their body size get it later."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ def filled(counted: list[bool]) -> QueueState:
 
 
 @given(st.lists(st.tuples(st.booleans(), st.booleans()), max_size=30))
-def test_what_lives_and_is_not_known_is_measured_once(messages: list[tuple[bool, bool]]) -> None:
+def test_live_messages_without_a_body_size_are_measured_only_once(
+    messages: list[tuple[bool, bool]],
+) -> None:
     state = filled([is_counted for is_counted, _ in messages])
     living = [number for number, (_, lives) in enumerate(messages, 1) if lives]
     state.settle((n, n) for n, (_, lives) in enumerate(messages, 1) if not lives)
@@ -40,7 +42,7 @@ def test_what_lives_and_is_not_known_is_measured_once(messages: list[tuple[bool,
     assert state.body_bytes == BODY * len(living)
 
 
-def test_replicas_agree_on_what_was_measured_and_keep_it_in_a_snapshot() -> None:
+def test_measured_body_sizes_survive_a_snapshot() -> None:
     replica, restored = ShardMachine(), ShardMachine()
     count = MESSAGES_PER_BLOCK + 10
     replica.apply(1, 0, machine.enqueue(UID, [b"message"] * count), 0)
@@ -60,7 +62,7 @@ def test_replicas_agree_on_what_was_measured_and_keep_it_in_a_snapshot() -> None
     assert restored.snapshot() == replica.snapshot()
 
 
-def test_a_measure_of_what_is_gone_changes_nothing() -> None:
+def test_body_sizes_of_removed_messages_are_ignored() -> None:
     replica = ShardMachine()
     measure = machine.record_body_sizes(UID, 1, array("I", [3, 3]))
     assert replica.apply(1, 0, measure, 0) == machine.GONE

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from array import array
 from typing import cast
 
@@ -48,7 +49,7 @@ async def with_messages(node: Lab, count: int) -> None:
 
 
 def begin(node: Lab, destination: str, count: int = 100) -> MoveMessages:
-    action = MoveMessages(node.queue(destination).uid, count)
+    action = MoveMessages(node.queue(destination).uid, count, random_bytes=os.urandom)
     ref = node.directory.queue(node.queue("source").uid)
     assert ref is not None
     cast("Ref[LeaderAction[MoveResult]]", ref).tell(action)
@@ -89,16 +90,23 @@ def live(node: Lab, destination: str) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("lost", [True, False], ids=["lost", "late"])
+@pytest.mark.parametrize("is_labelled", [True, False])
 async def test_what_a_crash_leaves_on_its_way_arrives_once(
-    lost: bool, monkeypatch: pytest.MonkeyPatch
+    lost: bool, is_labelled: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with lab() as node:
+        node.directory.cluster_format = lambda: machine.LABEL_FORMAT - (not is_labelled)
         await with_messages(node, 3)
         stop_after(node, machine.FENCE, monkeypatch)
         begin(node, "elsewhere")
         await wait_all_tasks_blocked()
         # They are stored there, and their end here is on its way.
         assert (3, 3) == live(node, "elsewhere")
+        intent, copy = state(node, "source").move_intent, ShardMachine()
+        assert intent is not None
+        assert is_labelled == bool(intent[3:])
+        copy.restore(node.shard_machine.snapshot())
+        assert intent == copy.queues[node.queue("source").uid].move_intent
         monkeypatch.undo()
 
         node.crash_queue("source")
@@ -123,7 +131,9 @@ async def test_a_delayed_message_that_could_not_go_is_still_delayed_after_a_cras
         client.send(client.own.send_content(1, method, properties, b"x"))
         await wait_all_tasks_blocked()
         stop_after(node, machine.FENCE, monkeypatch)
-        action = MoveMessages(node.queue("elsewhere").uid, 2, MoveSelection([1, 2]))
+        action = MoveMessages(
+            node.queue("elsewhere").uid, 2, MoveSelection([1, 2]), random_bytes=os.urandom
+        )
         ref = node.directory.queue(node.queue("source").uid)
         assert ref is not None
         cast("Ref[LeaderAction[MoveResult]]", ref).tell(action)
@@ -135,7 +145,7 @@ async def test_a_delayed_message_that_could_not_go_is_still_delayed_after_a_cras
         monkeypatch.setattr(
             move,
             "_publish_and_settle",
-            lambda lead, to, numbered, done, hold: lead.submit(
+            lambda lead, to, numbered, done, hold, label: lead.submit(
                 machine.release_fence(lead.uid, hold), lambda _: done(0)
             ),
         )

@@ -67,6 +67,7 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
     (protocol.Resync(), ("again",)),
     (protocol.QueueUnavailable("it has crashed"), ("failed", "it has crashed")),
     (protocol.ApplyCommand(1, b"c"), ("apply", 1, b"c")),
+    (protocol.RequeueInOrder(1, [2], True), ("requeue in order", 1, (2,), True)),
     (protocol.CommandApplied(1, ("full", 3)), ("applied", 1, ("full", 3))),
     (Reply(1, protocol.Done()), ("reply", 1, "ok")),
     (Reply(1, protocol.StreamAttached(8)), ("reply", 1, "following", 8)),

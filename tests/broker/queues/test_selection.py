@@ -12,6 +12,7 @@ from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.leader import selection
 from leveret.broker.queues.leader.consumer import Consumer
 from leveret.broker.queues.leader.dispatch import Dispatcher
+from leveret.broker.queues.leader.tracker import MessageTracker
 from leveret.broker.queues.replicated.state import QueueState
 
 
@@ -21,7 +22,7 @@ class Queue:
     def __init__(self, *, max_priority: int = 0) -> None:
         self.state = QueueState(1)
         self.features = QueueFeatures(max_priority=max_priority)
-        self.dispatcher = Dispatcher(self.state, features=self.features)
+        self.dispatcher = Dispatcher(MessageTracker(self.state, features=self.features))
         self.entries: dict[int, memoryview] = {}
         self.divisors: dict[Consumer, int] = {}
         self.tests: Counter[tuple[int, int]] = Counter()
@@ -73,8 +74,8 @@ class Queue:
                 found.setdefault(consumer, []).extend(
                     (one.sequence, one.redelivered) for one in deliveries
                 )
-            if self.dispatcher.messages.should_advance_watermark():
-                self.state.delivery_watermark = self.dispatcher.messages.next_watermark()
+            if self.dispatcher.messages.order.should_advance_watermark():
+                self.state.delivery_watermark = self.dispatcher.messages.order.next_watermark()[0]
             elif not self.dispatcher.has_more_to_dispatch:
                 return found
 
@@ -136,7 +137,7 @@ def test_a_long_backlog_is_searched_once_and_in_parts() -> None:
 
     assert [20_002] == list(choosy.held_messages)
     assert 20_003 + 1 == queue.tests.total()  # the match that came back was tested twice
-    assert 20_002 < queue.dispatcher.messages.first_undelivered
+    assert 20_002 < queue.dispatcher.messages.ready.first_undelivered
 
 
 def test_nothing_is_searched_for_a_consumer_without_room() -> None:
@@ -192,7 +193,7 @@ def test_random_histories_follow_the_model(
             seen.add(sequence)
             del ready[sequence]
         in_order = sorted(ready, key=lambda one: (ready[one], one))
-        assert in_order == list(queue.dispatcher.messages.ready_in_order())
+        assert in_order == list(queue.dispatcher.messages.ready.in_order())
         assert len(ready) == queue.dispatcher.messages.ready_count
         for one, divisor in queue.divisors.items():
             got = [(ranks[sequence], sequence) for sequence, _ in found.get(one, [])]

@@ -12,6 +12,7 @@ from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.leader.consumer import Consumer
 from leveret.broker.queues.leader.dispatch import Dispatcher
 from leveret.broker.queues.leader.single_active import REATTACH_GRACE_MS, SingleActiveConsumer
+from leveret.broker.queues.leader.tracker import MessageTracker
 from leveret.broker.queues.replicated.state import QueueState
 
 
@@ -62,7 +63,7 @@ def test_a_new_leader_waits_a_moment_for_who_was_active() -> None:
     assert old.choose_active([active], 5_000) is active
 
     new = SingleActiveConsumer()
-    new.grace_until_ms = 6_000 + REATTACH_GRACE_MS
+    new.deadline_ms = 6_000 + REATTACH_GRACE_MS
     other, again = consumer(2), consumer(1, activated=active.activation_stamp)
     assert new.choose_active([other], 6_000) is None
     assert new.choose_active([other, again], 6_001) is again
@@ -71,7 +72,7 @@ def test_a_new_leader_waits_a_moment_for_who_was_active() -> None:
 
 def test_a_new_leader_chooses_another_one_when_who_was_active_does_not_come_back() -> None:
     single, other = SingleActiveConsumer(), consumer(2)
-    single.grace_until_ms = REATTACH_GRACE_MS
+    single.deadline_ms = REATTACH_GRACE_MS
 
     assert single.choose_active([other], REATTACH_GRACE_MS - 1) is None
     assert single.choose_active([other], REATTACH_GRACE_MS) is other
@@ -84,7 +85,9 @@ class Exclusion(RuleBasedStateMachine):
         super().__init__()
         state = QueueState(1)
         state.append(1, 0, array("I", [10] * 200))
-        self.dispatcher = Dispatcher(state, features=QueueFeatures(single_active_consumer=True))
+        self.dispatcher = Dispatcher(
+            MessageTracker(state, features=QueueFeatures(single_active_consumer=True))
+        )
         state.delivery_watermark = 1_000
         self.number = 0
         self.unmarked: dict[Consumer, set[int]] = {}

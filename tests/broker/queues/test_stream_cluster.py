@@ -6,7 +6,8 @@ import pytest
 
 from leveret.broker.queues.features import QueueFeatures, Retention
 from leveret.broker.queues.leader.stream_leader import StreamLeader
-from leveret.broker.queues.messages import Deliver, DeliveriesWritten, StreamCredit, StreamPosition
+from leveret.broker.queues.messages import Deliver, StreamPosition
+from leveret.broker.queues.protocol import DeliveriesWritten, StreamCredit
 from leveret.broker.queues.replicated.state import QueueState
 from tests.broker.queue_cluster import NODES, UID, Client, Cluster
 from tests.broker.queues.test_queue_cluster import Chaos
@@ -52,13 +53,13 @@ class Streams(Cluster):
         size_bytes = sum(map(len, message.records))
         client.tell(
             DeliveriesWritten(
-                client.consumer, message.attachment, len(message.sequences), size_bytes
+                client.consumer.number, message.attachment, len(message.sequences), size_bytes
             )
         )
         assert not any(message.redelivered)
         repeated = stream.advance(message)
         held = {sequence for sequence, _ in client.held.values()}
-        client.tell(StreamCredit(client.consumer, [s for s in repeated if s not in held]))
+        client.tell(StreamCredit(client.consumer.number, [s for s in repeated if s not in held]))
         for sequence, record in zip(message.sequences, message.records, strict=True):
             if sequence > position:
                 first = max(self.state(number).first_sequence for number in NODES)
@@ -74,7 +75,7 @@ class Streams(Cluster):
             assert len(client.held) <= PREFETCH
 
     def settle(self, client: Client, tags: list[int]) -> None:
-        client.tell(StreamCredit(client.consumer, [client.held.pop(tag)[0] for tag in tags]))
+        client.tell(StreamCredit(client.consumer.number, [client.held.pop(tag)[0] for tag in tags]))
 
 
 class StreamChaos(Chaos):

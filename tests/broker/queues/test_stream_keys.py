@@ -157,8 +157,8 @@ async def test_a_deleted_key_is_removed_and_can_be_written_again(
 
         assert ["b=1", "b=2", "a=again"] == await read(channel)
         state = await stored(leaders)
-        assert [1, 102, 104] == [sequence for sequence, _ in state.live_from(1)]
-        assert len(state.keys) <= 3
+        assert [1, 102, 103, 104] == [sequence for sequence, _ in state.live_from(1)]
+        assert len(state.keys) <= 5  # A tombstone has two entries.
 
 
 async def test_a_compacted_stream_keeps_the_newest_message_of_each_key(
@@ -198,7 +198,8 @@ async def test_a_look_up_reads_only_its_own_messages_also_after_a_restart(reads:
 
         async with stream_at(nodes.url) as channel:
             assert ["k1=", "hot="] == await read(channel, ["k1", "k2", "x", "hot"], newest=True)
-    assert {2, 800} == {one for one in reads if one < 896}
+    tombstone = 801
+    assert {2, 800, tombstone} == {one for one in reads if one < 896}
 
 
 async def test_waiting_consumers_cost_nothing_while_other_keys_change(

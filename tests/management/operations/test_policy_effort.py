@@ -23,12 +23,12 @@ def model_with(*names: str) -> CatalogModel:
     return machine.model
 
 
-def test_a_pattern_that_is_given_up_for_many_names_is_refused(
+async def test_a_pattern_that_is_given_up_for_many_names_is_refused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(policies, "SLOW_MATCHES_MAX", 5)
     hard = [f"shop.orders.created.v{number}.retry.later-dlqx" for number in range(6)]
 
-    policies._check_pattern_cost(model_with("orders-dlq", *hard[:2]), "/", NESTED)
+    await policies._check_pattern_cost(model_with("orders-dlq", *hard[:2]), "/", NESTED)
     with pytest.raises(OperationError, match=r"too long to match against names such as 'shop\."):
-        policies._check_pattern_cost(model_with("orders-dlq", *hard), "/", NESTED)
+        await policies._check_pattern_cost(model_with("orders-dlq", *hard), "/", NESTED)

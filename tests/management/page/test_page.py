@@ -17,9 +17,9 @@ from leveret.management.http.sessions import Authenticator, session_ended
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import Operation
 from leveret.management.operations.table import OperationError
+from leveret.task_protocol.events import EXCHANGE
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.calls.planner import chord_parts_queue
-from leveret.tasks.endpoint.result_cache import TaskMeta
-from leveret.tasks.events import EXCHANGE
 from tests.management.test_result_scans import FOX, store
 from tests.support.browser import Visitor, needs_browser, visited
 
@@ -451,7 +451,7 @@ async def test_what_is_written_stays_while_the_node_cannot_answer(driver, monkey
     real = ApiCall.invoke
 
     async def ask(call: ApiCall, operation: Operation, /, **arguments: object) -> object:
-        if is_failing and operation.name in {"list_exchanges", "list_bindings"}:
+        if is_failing and operation.name in {"list_exchanges", "select_bindings"}:
             refused.append(operation.name)
             raise OperationError("unavailable", "no majority now")
         return await real(call, operation, **arguments)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
+from contextlib import suppress
 from urllib.parse import parse_qsl, urlsplit
 
 import h11
@@ -49,26 +50,35 @@ class Server:
             if self.is_hanging or host in self.hanging_hosts:
                 self.requests.append("unanswered")
             else:
-                nursery.start_soon(self._serve_until_closed, ours)
+                nursery.start_soon(self.serve_until_closed, ours)
             return theirs
 
         monkeypatch.setattr(trio, "open_tcp_stream", open_stream)
+        # The HTTP library would ask the socket whether the server has closed the connection.
+        monkeypatch.setattr("httpcore2._backends.trio.TrioStream.get_extra_info", lambda *_: None)
 
-    async def _serve_until_closed(self, stream):
-        try:
+    async def serve_until_closed(self, stream):
+        with suppress(trio.BrokenResourceError):
             await self.serve(stream)
-        except trio.BrokenResourceError:
-            return
         await stream.aclose()
 
 
 class WebServer(Server):
+    connections = 0
+    requests_per_connection = 1
+    delay_s = 0
+
     async def serve(self, stream):
+        self.connections += 1
+        for _ in range(self.requests_per_connection):
+            await self._serve_request(stream)
+
+    async def _serve_request(self, stream):
         connection, body = h11.Connection(h11.SERVER, max_incomplete_event_size=1 << 20), b""
         while not isinstance(event := connection.next_event(), h11.EndOfMessage):
             if event is h11.NEED_DATA:
                 if not (data := await stream.receive_some()):
-                    return
+                    raise trio.BrokenResourceError
                 connection.receive_data(data)
             elif isinstance(event, h11.Request):
                 url = urlsplit(event.target.decode())
@@ -76,6 +86,7 @@ class WebServer(Server):
                 body += event.data
         fields = dict(parse_qsl(body.decode() or url.query, keep_blank_values=True))
         self.requests.append((url.path, fields))
+        await trio.sleep(self.delay_s)
         status, text = self.answer(url.path, fields)
         data = (text if isinstance(text, str) else json.dumps(text)).encode()
         await stream.send_all(b"HTTP/1.1 %d X\r\ncontent-length: %d\r\n\r\n" % (status, len(data)))

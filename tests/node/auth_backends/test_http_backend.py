@@ -7,6 +7,7 @@ from leveret.broker.access import LoginRefused
 from leveret.broker.outside_users import Question
 from leveret.client import BrokerError, VirtualHostRefused
 from leveret.node.auth_backends import remote
+from leveret.node.auth_backends.http_backend import HttpBackend
 from leveret.protocols.amqp10.performatives import Accepted, Disposition, Flow, Transfer
 from leveret.protocols.mqtt.packets import PubAck, Publish, SubscriptionRequest
 from leveret.protocols.stream import frames
@@ -108,8 +109,15 @@ async def test_every_protocol_waits_for_the_services_answers(service):
 
 @pytest.mark.parametrize(
     "answer",
-    [(500, "allow"), (302, "allow"), (200, "allowed"), (200, ""), (200, "a" * 10**6)],
-    ids=["error", "redirect", "other word", "empty", "huge"],
+    [
+        (500, "allow"),
+        (302, "allow"),
+        (200, "allowed"),
+        (200, ""),
+        (200, "a" * 10**6),
+        (200, "allow = false"),
+    ],
+    ids=["error", "redirect", "other word", "empty", "huge", "assignment"],
 )
 async def test_an_unusable_answer_refuses_and_the_log_has_no_password(service, answer, caplog):
     service.forced = answer
@@ -129,7 +137,7 @@ async def test_a_dead_service_delays_few_logins_and_is_used_again_when_it_return
     async with managed(**HTTP) as here:
         service.is_hanging = True
         async with trio.open_nursery() as attempts:
-            for number in range(100):
+            for number in range(300):
                 attempts.start_soon(attempt, f"user-{number}")
             await trio.sleep(6)
             began_s = trio.current_time()
@@ -137,10 +145,30 @@ async def test_a_dead_service_delays_few_logins_and_is_used_again_when_it_return
             await trio.sleep(0.1)
             await log_in(here, "guest", "guest", is_loopback=True)
             assert trio.current_time() - began_s < 1
-        assert len(service.requests) <= remote.CONCURRENT_REQUESTS_MAX + 5
+        assert len(service.requests) <= HttpBackend.concurrent_requests_max + 5
 
         service.is_hanging = False
         assert ("management",) == (await log_in(here, "ada", "secret")).tags
+
+
+async def test_a_thousand_logins_at_once_share_few_connections(service):
+    service.requests_per_connection, service.delay_s = 1000, 0.5
+    async with managed(**HTTP) as here:
+        with trio.fail_after(here.parts[1].config.amqp.handshake_timeout_s):
+            async with trio.open_nursery() as logins:
+                for number in range(1000):
+                    logins.start_soon(log_in, here, f"user-{number}", "secret")
+
+    assert (1000, 100) == (len(service.requests), service.connections)
+
+
+async def test_a_connection_that_the_service_has_closed_refuses_nobody(service):
+    service.requests_per_connection = 2
+    async with managed(**HTTP) as here:
+        for name in "abcde":
+            await log_in(here, name, "secret")
+
+    assert (5, 3) == (len(service.requests), service.connections)
 
 
 async def test_guesses_are_limited_whatever_the_case_of_the_name(service):

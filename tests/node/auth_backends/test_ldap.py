@@ -103,6 +103,24 @@ async def test_rabbitmqs_queries_decide(directory):
                 pass
 
 
+@pytest.mark.parametrize(
+    "query",
+    [
+        "{for, []}",
+        "{'or', [{for, []}, {constant, false}]}",
+        '{equals, "${ad_user}", "ada"}',
+        '{equals, {attribute, "${user_dn}", "ou"}, {attribute, "cn=barred", "ou"}}',
+    ],
+)
+async def test_a_negated_tag_query_without_an_answer_refuses_the_login(directory, query):
+    directory.entries["uid=ada,ou=people"]["ou"] = ["sales", "interns"]
+    directory.entries["cn=barred"] = {"ou": ["guests", "interns"]}
+    settings = {"ldap.tag_queries": f"[{{a, {{'not', {query}}}}}]"}
+    async with managed(**LDAP, **BY_PATTERN, **settings) as here:
+        with pytest.raises(LoginRefused, match="no answer"):
+            await log_in(here, "ada", "secret")
+
+
 async def test_a_session_on_the_page_ends_when_the_password_changes(directory):
     async with managed(**LDAP, **BY_PATTERN, **{"ldap.user_scopes": "tag:management"}) as here:
         api = here.api.as_user("")
@@ -121,7 +139,6 @@ async def test_a_session_on_the_page_ends_when_the_password_changes(directory):
     ("query", "is_allowed"),
     [
         ("{'or', [{for, []}, {constant, true}]}", True),
-        ("{'not', {'or', [{for, []}, {constant, false}]}}", False),
         ('{in_group_nested, "cn=staff,ou=groups", "member", single_level}', True),
         ('{in_group_nested, "cn=deep,ou=old,ou=groups", "member", single_level}', False),
         ('{in_group_nested, "cn=deep,ou=old,ou=groups", "member", subtree}', True),

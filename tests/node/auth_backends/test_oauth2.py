@@ -195,7 +195,7 @@ async def test_amqp10_and_stream_clients_renew_their_tokens(with_tokens, provide
     async with with_tokens() as here:
         token = provider.token(lifetime_s=20)
         manager = Manager(await amqp10.join(here.cluster, login=b"\0\0" + token.encode()))
-        await manager.attach_core()
+        await manager.attach()
         by_stream = await stream.dial(here.cluster)
         await by_stream.log_in("", token)
         await by_stream.open()

@@ -17,6 +17,8 @@ auth_cache.cache_ttl = 60000
 auth_ldap.servers.1 = ldap.example.com
 auth_ldap.use_ssl = true
 auth_ldap.port = 636
+auth_ldap.dn_lookup_attribute = uid
+auth_ldap.dn_lookup_base = dc=example
 auth_ldap.dn_lookup_bind.user_dn = cn=service,dc=example
 auth_ldap.dn_lookup_bind.password = hush
 auth_ldap.ssl_options.crl_check = true
@@ -34,16 +36,20 @@ management.oauth_client_id = page
 management.disable_basic_auth = true
 """
 ADVANCED = """%% "a comment
-[{rabbit, [{x, #{a => <<"1"/utf8>>}}]}, {rabbitmq_auth_backend_ldap, [
+[{kernel, [{x, #{a => <<"1"/utf8>>}}]}, {rabbitmq_auth_backend_ldap, [
   {vhost_access_query, {'not', {in_group, "cn=100%,ou=a\\\\,b"}}}]}].
 """
+WAIVERS = ("--waive=auth_ldap.ssl_options.crl_check",)
 
 
 def convert(folder, conf, advanced=None):
     (folder / "rabbitmq.conf").write_text(conf)
     if advanced is not None:
         (folder / "advanced.config").write_text(advanced)
-    result = CliRunner().invoke(config_command, ["convert", str(folder / "rabbitmq.conf")])
+    result = CliRunner().invoke(
+        config_command, ["convert", str(folder / "rabbitmq.conf"), *WAIVERS]
+    )
+    assert 0 == result.exit_code, result.output
     (folder / "leveret.toml").write_text(result.stdout)
     return load_config(folder=folder, environment={}), result.stderr
 
@@ -63,8 +69,19 @@ def test_rabbitmqs_settings_are_converted(tmp_path):
     )
     assert (("api://a.b", "tag:management read:*/*"),) == oauth2.scope_aliases
     assert ("page", False) == (oauth2.client_id, config.management.password_login)
-    assert "no effect: auth_ldap.ssl_options.crl_check; if this makes" in notices
+    assert "is waived, and NOT enforced" in notices
     assert "hush" not in notices
+
+
+def test_a_case_that_rabbitmq_never_chooses_is_left_out(tmp_path):
+    kept = '{name, <<"b">>, {constant, true}}, {permission, read, {constant, true}}'
+    query = f'{{for, [{{name, "a", {{constant, true}}}}, {kept}]}}'
+    advanced = f"[{{rabbitmq_auth_backend_ldap, [{{resource_access_query, {query}}}]}}]."
+
+    config, notices = convert(tmp_path, "auth_backends.1 = ldap\nauth_ldap.servers.1 = a", advanced)
+
+    assert f"{{for, [{kept}]}}" == config.ldap.resource_access_query
+    assert 'write <<"a">> instead of "a"' in notices
 
 
 def test_a_container_keeps_the_queries_or_does_not_start(tmp_path):
@@ -129,7 +146,7 @@ def test_the_logins_of_advanced_config_are_converted_and_win(tmp_path):
     assert ["oauth2", "ldap+internal"] == list(map(str, config.auth.backends))
     ldap, oauth2 = config.ldap, config.oauth2
     assert ("ldaps://a:636", "ldaps://b:636") == ldap.servers
-    assert ("cn=service", "hush", "") == (ldap.bind_dn, ldap.bind_password, ldap.user_attribute)
+    assert ("cn=service", "hush", "") == (ldap.query_as, ldap.query_password, ldap.user_attribute)
     assert (("roles",), ("RS256",)) == (oauth2.scope_claims, oauth2.algorithms)
     assert (("api://a.b", "mq.read:*/* mq.tag:management"),) == oauth2.scope_aliases
     assert all(one in notices for one in ("ssl_options.crl_check", "signing_keys.inline"))

@@ -11,7 +11,7 @@ from leveret.amqp.editing import CONVERSION_ERROR_HEADER
 from leveret.client import connect
 from leveret.protocols.amqp10.codec import encode_frame
 from leveret.protocols.amqp10.messages import convert_from_amqp10, convert_to_amqp10
-from leveret.protocols.amqp10.performatives import Detach, Flow
+from leveret.protocols.amqp10.performatives import Accepted, Detach, Flow, Released, Transfer
 from leveret.protocols.amqp10.values import Symbol
 from leveret.protocols.stream.messages import to_stored_record
 from leveret.testing import cluster
@@ -27,8 +27,33 @@ async def test_a_sender_is_detached_when_another_node_deletes_its_queue() -> Non
         sender = await join(nodes, 3)
         await sender.attach("/queues/q")
         await sender.expect(Flow)
+        assert Accepted() == await sender.published(b"")
 
         await channel.delete_queue("q")
+
+        assert "amqp:resource-deleted" == (await sender.expect(Detach)).error.condition
+
+
+@pytest.mark.usefixtures("autojump_clock")
+@pytest.mark.parametrize("is_declared_again", [False, True])
+async def test_an_unused_sender_outlives_its_queue_until_a_message_would_be_lost(
+    is_declared_again: bool,
+) -> None:
+    async with cluster(1) as nodes, connect(nodes.url) as other, other.channel() as channel:
+        await channel.declare_queue("q", durable=True)
+        sender = await join(nodes)
+        await sender.attach("/queues/q")
+        await sender.expect(Flow)
+        await channel.delete_queue("q")
+        await trio.sleep(5)
+        assert Released() == await sender.published(b"")
+
+        if is_declared_again:
+            await channel.declare_queue("q", durable=True)
+            assert Accepted() == await sender.published(b"", 1)
+            await channel.delete_queue("q")
+        else:
+            await sender.say(Transfer(0, 1, b"1", 0, True), message(b""))
 
         assert "amqp:resource-deleted" == (await sender.expect(Detach)).error.condition
 

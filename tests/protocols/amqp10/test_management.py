@@ -8,10 +8,12 @@ from typing import Any
 from urllib.parse import quote
 
 import pytest
+import trio
 from trio.testing import MockClock
 
 from leveret.client import connect
 from leveret.protocols.amqp10.performatives import (
+    Accepted,
     Attach,
     Detach,
     End,
@@ -44,7 +46,7 @@ class Manager:
         self.client = client
         self._count = 0
 
-    async def attach_core(self, *, credit: int = 100) -> None:
+    async def attach(self, *, credit: int = 100) -> None:
         say, expect = self.client.say, self.client.expect
         await say(Attach("m", 0, False, 1, 0, *ENDS, None, None, 0, properties=PAIRED))
         assert NODE == (await expect(Attach)).target.address
@@ -73,7 +75,7 @@ class Manager:
 async def ask(autojump_clock: MockClock, one: Cluster, caplog: pytest.LogCaptureFixture) -> Manager:
     caplog.set_level(logging.CRITICAL)
     made = Manager(await join(one))
-    await made.attach_core()
+    await made.attach()
     return made
 
 
@@ -93,6 +95,26 @@ async def test_a_queue_is_declared_shown_purged_and_deleted(ask: Manager, one: C
     for _ in range(2):
         assert (200, {"message_count": 0}) == await ask("DELETE", "/queues/a%2Fb")
     assert 404 == (await ask("GET", "/queues/a%2Fb"))[0]
+
+
+@pytest.mark.parametrize("closes_sender", [False, True])
+async def test_a_client_that_deletes_a_queue_has_time_to_close_its_sender(
+    ask: Manager, closes_sender: bool
+) -> None:
+    await ask("PUT", "/queues/q", {"arguments": {"x-queue-type": "quorum"}})
+    await ask.client.attach("/queues/q", 2)
+    await ask.client.expect(Flow)
+    assert Accepted() == await ask.client.published(b"", 9, handle=2)
+
+    assert (200, {"message_count": 1}) == await ask("DELETE", "/queues/q")
+    await trio.sleep(0.1)
+    if closes_sender:
+        await ask.client.say(Detach(2, closed=True))
+
+    error = (await ask.client.expect(Detach)).error
+    assert (error and error.condition) == (None if closes_sender else "amqp:resource-deleted")
+    await trio.sleep(1)
+    assert 404 == (await ask("GET", "/queues/q"))[0]
 
 
 async def test_bindings_are_made_found_and_deleted_at_their_location(ask: Manager) -> None:
@@ -142,7 +164,7 @@ async def test_a_wrong_request_is_answered(
 
 async def test_only_its_connection_changes_an_exclusive_queue(ask: Manager, one: Cluster) -> None:
     other = Manager(await join(one))
-    await other.attach_core()
+    await other.attach()
     await ask("PUT", "/queues/mine", {"exclusive": True})
 
     assert 200 == (await other("GET", "/queues/mine"))[0]
@@ -160,7 +182,7 @@ async def test_a_user_needs_permissions_but_no_tag(autojump_clock: MockClock) ->
         await here.api.call("PUT", "/api/permissions/%2F/ann", allowed)
         await here.api.call("PUT", "/api/queues/%2F/other", {"durable": True})
         ask = Manager(await join(here.cluster, login=b"\0ann\0a"))
-        await ask.attach_core()
+        await ask.attach()
 
         for name, expected in (
             ("ann", [201, 200, 200, 200, 200]),
@@ -182,10 +204,10 @@ async def test_counts_include_unconfirmed_messages_and_outlast_the_leader(
 ) -> None:
     async with cluster(3) as nodes:
         first = Manager(await join(nodes))
-        await first.attach_core()
+        await first.attach()
         leader = int((await first("PUT", "/queues/q", {}))[1]["leader"][-1])
         ask = Manager(await join(nodes, leader % 3 + 1))
-        await ask.attach_core()
+        await ask.attach()
         await ask.client.attach("/queues/q", 2)
         for number in range(5):
             await ask.client.say(Transfer(2, 100 + number, b"", 0, True), message(b""))
@@ -207,7 +229,7 @@ async def test_links_need_to_be_paired_and_responses_need_credit(
     assert "amqp:invalid-field" == error.condition
 
     ask = Manager(await join(one))
-    await ask.attach_core(credit=0)
+    await ask.attach(credit=0)
     await ask.send("GET", "/queues/q")
     error = (await ask.client.expect(End)).error
     assert isinstance(error, Error)
@@ -218,7 +240,7 @@ async def test_lists_show_connections_and_consumers(autojump_clock: MockClock) -
     async with managed() as here:
         client = await join(here.cluster, max_frame_size=UInt(4_096), channel_max=UShort(5))
         ask = Manager(client)
-        await ask.attach_core()
+        await ask.attach()
         await ask("PUT", "/queues/q", {})
         priority = {Symbol("rabbitmq:priority"): Int(3)}
         await client.receive_from("/queues/q", 2, properties=priority)

@@ -33,7 +33,7 @@ NAME = SHORT | st.sampled_from(["x-reply-to-topic", "x-correlation-id", "x-mqtt-
 )
 def test_any_message_of_amqp_is_a_whole_packet_or_none(properties: Properties, key: str) -> None:
     deliveries = DeliveryState(
-        Subscriptions(), level=5, size_max=1 << 28, now_s=lambda: 1.7e9, publisher=""
+        Subscriptions(), level=5, size_max=1 << 28, now_ms=lambda: 1.7e9 * 1000, publisher=""
     )
     encoder = PublishEncoder(deliveries, auto_ack=True, shared=None)
     record = encode_record(encode_route("amq.topic", key), properties.encode(1), b"x")

@@ -413,7 +413,7 @@ async def test_many_retained_messages_come_in_turns(
     for number, topic in enumerate(topics, 1):
         await client.say(Publish(topic, b"x", 1, retain=True, packet_id=number))
         assert PubAck(number) == await client.hear()
-    monkeypatch.setattr(connection, "ITEMS_PER_STEP", 3)
+    monkeypatch.setattr(connection, "RETAINED_BATCH_MAX", 3)
     sent: list[int] = []
 
     def count(*told: object) -> None:

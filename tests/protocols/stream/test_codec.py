@@ -22,6 +22,7 @@ from leveret.protocols.stream.frames import (
     RequestRefused,
     ResponseCode,
 )
+from tests.support.calls import calls_of
 from tests.support.stream_client import batch, encode, entry, publish_frame
 
 QUICK = settings(max_examples=80, derandomize=True, deadline=None)
@@ -188,10 +189,53 @@ def test_a_large_frame_is_refused_by_its_first_bytes_and_the_limit_is_low_before
 
     assert ResponseCode.FRAME_TOO_LARGE == Decoder(100).receive(size)[0].code
     assert [] == opened().receive(size)
-    assert (
-        ResponseCode.FRAME_TOO_LARGE
-        == opened().receive(codec.u32(codec.FRAME_BYTES_MAX + 1))[0].code
-    )
+    for start in (
+        codec.u32(codec.PUBLISH_FRAME_BYTES_MAX + 1),
+        codec.u32(codec.FRAME_BYTES_MAX + 1) + encode(frames.Delete(1, "stream"))[4:],
+        publish_frame(0, [1], [entry(bytes(2 * codec.FRAME_BYTES_MAX))])[:-1],
+    ):
+        assert [ResponseCode.FRAME_TOO_LARGE] == [one.code for one in opened().receive(start)]
+
+
+@settings(QUICK, max_examples=300)
+@given(ITEMS, st.booleans(), CUTS, st.integers(9, 200), st.binary(max_size=2), st.integers(0, 1))
+def test_a_frame_that_is_decoded_in_parts_has_the_same_content_or_error(
+    items, has_values: bool, cuts, at, added, removed
+) -> None:
+    data = published(items, has_values=has_values)
+    data = 2 * entry(data[4:at] + added + data[at + removed :]) + codec.HEARTBEAT
+
+    def content() -> tuple:
+        found = decoded(data, cuts)
+        parts = [one for one in found if isinstance(one, Publish)]
+        return (
+            [
+                b"".join(getattr(one, name) for one in parts)
+                for name in ("ids", "entries", "invalid")
+            ],
+            [value for one in parts for value in one.values],
+            sum(one.messages for one in parts),
+            [getattr(one, "code", one) for one in found if not isinstance(one, Publish)],
+        )
+
+    whole = content()
+    with patch.multiple(codec, FRAME_MAX=20, PART_BYTES=16, CHUNK_ENTRIES_MAX=2):
+        assert content() == whole
+
+
+def test_the_work_for_a_large_frame_is_spread_over_the_reads() -> None:
+    data = publish_frame(0, range(100_000), [entry(b"")] * 100_000, ["red"] * 100_000)
+    decoder, found, step = opened(), [], 64 << 10
+
+    calls = [
+        calls_of(lambda at=at: found.append(decoder.receive(data[at : at + step])))
+        for at in range(0, len(data), step)
+    ]
+
+    assert max(calls) < sum(calls) / 5
+    assert not any(found[:-1])
+    assert sum(one.messages for one in found[-1]) == 100_000
+    assert max(one.messages for one in found[-1]) == codec.CHUNK_ENTRIES_MAX
 
 
 def test_entries_beyond_a_limit_are_set_apart() -> None:

@@ -358,3 +358,25 @@ async def test_the_server_sends_heartbeats_and_drops_a_silent_client(
     assert client.heartbeats >= 10
     with pytest.raises(Gone, match="hung up"):
         await client.stays_quiet(10)
+
+
+async def test_one_frame_with_100_000_messages_is_stored_and_confirmed(
+    autojump_clock: MockClock, client: StreamClient
+) -> None:
+    bodies = [b"%090d" % number for number in range(100_000)]
+
+    await send(client, *bodies)
+
+    await client.subscribe(0, "s", credit=1000)
+    assert await client.bodies(len(bodies)) == bodies
+
+
+async def test_a_message_may_be_larger_than_any_request(
+    autojump_clock: MockClock, client: StreamClient
+) -> None:
+    bodies = [b"before", bytes(codec.FRAME_BYTES_MAX + (2 << 20)), b"after"]
+
+    await send(client, *bodies)
+
+    await client.subscribe(0, "s", credit=10)
+    assert await client.bodies(len(bodies)) == bodies

@@ -2,7 +2,7 @@ from datetime import timedelta
 
 import pytest
 
-from leveret.tasks.config import clock
+from leveret.task_protocol import clock
 
 
 @pytest.fixture

@@ -26,8 +26,8 @@ from chaos.simulation.mutations import SourceEdit, source_edits_applied
 from leveret.management.operations.workflows.watchdog import RunWatchdog
 from leveret.testing import cluster
 from tests.tasks.kills import EPOCH, kill_nodes
-from tests.tasks.workflows.lives import Life
-from tests.tasks.workflows.orders import Payments, customer, dying_at_each_write, items_of, shop
+from tests.tasks.workflows.lives import Life, at_each_write
+from tests.tasks.workflows.orders import Payments, customer, items_of, shop
 
 FAULTS = ("none", "points", "workers", "cuts", "nodes", "outages", "all")
 """points: a worker dies before and after each of its writes. cuts: a worker loses its connection,
@@ -41,7 +41,9 @@ MISTAKES = {
     "keys differ between workers": (
         "workers",
         SourceEdit(
-            "leveret.histories.history:History.key_named", "self.start.id,", "f'{id(self)}',"
+            "leveret.task_protocol.histories.history:History.key_named",
+            "self.start.id,",
+            "f'{id(self)}',",
         ),
     ),
     "branches share a key": (
@@ -51,7 +53,7 @@ MISTAKES = {
     "a retry has a new key": (
         "none",
         SourceEdit(
-            "leveret.histories.history:History.key_named",
+            "leveret.task_protocol.histories.history:History.key_named",
             'name + self._key_renewals.get(name, "")',
             "name + str(first is None)",
         ),
@@ -90,20 +92,22 @@ MISTAKES = {
     ),
     "a restart drops unread signals": (
         "none",
-        SourceEdit("leveret.histories.history:History.consumed_ids_at", "unread_ids | ", ""),
+        SourceEdit(
+            "leveret.task_protocol.histories.history:History.consumed_ids_at", "unread_ids | ", ""
+        ),
     ),
     "an end is reported only by the worker that recorded it": (
         "points",
         SourceEdit(
             f"{HERE}.activation:WorkflowActivation._handle_finished_run",
-            "if self.reader.other_workers_markers or is_start_unsettled:",
-            "if self.reader.other_workers_markers:\n    pass\nelif is_start_unsettled:",
+            "if self.reader.other_workers_markers or self._has_first_wakeup():",
+            "if self.reader.other_workers_markers:\n    pass\nelif self._has_first_wakeup():",
         ),
     ),
     "the last outcome of a step counts": (
         "cuts",
         SourceEdit(
-            "leveret.histories.history:History._add_step",
+            "leveret.task_protocol.histories.history:History._add_step",
             "step_id = record.place",
             "step_id = record.place\n"
             "if step_id in self.outcomes and record.kind == records.STEP_DONE:\n"
@@ -117,8 +121,8 @@ _life: ContextVar[Life | None] = ContextVar("life", default=None)
 
 
 class Scenario:
-    def __init__(self, seed: int, fault: str, payments: Payments) -> None:
-        self.seed, self.fault, self.payments = seed, fault, payments
+    def __init__(self, seed: int, fault: str, payments: Payments, node_count: int) -> None:
+        self.seed, self.fault, self.payments, self.node_count = seed, fault, payments, node_count
         self.rng = Random(f"{fault} {seed}")
         self.wrong: list[str] = []
         self.calls = 0
@@ -161,14 +165,11 @@ class Scenario:
                 for number in (1, 2, 3):
                     nursery.start_soon(group.start, number)
 
-    def is_new(self, point: str) -> bool:
-        is_new = _life.get() is not None and point not in self.points
-        self.points |= {point} if is_new else set()
-        return is_new
-
-    async def die(self) -> None:
-        _life.get().kill()
-        await trio.sleep_forever()
+    async def die_once(self, point: str) -> None:
+        if _life.get() is not None and point not in self.points:
+            self.points.add(point)
+            _life.get().kill()
+            await trio.sleep_forever()
 
     async def order(self, app, number: int) -> None:
         with trio.move_on_after(WITHIN_S):
@@ -178,7 +179,10 @@ class Scenario:
 
     async def run(self) -> None:
         numbers = [self.seed % 4] if self.fault == "points" else range(ORDERS)
-        async with cluster(3, seed=self.seed) as group, trio.open_nursery() as nursery:
+        async with (
+            cluster(self.node_count, seed=self.seed) as group,
+            trio.open_nursery() as nursery,
+        ):
             for _ in range(2):
                 nursery.start_soon(self.live, group.url)
             app = self.app(group.url)
@@ -199,7 +203,7 @@ class Scenario:
             self.wrong.append("a step ran twice, although nothing failed")
 
 
-def run(seed: int, fault: str) -> Scenario:
+def run(seed: int, fault: str, node_count: int = 3) -> Scenario:
     """Run a scenario; its `wrong` says what went wrong."""
     _r.seed(seed)  # the order in which trio runs its tasks
     passes = MockClock(autojump_threshold=0)
@@ -208,13 +212,13 @@ def run(seed: int, fault: str) -> Scenario:
         return EPOCH + timedelta(seconds=passes.current_time())
 
     with ExitStack() as stack:
-        scenario = Scenario(seed, fault, stack.enter_context(closing(Payments())))
-        stack.enter_context(patch("leveret.tasks.config.clock.now", now))
-        stack.enter_context(patch("leveret.tasks.protocol.ids._counter", count()))
+        scenario = Scenario(seed, fault, stack.enter_context(closing(Payments())), node_count)
+        stack.enter_context(patch("leveret.task_protocol.clock.now", now))
+        stack.enter_context(patch("leveret.task_protocol.ids._counter", count()))
         # The nodes would replace lost wake-ups, and so hide the workers' mistakes.
         stack.enter_context(patch.object(RunWatchdog, "run", AsyncMock()))
         if fault == "points":
-            stack.enter_context(dying_at_each_write(scenario.is_new, scenario.die))
+            stack.enter_context(at_each_write(scenario.die_once))
         trio.run(scenario.run, clock=passes)
     return scenario
 
@@ -223,7 +227,7 @@ def run_with_mistake(name: str, seed: int) -> list[str]:
     """Return what the simulation finds if this mistake is planted."""
     fault, edit = MISTAKES[name]
     with source_edits_applied([edit]), patch(f"{__name__}.WITHIN_S", 60.0):
-        return run(seed, fault).wrong
+        return run(seed, fault, node_count=1).wrong
 
 
 if __name__ == "__main__":

@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import math
 import sqlite3
-from collections.abc import Awaitable, Callable
-from contextlib import closing, contextmanager
-from unittest.mock import patch
+from collections.abc import Callable
+from contextlib import closing
 
 import trio
 
-from leveret.client import Channel
 from leveret.tasks import App
-from leveret.tasks.workflows import Cancelled, activation, current_step
+from leveret.tasks.workflows import Cancelled, current_step
 
 ITEMS = ("card", "task", "branch", "child", "block", "retried", "second round")
 """What each order pays for, once. An order that is cancelled gets a refund in place of the last."""
@@ -133,42 +131,3 @@ async def customer(app: App, number: int, pause_s: Callable[[], float]) -> list[
         await run.cancel_async()
     found, expected = (answer, await run), (number, "refunded" if is_cancelled else WORDS)
     return [] if found == expected else [f"order {number} answered {found}"]
-
-
-@contextmanager
-def dying_at_each_write(is_new: Callable[[str], bool], die: Callable[[], Awaitable[None]]):
-    """Call `die` before and after each different message that a worker publishes for a run."""
-    publish, publish_all = Channel.publish, Channel.publish_all
-
-    async def around(key, properties, write):
-        headers = properties.headers or {}
-        is_for_run = properties.type or "told-task" in headers or "task" in headers
-        names = ("due_ms",) if properties.type == "timer" else ("epoch", "place", "name")
-        said = (headers.get(name) for name in names)
-        point = " ".join(map(str, (key, properties.type, properties.correlation_id, *said)))
-        if is_for_run and is_new(f"before {point}"):
-            await die()
-        result = await write()
-        if is_for_run and is_new(f"after {point}"):
-            await die()
-        return result
-
-    async def one(channel, body, key="", *, properties, **options):
-        return await around(
-            key, properties, lambda: publish(channel, body, key, properties=properties, **options)
-        )
-
-    async def several(channel, messages, **options):
-        messages = list(messages)
-        if not messages:
-            return []
-        return await around(*messages[0][1:3], lambda: publish_all(channel, messages, **options))
-
-    with (
-        patch.object(Channel, "publish", one),
-        patch.object(Channel, "publish_all", several),
-        patch.object(
-            activation, "WORKER_CRASHES_MAX", math.inf
-        ),  # or the run is paused as the cause
-    ):
-        yield

@@ -29,7 +29,8 @@ from leveret.tasks.worker import Worker
 from leveret.tasks.workflows import activation
 from tests.client.brokers import Nodes
 from tests.support import nodes
-from tests.tasks.workflows.orders import Payments, customer, dying_at_each_write, items_of, shop
+from tests.tasks.workflows.lives import at_each_write
+from tests.tasks.workflows.orders import Payments, customer, items_of, shop
 
 ROOT = Path(__file__).parents[3]
 WITHIN_S = 300.0
@@ -76,12 +77,16 @@ def _work(folder: Path, url: str, how: str) -> None:
                 is_new(f"worker {os.getpid()}")
                 await die()
 
+    async def die_once(point: str) -> None:
+        if is_new(point):
+            await die()
+
     activation.WORKER_CRASHES_MAX = math.inf  # or runs are paused as the cause of these deaths
     parent = os.getppid()
     while parent == os.getppid():
         if not os.fork():
             try:
-                with dying_at_each_write(is_new, die) if how == "points" else nullcontext():
+                with at_each_write(die_once) if how == "points" else nullcontext():
                     trio.run(live)
             finally:
                 os._exit(1)

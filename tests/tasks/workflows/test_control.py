@@ -6,8 +6,8 @@ import threading
 import pytest
 import trio
 
-from leveret.histories import records
-from leveret.histories.records import Record
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import Record
 from leveret.tasks import App
 from leveret.tasks.workflows import Cancelled, TimedOut, UnknownRun, current_step, steps
 from leveret.testing.tasks import worker
@@ -50,6 +50,26 @@ async def test_no_waiting_step_starts_after_a_cancel(
             await run
 
     assert [True] * 5 == done
+
+
+async def test_a_resumed_run_that_restarts_ends_once_and_without_a_time_out(
+    app, leveret_worker, autojump_clock, note, done
+):
+    @app.workflow(timeout=5)
+    async def main(flow, is_restarted):
+        if is_restarted:
+            await flow.sleep(2)
+            return await flow.call(note, "end")
+        if not done:
+            raise NameError
+        return await flow.restart(is_restarted=True)
+
+    async with leveret_worker(app):
+        run = await main.send(is_restarted=False)
+        await trio.sleep(10)
+        await reopen(run, await note("fixed"))
+        assert "end" == await main.run(run.id)
+        assert "SUCCESS" == await run.status_async()
 
 
 async def test_a_cancel_revokes_a_queued_task(app, leveret_broker, autojump_clock, done):

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from leveret.client import Properties, connect
-from leveret.histories import records
-from leveret.histories.records import Record
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import Record
 from leveret.tasks.routing import Exchange, Queue
 from leveret.tasks.workflows import Cancelled, NoAnswer, UnknownRun, messages, wakeup_consumer
 from leveret.testing.tasks import worker

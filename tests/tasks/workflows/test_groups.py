@@ -5,7 +5,7 @@ import trio
 
 from leveret.tasks import App
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.workflows import Cancelled, wakeup_consumer
+from leveret.tasks.workflows import Cancelled, current_step, wakeup_consumer
 from leveret.testing.tasks import worker
 
 
@@ -61,9 +61,59 @@ async def test_runs_of_one_key_start_in_order_even_if_later_ones_are_woken(
     assert [(2, 2), (1, 0), (1, 1), (1, 2)] == done
 
 
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_a_run_keeps_its_key_while_a_function_waits_for_its_retry(
+    app, autojump_clock, done, is_cancelled
+):
+    async def book(number):
+        if number == 0 and current_step().attempt == 1:
+            raise ConnectionError
+        done.append(number)
+
+    @app.workflow(ordered_by="account")
+    async def booking(flow, account, number):
+        await flow.with_options(retries=1, backoff=3600 if is_cancelled else 5).call(book, number)
+
+    async with app.open(), worker(app, app.conf.broker_url):
+        runs = [await booking.send(7, number) for number in range(3)]
+        await trio.sleep(4)
+        assert [] == done
+        if is_cancelled:
+            await runs[0].cancel_async()
+        with trio.fail_after(4):
+            await runs[2]
+
+    assert [0, 1, 2][is_cancelled:] == done
+
+
+async def test_with_ordered_until_end_a_waiting_run_holds_up_only_its_own_key(
+    app, autojump_clock, done, monkeypatch
+):
+    monkeypatch.setattr(wakeup_consumer, "WAKEUP_PREFETCH", 1)
+
+    async def note(what):
+        done.append(what)
+
+    @app.workflow(ordered_by="account", ordered_until_end=True)
+    async def booking(flow, account, name):
+        await flow.call(note, name)
+        if name == "first":
+            await flow.call(note, await flow.wait_for("go"))
+
+    async with app.open(), worker(app, app.conf.broker_url):
+        first, second = await booking.send(7, "first"), await booking.send(7, "second")
+        await (await booking.send(8, "other"))
+        await trio.sleep(10)
+        await first.signal_async("go", "end of first")
+        await second
+
+    assert ["first", "other", "end of first", "second"] == done
+
+
 @pytest.mark.parametrize(
     ("options", "text"),
     [
+        ({"ordered_until_end": True}, "Add ordered_by"),
         ({"fair_by": "flow"}, "cannot use fair_by='flow'"),
         ({"ordered_by": "order", "fair_by": "order"}, "Remove fair_by"),
     ],

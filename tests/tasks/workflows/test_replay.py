@@ -3,9 +3,9 @@
 import pytest
 import trio
 
-from leveret.histories import records
-from leveret.histories.history import History
-from leveret.histories.records import Record
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Record
 from leveret.tasks import App, states
 from leveret.tasks.workflows import Cancelled, Mismatch, messages
 from leveret.tasks.workflows.flow import WorkflowDefinition
@@ -22,11 +22,11 @@ async def step():
 class Run:
     """A replay whose records the test writes."""
 
-    def __init__(self, function, stored=()):
-        self.stored = list(stored) or [
-            messages.set_record_value(Record(records.START, "id"), [[], {}], "json")
-        ]
+    def __init__(self, function, stored=(), *, record_format=0, lost_workers=()):
+        start = Record(records.START, "id", format=record_format)
+        self.stored = list(stored) or [messages.set_record_value(start, [[], {}], "json")]
         self.history = History(self.stored)
+        self.history.lost_workers = list(lost_workers)
         self.replay = Replay(self.history, CONF)
         self.open_steps = self.replay.scheduler.open_steps
         WorkflowDefinition(function, "main").begin(self.replay, "id")
@@ -329,6 +329,95 @@ def test_the_call_of_a_retired_version_can_be_removed():
         await old(flow)
 
     assert ["1"] == list(Run(old, Run(retired).stored).open_steps)
+
+
+async def tolerant(flow, how, *, clean_up_fails=False):
+    async def careful():
+        try:
+            await flow.call(step)
+        except Cancelled:
+            if clean_up_fails:
+                raise ConnectionError from None
+            raise
+
+    try:
+        if how == "gather":
+            await flow.gather(flow.call(step), careful())
+        else:
+            async with flow.open_nursery() as nursery:
+                nursery.start_soon(flow.call, step)
+                if how == "block":
+                    await careful()
+                else:
+                    nursery.start_soon(careful)
+    except* ConnectionError:
+        pass
+    except* Cancelled:
+        await flow.sleep(1)  # the clean-up must not be cancelled again
+        raise
+    await flow.call(step)
+
+
+@pytest.mark.parametrize("how", ["gather", "nursery", "block"])
+@pytest.mark.parametrize("clean_up_fails", [False, True])
+def test_a_cancel_wins_over_the_failure_of_a_branch(how, clean_up_fails):
+    async def main(flow):
+        try:
+            await tolerant(flow, how, clean_up_fails=clean_up_fails)
+        except ExceptionGroup as group:  # from `except*`
+            raise group.exceptions[0] from None
+
+    run = Run(main, record_format=records.RECORD_FORMAT)
+    if not clean_up_fails:
+        run.complete_step("1.1.1", ConnectionError())
+    run.cancel()
+    for place in list(run.open_steps):
+        run.complete_step(place, Cancelled())
+    [clean_up] = run.open_steps.values()
+    run.complete_step(clean_up.step_id, name="sleep")
+
+    assert ("Connection" if clean_up_fails else "Cancelled") in repr(run.outcome.error)
+
+
+def test_a_run_that_an_earlier_release_continued_after_a_cancel_still_matches_its_history():
+    async def main(flow):
+        await tolerant(flow, "gather")
+
+    run = Run(main)
+    run.complete_step("1.1.1", ConnectionError())
+    run.cancel()
+    run.complete_step("1.2.1")
+    before = [one for one in run.stored if one.kind != records.VERSION]
+    shipped = Record(records.STEP_DONE, place="2", name="step", epoch="0.0", after=3, format=2)
+
+    assert "sleep" == Run(main, before).open_steps["2"].name
+    assert Run(main, [*before, shipped]).outcome.unwrap() is None
+
+
+def test_late_handlers_and_waits_get_their_signals_in_the_stored_order():
+    seen = []
+
+    async def main(flow):
+        await flow.call(step)
+        for name in "ab":
+            flow.on_signal(name=name)(lambda number: seen.append(number))  # noqa: PLW0108
+        seen.append(await flow.wait_for("done"))
+
+    run = Run(main)
+    for number, name in enumerate(["b", "a", "b", "done", "a"]):
+        run.signal(name, number)
+    run.complete_step("1")
+
+    assert [0, 1, 2, 3, 4] == seen
+
+
+@pytest.mark.parametrize(("versions", "expected"), [("", "step"), ("other\nnap", "sleep")])
+def test_a_run_keeps_the_old_code_if_a_dead_worker_may_have_had_it(versions, expected):
+    run = Run(old)
+    run.signal("go")
+    marker = Record(records.WORKER_MARKER, versions=versions)
+
+    assert expected == Run(new, run.stored, lost_workers=[marker]).open_steps["2"].name
 
 
 def test_a_retry_repeats_a_step_with_a_new_key_and_keeps_its_siblings():

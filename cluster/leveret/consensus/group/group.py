@@ -71,6 +71,8 @@ class Group(Actor[GroupMessage]):
     heartbeats: the coalesced heartbeats, shared by all groups of this node.
     """
 
+    is_urgent = True
+
     def __init__(self, member: RaftMember, heartbeats: CoalescedHeartbeats) -> None:
         self.group_id = member.group_id
         self.member = member
@@ -258,12 +260,17 @@ class Group(Actor[GroupMessage]):
         return (member.leader_hint or member.engine).configuration
 
     @property
+    def full_nodes(self) -> set[int]:
+        """The nodes whose replicas may be paused, because their disks are full."""
+        return self.member.disk_space.full_nodes
+
+    @property
     def is_remote(self) -> bool:
-        """Whether this node isn't a voter of the group, and so has no complete replica.
+        """Whether this node has no complete replica, because it isn't a voter or its disk is full.
 
         This is always False for group 0, the catalog.
         """
-        return self.group_id > 0 and not self.member.engine.is_voter
+        return self.member.is_remote
 
     # The interface for `Replicas`.
 
@@ -309,6 +316,8 @@ class Group(Actor[GroupMessage]):
             or not member.reads.is_idle
             or member.snapshot_sender.is_sending
             or member.non_members.needs_announcement
+            or member.non_members.paused_nodes
+            or engine.paused_followers
             or not is_reconciled(engine, desired)
         ):
             return False

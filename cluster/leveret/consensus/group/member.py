@@ -14,7 +14,9 @@ from random import Random
 
 import trio
 
+from leveret.actors.pacing import STEPS_BETWEEN_CLOCK_READS, Steps
 from leveret.consensus.config import GroupConfig
+from leveret.consensus.disk_space import DiskSpace
 from leveret.consensus.entries import Batch, frame_configuration
 from leveret.consensus.formats import FormatVersions
 from leveret.consensus.group.non_members import LeaderHint, delete_replica
@@ -38,6 +40,7 @@ from leveret.consensus.messages import (
     PreVoteRequest,
     ReadIndexRequest,
     ReadIndexResponse,
+    ReplicaPaused,
     ResumeSubmissions,
     SnapshotChunk,
     SnapshotOffer,
@@ -75,6 +78,7 @@ class RaftMember:
     send: sends a message to a node; returns False if there is no link.
     is_congested: whether large messages to a node should wait.
     heartbeats: the coalesced heartbeats, shared by all groups of this node.
+    disk_space: the nodes that are short of disk space.
     guard_class: the class with Raft's safety checks. Tests pass a weakened one, to show why each
         check is needed.
 
@@ -102,6 +106,7 @@ class RaftMember:
         rng: Random,
         config: GroupConfig | None = None,
         formats: FormatVersions | None = None,
+        disk_space: DiskSpace | None = None,
         quarantine: Callable[[PoisonCommand], None] = lambda _: None,
         guard_class: type[SafetyGuard] = SafetyGuard,
     ) -> None:
@@ -119,6 +124,7 @@ class RaftMember:
         self._now_s = now_s
         self.config = config or GroupConfig()
         self.formats = formats or FormatVersions()
+        self.disk_space = disk_space or DiskSpace()
         self._sync_progress = sync_progress
         self._is_waiting_for_sync = False
         self.holds_proposals = False
@@ -133,6 +139,7 @@ class RaftMember:
         self.leader_hint: LeaderHint | None = None
         """The group's leader and members, if this node isn't a member."""
         self.is_leaving = False
+        self._paused_in_term: int | None = None
         self.blocked_submitters = trio.lowlevel.ParkingLot()
         """The tasks that wait until fewer submitted bytes are pending."""
         self.role_listeners: list[Callable[[], None]] = []
@@ -185,6 +192,7 @@ class RaftMember:
             config=self.config.engine,
             guard_class=guard_class,
             quiescence=Quiescence(group_id, heartbeats),
+            disk_space=self.disk_space,
         )
 
         self._load_state()
@@ -218,6 +226,12 @@ class RaftMember:
         """The last known leader."""
         return (self.leader_hint or self.engine).leader
 
+    @property
+    def is_remote(self) -> bool:
+        """Whether this node must ask the leader, as it has no complete replica of a shard."""
+        engine = self.engine
+        return self.group_id > 0 and (not engine.is_voter or self._paused_in_term == engine.term)
+
     def request_leadership(self) -> bool:
         """Ask the leader to transfer the leadership to this node.
 
@@ -245,12 +259,16 @@ class RaftMember:
         self.connected_nodes.pop(node, None)
         self.engine.on_disconnected(node)
         self.non_members.forget(node)
+        if node == self.engine.leader:
+            self._paused_in_term = None
         if self.leader_hint is not None and self.leader_hint.leader == node:
             self.leader_hint = self.leader_hint._replace(leader=None)
 
     def tick(self) -> None:
         """Run the timers for elections, membership changes and retries."""
         self.engine.tick()
+        if self.engine.paused_followers or self.non_members.paused_nodes:
+            self.non_members.update_paused_nodes(self.engine)
         self.non_members.needs_announcement |= self._leader is None and not self.outbox.is_empty
         if (
             self.non_members.needs_announcement
@@ -279,6 +297,9 @@ class RaftMember:
                     self.outbox.rewind(sequence if boot == self._boot else 0)
             case BatchReplies(boot, sequence, replies):
                 self.submissions.on_replies(boot, sequence, replies)
+            case ReplicaPaused(term, is_paused):
+                if term >= self.engine.term:
+                    self._paused_in_term = term if is_paused else None
             case LeaderAnnouncement(term):
                 if term < self.engine.term:
                     self._send(sender, self.group_id, StaleTerm(self.engine.term))
@@ -304,11 +325,7 @@ class RaftMember:
                 if term == self.engine.term and sender == self.engine.leader:
                     self.snapshot_installer.on_snapshot_offer(self.engine, sender, first_index)
             case FetchSnapshot() | FetchEntries():
-                response = self.read_transfer_chunk(
-                    message, is_congested=self._is_congested(sender)
-                )
-                if response is not None:
-                    self._send(sender, self.group_id, response)
+                self._answer_fetch(sender, message)
             case SnapshotChunk() | EntriesChunk():
                 self.snapshot_installer.receive(message)
             case _:
@@ -317,6 +334,14 @@ class RaftMember:
                     known = self.leader_hint or self.engine
                     self.non_members.needs_announcement |= sender not in known.configuration.voters
                 self.engine.step(sender, message)
+
+    def _answer_fetch(self, sender: NodeId, request: FetchSnapshot | FetchEntries) -> None:
+        follower = self.engine.withheld_follower(sender)
+        if follower is not None and not follower.offered_snapshot_index:
+            return  # Its disk has filled up during the download.
+        response = self.read_transfer_chunk(request, is_congested=self._is_congested(sender))
+        if response is not None:
+            self._send(sender, self.group_id, response)
 
     # Processing.
 
@@ -450,13 +475,23 @@ class RaftMember:
 
     # The engine calls `_apply_entry`, even while the constructor is still running.
 
-    def _apply_entry(self, index: int, payload: memoryview) -> None:
-        self.applier.apply(index, payload)
+    def _apply_entry(self, index: int, payload: memoryview) -> bool:
+        """Apply an entry, or some more steps of it. Return whether steps remain."""
+        steps = self.applier.unfinished_entry or self.applier.apply(index, payload)
+        for count, _ in enumerate(steps, 1):
+            if count == STEPS_BETWEEN_CLOCK_READS:
+                self.applier.unfinished_entry = steps
+                # Reacting to a step costs more than the step, so it belongs to the same slice.
+                for listener in self.applied_listeners:
+                    listener()
+                return True
+        self.applier.unfinished_entry = None
         self.clock.advance_to(self.applier.timestamp_ms)
         # If a ready leader has entries in flight, then the entry just applied is one of those
         # entries.
         if self.submissions.entries_in_flight:
             self.submissions.entries_in_flight -= 1
+        return False
 
     def _notify_applied(self) -> None:
         """Deliver replies, and notify the listeners and readers of newly applied entries."""
@@ -473,8 +508,7 @@ class RaftMember:
             for listener in self.applied_listeners:
                 listener()
         if self.reads.has_work:
-            is_remote = self.group_id > 0 and not self.engine.is_voter
-            self.reads.release_readers(INDEX_MAX if is_remote else applied_index)
+            self.reads.release_readers(INDEX_MAX if self.is_remote else applied_index)
         if (
             self.blocked_submitters
             and self.outbox.pending_bytes <= self.config.pending_bytes_high // 2
@@ -502,10 +536,11 @@ class RaftMember:
 
         A snapshot with speculative entries is saved only after they are committed.
         """
-        return self.engine.applied_index <= max(self.log.durable_index, self.log.speculative_index)
+        last = max(self.log.durable_index, self.log.speculative_index)
+        return self.engine.applied_index <= last and self.applier.unfinished_entry is None
 
-    def take_snapshot(self) -> tuple[SnapshotPosition, bytes] | None:
-        """Return the snapshot's position and data, or None if that isn't possible now.
+    def take_snapshot(self) -> tuple[SnapshotPosition, Steps[bytes]] | None:
+        """Return the snapshot's position and the steps that encode it, or None if not possible now.
 
         Save it only if `GroupLog.wait_committed`, called right after this, returns True.
         """
@@ -515,10 +550,16 @@ class RaftMember:
         snapshot_position = SnapshotPosition(
             index, self.log.term_at(index), self.log.term_at(index - 1)
         )
-        size_bytes = self.applier.bytes_since_snapshot
-        state = self.applier.take_snapshot(self.engine.configuration_at(index)).encode()
-        self.retention.on_snapshot_taken(len(state), size_bytes)
-        return snapshot_position, state
+        steps = self._encode_snapshot(self.engine.configuration_at(index))
+        next(steps)
+        return snapshot_position, steps
+
+    def _encode_snapshot(self, configuration: Configuration) -> Steps[bytes]:
+        retention = self.retention
+        retention.applied_bytes += self.applier.bytes_since_snapshot
+        state = (yield from self.applier.take_snapshot(configuration)).encode()
+        retention.snapshot_size_bytes = len(state)
+        return state
 
     def read_transfer_chunk(
         self, request: FetchSnapshot | FetchEntries, *, is_congested: bool = False

@@ -1,8 +1,8 @@
 """Lets a node use a Raft group without having a replica.
 
 A member learns the results of its commands by applying them. A non-member gets them from the leader
-instead. Every member keeps the replies to each node's latest batches, so a new leader can answer
-for its predecessor.
+instead, and so does a member whose replica is paused. Every member keeps the replies to each node's
+latest batches, so a new leader can answer for its predecessor.
 
 A removed member learns of its removal from a `LeaderAnnouncement`, and deletes its replica. This is
 safe because only committed configurations are announced, in order with the appends, so nothing
@@ -21,7 +21,7 @@ from leveret.consensus.membership import (
     decode_configuration,
     encode_configuration,
 )
-from leveret.consensus.messages import BatchReplies, LeaderAnnouncement, Message
+from leveret.consensus.messages import BatchReplies, LeaderAnnouncement, Message, ReplicaPaused
 from leveret.consensus.raft.engine import RaftEngine
 from leveret.consensus.snapshots.transfer import SnapshotStore
 from leveret.consensus.state.applier import BatchResult, EntryApplier
@@ -87,15 +87,30 @@ class NonMembers:
         self.last_reply_by_node: dict[NodeId, tuple[int, int]] = {}
         """For each non-voter, the (boot, sequence) of the last reply sent to it."""
         self.needs_announcement = False
+        self.paused_nodes: set[NodeId] = set()
+        """The followers that were told that their replicas are paused."""
 
     def clear(self) -> None:
         """Forget all nodes, because the leadership has changed."""
         self.last_reply_by_node.clear()
+        self.paused_nodes.clear()
         self.needs_announcement = True
 
     def forget(self, node: NodeId) -> None:
         """Forget a disconnected node, so that its latest replies are resent later."""
         self.last_reply_by_node.pop(node, None)
+        self.paused_nodes.discard(node)
+
+    def update_paused_nodes(self, engine: RaftEngine) -> None:
+        """Tell the followers whose replicas were paused or have caught up."""
+        # Wait for the commit, because a node can't resend a speculative batch once it has a reply.
+        paused = {
+            node for node, index in engine.paused_followers.items() if index <= engine.commit_index
+        }
+        for node in sorted(paused ^ self.paused_nodes):
+            self._send(node, ReplicaPaused(engine.term, is_paused=node in paused))
+            self.needs_announcement = True
+        self.paused_nodes = paused
 
     def announce_leader(self, engine: RaftEngine, connected: Iterable[NodeId]) -> None:
         """Announce this leader to the non-members, and send replies to all non-voters.
@@ -107,12 +122,16 @@ class NonMembers:
         announcement = LeaderAnnouncement(
             engine.term, engine.configuration_index, encode_configuration(configuration)
         )
-        nodes = [node for node in connected if node not in configuration.voters]
+        nodes = [
+            node
+            for node in connected
+            if node not in configuration.voters or node in self.paused_nodes
+        ]
         self.last_reply_by_node = {
             node: self.last_reply_by_node.get(node, (0, 0)) for node in nodes
         }
         for node in nodes:
-            if node not in configuration.learners:
+            if configuration.incarnation(node) is None:
                 self._send(node, announcement)
         self.send_replies()
 

@@ -175,7 +175,9 @@ class SubmissionPipeline:
             # A non-voter couldn't resend its batch if the entry were lost, so only the batches of
             # voters may be applied before the commit.
             apply_before_commit = all(map(_applies_before_commit, batches)) and all(
-                batch.node in engine.configuration.voters for batch in batches
+                batch.node in engine.configuration.voters
+                and batch.node not in engine.paused_followers
+                for batch in batches
             )
             payload = encode_entry(self._clock.now_ms(), batches)
             is_accepted = engine.propose(*payload, apply_before_commit=apply_before_commit)

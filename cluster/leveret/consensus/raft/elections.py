@@ -29,6 +29,12 @@ SLOW_SYNC_EXTENSION_MAX_S = 10.0
 """The maximum time by which a slow disk sync of a vote extends the election timeout. The extension
 is the sync's duration times `SLOW_SYNC_EXTENSION_FACTOR`."""
 
+BACKOFF_WINDOW_S = 5.0
+BACKOFF_FACTORS = (1, 1, 2, 4)
+"""The factors for the timeouts after the first, second and later elections of a series. A series
+ends when there was no election for `BACKOFF_WINDOW_S`. Each election causes work, which may
+make the next leader miss its heartbeats too."""
+
 
 class ElectionTimer:
     """One member's election timer and pre-vote state. All times are monotonic.
@@ -64,6 +70,8 @@ class ElectionTimer:
         self.is_leadership_transfer = False
         self._syncing_since_s: float | None = None
         self._slow_election_until_s = NEVER_S
+        self._elections_in_series = 0
+        self._series_end_s = NEVER_S
 
     def start(self, now_s: float, *, is_only_voter: bool) -> None:
         """Start the timer. The only voter of a group campaigns immediately."""
@@ -73,7 +81,19 @@ class ElectionTimer:
     def reset(self, now_s: float) -> None:
         """Restart the timer with a new random timeout."""
         low, high = self._timeout_s
-        self._deadline_s = now_s + low + (high - low) * self._rng.random()
+        timeout_s = low + (high - low) * self._rng.random()
+        self._deadline_s = now_s + timeout_s * self.backoff_factor(now_s)
+
+    def backoff_factor(self, now_s: float) -> int:
+        """Return by how much recent elections have lengthened the timeouts."""
+        return BACKOFF_FACTORS[self._elections_in_series - 1] if now_s < self._series_end_s else 1
+
+    def on_election(self, now_s: float) -> None:
+        """Count an election, and restart the timer so that the candidate has time to win."""
+        earlier = self._elections_in_series if now_s < self._series_end_s else 0
+        self._elections_in_series = min(earlier + 1, len(BACKOFF_FACTORS))
+        self._series_end_s = now_s + BACKOFF_WINDOW_S
+        self.reset(now_s)
 
     def on_leader_contact(self, now_s: float, *, is_newer_term: bool) -> None:
         """Restart the timer and cancel any pre-vote, because the leader is alive."""
@@ -83,7 +103,11 @@ class ElectionTimer:
         if is_newer_term:
             self.is_leadership_transfer = False
         # While a transfer is under way the old leader's heartbeats must not postpone it.
-        if not self.is_leadership_transfer:
+        if self.is_leadership_transfer:
+            return
+        if now_s < self._series_end_s:
+            self.reset(now_s)
+        else:  # `reset`, inlined because this runs for each append
             low, high = self._timeout_s
             self._deadline_s = now_s + low + (high - low) * self._rng.random()
 

@@ -14,7 +14,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 
+from leveret.actors.pacing import SHARED_WORK_S, Deadline
 from leveret.consensus.config import EngineConfig
+from leveret.consensus.disk_space import DiskSpace
 from leveret.consensus.entries import (
     NO_OP,
     PAYLOAD_SLICE,
@@ -36,6 +38,7 @@ from leveret.consensus.messages import (
 )
 from leveret.consensus.raft.core import CoreJournal, SyncObj, fast_property
 from leveret.consensus.raft.elections import ElectionTimer
+from leveret.consensus.raft.followers import FollowerProgress
 from leveret.consensus.raft.quiescence import CoalescedHeartbeats, Quiescence
 from leveret.consensus.raft.safety_guard import SafetyGuard, SyncProgress
 from leveret.consensus.raft.speculative_apply import SpeculativeApply
@@ -46,8 +49,8 @@ APPLY_CHUNK_BYTES_MAX = 1024 * 1024
 """The maximum number of bytes of entries that are read at once to be applied. A single larger entry
 is read on its own."""
 
-APPLY_CHUNKS_PER_ADVANCE_MAX = 16
-"""The maximum number of chunks of log entries that one call of `advance` applies."""
+APPLY_CHUNK_ENTRIES_MAX = 64
+"""The maximum number of entries that are read at once. What the slice leaves is read again."""
 
 
 class Role(Enum):
@@ -104,7 +107,7 @@ class RaftEngine:
     """The Raft state machine of one group member: elections, replication and commits.
 
     apply: called once, in order, with the index and payload of each committed or speculative entry,
-        except for configurations.
+        except for configurations. If it returns True, it isn't done, and gets the same entry again.
     now_s: a monotonic clock.
     is_congested: whether sending entries to a node should pause.
     incarnation: identifies this node's data folder (see `membership`).
@@ -115,6 +118,7 @@ class RaftEngine:
     guard_class: the class with the safety checks. Tests pass a weakened one, to show why each check
         is needed.
     quiescence: this member's view of the coalesced heartbeats.
+    disk_space: the nodes that are short of disk space.
 
     applied_index: the last entry that was passed to `apply`.
     is_ready: this member is the leader and has applied all entries of earlier terms.
@@ -133,7 +137,7 @@ class RaftEngine:
         configuration: Configuration,
         log: GroupLog,
         sync_progress: SyncProgress,
-        apply: Callable[[int, memoryview], None],
+        apply: Callable[[int, memoryview], bool | None],
         now_s: Callable[[], float],
         rng: random.Random,
         is_congested: Callable[[NodeId], bool] = lambda _: False,
@@ -142,6 +146,7 @@ class RaftEngine:
         may_vote_from_index: int = 0,
         guard_class: type[SafetyGuard] = SafetyGuard,
         quiescence: Quiescence | None = None,
+        disk_space: DiskSpace | None = None,
     ) -> None:
         check_log_matches_snapshot(log, snapshot)
         self._node = node
@@ -150,6 +155,7 @@ class RaftEngine:
         self._config = config or EngineConfig()
         self._now_s = now_s
         self._apply_callback = apply
+        self._apply_deadline: Deadline | None = None
         self._error: Exception | None = None
         self._needs_advance = True
         """Whether something has happened since the last `advance` that it must process."""
@@ -179,6 +185,9 @@ class RaftEngine:
         self.take_outgoing = self._guard.take_outgoing
         """A function that returns and clears the messages that may be sent now, in order."""
         self._links, self._replication = self._guard.links, self._guard.replication
+        self._replication.disk_space = disk_space or DiskSpace()
+        self.paused_followers = self._replication.paused_followers
+        """See `Replication`. It is empty unless this member is the leader."""
         if not log.last_index:
             log.append(NO_OP, 1, 0)  # every log starts with this entry
         self.applied_index = snapshot.index if snapshot else 1
@@ -253,6 +262,13 @@ class RaftEngine:
         """Return each follower's match index; empty unless this member is the leader."""
         followers = self._replication.followers if self._core.is_leader else {}
         return {peer: follower.match_index for peer, follower in followers.items()}
+
+    def withheld_follower(self, node: NodeId) -> FollowerProgress | None:
+        """Return the progress of `node` if this leader sends it nothing, as its disk is full."""
+        is_paused = node in self.paused_followers and node in self._links.connected_members
+        if is_paused and self._replication.is_withholding(node):
+            return self._replication.followers[node]
+        return None
 
     # Input.
 
@@ -350,8 +366,10 @@ class RaftEngine:
         self._update_clock()
         self._quiescence.update_followers()
         self._guard.tick()
+        self._quiescence.claim()
         if self._core.is_leader:
-            if not self._replication.has_active_quorum():
+            backoff = self._election_timer.backoff_factor(self._core.now_s)
+            if not self._replication.has_active_quorum(self._config.quorum_timeout_s * backoff):
                 self._core.step_down()
             else:
                 if self.transferring_to is not None:
@@ -480,13 +498,14 @@ class RaftEngine:
         return has_more
 
     def _apply_committed(self) -> bool:
-        """Apply committed and speculative entries. Return whether more remain."""
+        """Apply committed and speculative entries for a time slice. Return whether more remain."""
         log = self._log
         last = max(self._core.commit_index, log.speculative_index)
-        for _ in range(APPLY_CHUNKS_PER_ADVANCE_MAX):
-            if self.applied_index >= last:
-                return False
+        self._apply_deadline = None
+        while self.applied_index < last:
             start, stop = self.applied_index + 1, last + 1
+            if stop > start + APPLY_CHUNK_ENTRIES_MAX:  # noqa: PLR1730 - no call for what is rare
+                stop = start + APPLY_CHUNK_ENTRIES_MAX
             entries = log.entries(start, stop, bytes_max=APPLY_CHUNK_BYTES_MAX)
             if not entries:
                 return False  # the next entry is damaged and awaits repair
@@ -496,13 +515,25 @@ class RaftEngine:
                     # process started.
                     self._configurations.add(index, parse_configuration_entry(command))
                 elif command != NO_OP:
-                    self._apply_entry(index, memoryview(command)[PAYLOAD_SLICE])
+                    while self._apply_entry(index, memoryview(command)[PAYLOAD_SLICE]):
+                        if self._is_slice_used_up():
+                            return True
                 self.applied_index = index
-        return self.applied_index < last
+                if index < last and self._is_slice_used_up():
+                    return True
+        return False
 
-    def _apply_entry(self, index: int, payload: memoryview) -> None:
+    def _is_slice_used_up(self) -> bool:
+        """Time the slice from the first call, so that a single entry needs no clock at all."""
+        if self._apply_deadline is None:
+            # All groups of a node may be catching up, so each takes only a part of a slice.
+            self._apply_deadline = Deadline(SHARED_WORK_S)
+            return False
+        return self._apply_deadline.has_passed()
+
+    def _apply_entry(self, index: int, payload: memoryview) -> bool | None:
         try:
-            self._apply_callback(index, payload)
+            return self._apply_callback(index, payload)
         except (ConsensusError, NewerFormat) as error:
             self._error = error
             raise
@@ -520,6 +551,7 @@ class RaftEngine:
         self.role_changed = self._needs_advance = True
         self.transferring_to = None
         self._speculative.sizes_by_index.clear()
+        self.paused_followers.clear()
         if self._core.is_leader:
             self._replication.become_leader()
 

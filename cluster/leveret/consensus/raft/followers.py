@@ -25,6 +25,8 @@ class FollowerProgress:
     in_flight: the sequence number and size of each unanswered append.
     match_index: the last index that the follower has acknowledged.
     needs_snapshot: the follower lacks trimmed entries, so it gets no appends.
+    offered_snapshot_index: the snapshot that the follower may fetch although it is paused.
+    promotion_index: the entry with which this leader made the follower a voter, or 0.
     commit_index, safe_index: the values that were last sent to the follower.
     awaited_commit_index: a client on the follower's node is waiting for this index to commit.
     memory_ack_requested_index: the last index for which the leader has requested a `MemoryAck`.
@@ -53,6 +55,8 @@ class FollowerProgress:
         "memory_ack_requested_index",
         "memory_acked_index",
         "needs_snapshot",
+        "offered_snapshot_index",
+        "promotion_index",
         "reset_sequence",
         "safe_index",
         "sent_index",
@@ -76,6 +80,7 @@ class FollowerProgress:
         # appended.
         self.awaited_commit_index = last_index
         self.needs_snapshot = False
+        self.offered_snapshot_index = self.promotion_index = 0
         self.confirmed_round = 0
         self.last_contact_s = now_s
         self.reset_for_new_connection()

@@ -5,6 +5,9 @@ same claim back. From then on, a node-to-node heartbeat counts for every group t
 claimed. A claim is withdrawn when the group's leader or term changes. All claims are dropped if the
 other node is silent for too long or the link breaks.
 
+Busy groups make claims too, and any byte from a node counts as its heartbeat. So a group keeps its
+leader while its own heartbeats wait behind data.
+
 This module does no I/O, and assumes that links deliver in order. An older node doesn't respond, so
 it gets a heartbeat for each group.
 
@@ -177,6 +180,13 @@ class CoalescedHeartbeats:
             link.received_claims.pop(group, None)
         link.received_claims.update(new_claims)
 
+    def on_activity(self, peer: NodeId, now_s: float) -> None:
+        """Record that `peer` has shown signs of life since the last tick."""
+        link = self._links.get(peer)
+        if link is not None:
+            # Assume the earliest time, so that a dead leader is replaced no later.
+            link.last_contact_s = max(link.last_contact_s, now_s - self._heartbeat_s)
+
     def tick(self, now_s: float) -> Iterator[tuple[NodeId, HeartbeatPayload]]:
         """Forget the groups covered by silent peers, and yield each due (peer, heartbeat)."""
         # If this node itself stalled, peers' heartbeats may be unread, so allow one extra tick.
@@ -243,19 +253,26 @@ class Quiescence:
             if contact_s > follower.last_contact_s:
                 guard.receive(peer, HeartbeatResponse(guard.core.term, follower.confirmed_round))
 
-    def can_quiesce(self) -> bool:
-        """Offer to use coalesced heartbeats, and return whether this member's peers do too."""
+    def claim(self) -> None:
+        """Offer this member's peers to count the node's heartbeats for this group."""
         guard, heartbeats = self.guard, self._heartbeats
         core = guard.core
         if core.is_leader:
+            for peer in guard.replication.followers:
+                if peer in guard.links.connected_members:
+                    heartbeats.claim_group(peer, self._group, core.term)
+        elif core.leader is not None and self.leader_contact_s() > NEVER_S:
+            heartbeats.claim_group(core.leader, self._group, core.term)
+
+    def can_quiesce(self) -> bool:
+        """Return whether this member's peers have all made their claims."""
+        guard = self.guard
+        core = guard.core
+        if core.is_leader:
             followers, members = guard.replication.followers, guard.links.connected_members
-            connected = [peer for peer in followers if peer in members]
-            for peer in connected:
-                heartbeats.claim_group(peer, self._group, core.term)
-            return all(followers[peer].has_coalesced_heartbeats for peer in connected)
+            return all(
+                followers[peer].has_coalesced_heartbeats for peer in followers if peer in members
+            )
         if core.leader is None:
             return not guard.links.has_vote
-        if self.leader_contact_s() == NEVER_S:
-            return False
-        heartbeats.claim_group(core.leader, self._group, core.term)
-        return True
+        return self.leader_contact_s() > NEVER_S

@@ -6,6 +6,9 @@ PySyncObj only decides commits, from the acknowledgements that this module passe
 A follower that is up to date gets a `Heartbeat` instead of an empty append. Each heartbeat carries
 a round number. A response proves that the follower still followed this leader after that round
 began.
+
+A follower with a full disk gets no entries while the others can do without it. It counts as
+*paused* until it has caught up again.
 """
 
 from __future__ import annotations
@@ -13,7 +16,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from operator import attrgetter, itemgetter
 
-from leveret.consensus.config import EngineConfig
+from leveret.consensus.config import LEADERSHIP_TRANSFER_LAG_MAX, EngineConfig
+from leveret.consensus.disk_space import DiskSpace
 from leveret.consensus.messages import (
     AppendEntries,
     AppendEntriesResponse,
@@ -41,6 +45,8 @@ class Replication:
     followers: the progress of every other member.
     safe_index: every member has the log on disk up to this index.
     heartbeat_round: the current heartbeat round. It keeps counting across terms.
+    paused_followers: for each paused follower, the log's last index when it was paused.
+    disk_space: the nodes that are short of disk space; the engine sets it.
     """
 
     core: SyncObj
@@ -64,6 +70,8 @@ class Replication:
         self.followers: dict[NodeId, FollowerProgress] = {}
         self.safe_index = 0
         self.heartbeat_round = 0
+        self.paused_followers: dict[NodeId, int] = {}
+        self.disk_space = DiskSpace()
 
     def become_leader(self) -> None:
         """Reset all followers' progress. Call this before appending anything in the new term."""
@@ -81,9 +89,56 @@ class Replication:
     def replicate(self, applied_index: int) -> None:
         """Send each connected follower the entries that it hasn't been sent yet."""
         self.update_safe_index(applied_index)
+        full_nodes = self.disk_space.full_nodes
         for peer, follower in self.followers.items():
-            if peer in self._links.connected_members:
+            if peer not in self._links.connected_members:
+                continue
+            if peer in full_nodes and self.is_withholding(peer):
+                self._keep_paused(peer, follower)
+            else:
                 self._replicate_to(peer, follower)
+        if self.paused_followers:
+            self._end_pauses()
+
+    def is_withholding(self, peer: NodeId) -> bool:
+        """Return whether a connected follower gets no entries, because its disk is full."""
+        disk_space, links = self.disk_space, self._links
+        followers, commit = self.followers, self.core.commit_index
+        if peer not in disk_space.full_nodes or peer not in links.configuration.voters:
+            return False
+        # A new node serves no clients until it knows that it is a voter.
+        if not followers[peer].promotion_index <= followers[peer].sent_index < self._log.last_index:
+            return False
+        others = links.connected_members - {peer}
+        if disk_space.has_majority_with_room(links.configuration, {self._node, *others}):
+            return True
+        # Publishers are blocked now, so the follower may use its reserve for acknowledgements. But
+        # what it has missed may not fit, so it catches up only if the group needs it.
+        usable = [
+            node
+            for node in others & links.configuration.voters.keys()
+            if node not in disk_space.full_nodes or followers[node].sent_index >= commit
+        ]
+        is_needed = not links.configuration.is_majority(1 + len(usable))
+        return followers[peer].sent_index < commit and not is_needed
+
+    def _keep_paused(self, peer: NodeId, follower: FollowerProgress) -> None:
+        """Send offers as heartbeats, because they don't refer to entries that may be trimmed."""
+        self.paused_followers.setdefault(peer, self._log.last_index)
+        if self.core.now_s - follower.last_sent_s >= self._config.heartbeat_s:
+            follower.last_sent_s = self.core.now_s
+            # A follower that has committed this index fetches nothing.
+            index = follower.offered_snapshot_index or 1
+            self._outgoing.append((peer, SnapshotOffer(self.core.term, index)))
+
+    def _end_pauses(self) -> None:
+        caught_up_index = self.core.commit_index - LEADERSHIP_TRANSFER_LAG_MAX
+        for peer in list(self.paused_followers):
+            if peer not in self._links.connected_members or (
+                self.followers[peer].match_index >= caught_up_index
+                and not self.is_withholding(peer)
+            ):
+                del self.paused_followers[peer]
 
     def _replicate_to(self, peer: NodeId, follower: FollowerProgress) -> None:
         log, commit, position = self._log, self.core.commit_index, follower.sent_index
@@ -169,6 +224,8 @@ class Replication:
         ):
             return
         follower = self.followers[peer]
+        if index >= follower.offered_snapshot_index > 0:
+            follower.offered_snapshot_index, follower.needs_snapshot = 0, True
         if follower.needs_snapshot and self._log.first_index <= index <= self._log.last_index:
             follower.needs_snapshot = False
             follower.resume_after(index)
@@ -216,9 +273,9 @@ class Replication:
             self.followers[peer].is_up_to_date(*indexes) for peer in connected
         )
 
-    def has_active_quorum(self) -> bool:
-        """Return whether a majority has responded within the quorum timeout."""
-        cutoff_s = self.core.now_s - self._config.quorum_timeout_s
+    def has_active_quorum(self, timeout_s: float) -> bool:
+        """Return whether a majority has responded within `timeout_s`."""
+        cutoff_s = self.core.now_s - timeout_s
         voters = self._links.configuration.voters
         responsive_count = sum(
             f.last_contact_s > cutoff_s for peer, f in self.followers.items() if peer in voters

@@ -139,6 +139,7 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
                     self.core.drop_voter(peer)
                 if after is not None:
                     self.core.add_voter(peer)
+                    followers[peer].promotion_index = self._log.last_index
                     # PySyncObj doesn't know a new voter's match index.
                     self.replication.report_match_to_core(peer)
 
@@ -268,6 +269,7 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
                     and self.links.is_connected_voter(peer)
                     and self._election_timer.count_pre_vote(peer, term)
                 ):
+                    self._election_timer.on_election(core.now_s)
                     self.campaign()
             case Heartbeat(term):
                 # Ignore heartbeats from an unknown leader, so that it sends a full append instead.
@@ -295,7 +297,7 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
     def _raise_term(self, peer: NodeId, term: int) -> None:
         """Move PySyncObj to a newer term, by passing it a vote request that it can't grant."""
         if self.core.is_leader:  # A leader's election timer may have expired long ago.
-            self._election_timer.reset(self.core.now_s)
+            self._election_timer.on_election(self.core.now_s)
         self._request_vote(peer, term, -1, -1)
 
     def _request_vote(self, peer: NodeId, term: int, last_index: int, last_term: int) -> None:
@@ -313,7 +315,9 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
             self._outgoing.append((leader, StaleTerm(core.term)))
             return False
         is_newer_term = term > core.term
-        if not is_newer_term and core.leader is not None and core.leader != leader:
+        if is_newer_term:  # This node has missed the election.
+            self._election_timer.on_election(core.now_s)
+        elif core.leader is not None and core.leader != leader:
             raise SafetyViolation(
                 f"nodes {core.leader} and {leader} are both leaders in term {core.term}, "
                 "although a term can have only one leader; please report this"
@@ -421,8 +425,8 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
         if not self.links.may_vote() or (not message.is_transfer and self._has_live_leader()):
             return
         if message.term > self.core.term:
-            # The candidate has won a pre-vote, so give it time to win the election.
-            self._election_timer.reset(self.core.now_s)
+            timer = self._election_timer
+            (timer.reset if message.is_transfer else timer.on_election)(self.core.now_s)
         self._request_vote(peer, *message[:3])
 
     def _has_live_leader(self) -> bool:

@@ -21,8 +21,8 @@ SLOW_TOTAL_S: Final = 1.0
 SLOW_SYNC_S: Final = 0.3
 """A sync that takes at least this long is slow. The disk counts as slow once its recent slow syncs
 add up to `SLOW_TOTAL_S`."""
-NEGLIGIBLE_SYNC_S: Final = 0.2
-"""A disk sync that takes less than this time is recorded as taking no time."""
+LATE_TICK_FACTOR: Final = 1.5
+"""If a tick takes this many times its interval, the event loop is to blame for the wait."""
 SAMPLE_COUNT: Final = 6
 SAMPLE_INTERVAL_S: Final = 0.5
 """The minimum time between two samples of fast syncs. So a slow disk counts as recovered only after
@@ -33,11 +33,13 @@ class DiskHealth:
     """Monitors the speed of this node's disk. Call `tick` every `tick_s` seconds.
 
     is_slow: the disk is slow, or hasn't yet shown that it has recovered.
+    is_lagging: the disk is far slower than another node's. All recent syncs spanned a whole tick,
+        and some still do.
     longest_sync_s: the duration of the longest recent sync, including the current one.
     """
 
     def __init__(self, journal: Journal, peers: Peers, *, tick_s: float) -> None:
-        self.is_slow = False
+        self.is_slow = self.is_lagging = False
         self.longest_sync_s = 0.0
         self._journal = journal
         self._peers = peers
@@ -56,8 +58,9 @@ class DiskHealth:
         peers.on_down(self._on_link_down)
 
     def is_slow_on(self, node: NodeId) -> bool:
-        """Return whether another node reports a slow disk."""
-        return node in self._peer_reports and self._peer_reports[node][0]
+        """Return whether another node's disk is slow, or less than half as fast as this one."""
+        is_slow, sync_s = self._peer_reports.get(node, (False, 0.0))
+        return is_slow or sync_s > 2 * self.longest_sync_s
 
     def is_faster_on(self, node: NodeId) -> bool:
         """Return whether another node's disk is at least twice as fast as this one."""
@@ -72,7 +75,7 @@ class DiskHealth:
         self._sync_wait_s += blocked_s
         if not has_synced and self._last_appended_count > self._last_durable_count:
             self._sync_wait_s += self._tick_s
-            if now_s - self._last_tick_at_s - blocked_s > 2 * self._tick_s:
+            if now_s - self._last_tick_at_s - blocked_s > LATE_TICK_FACTOR * self._tick_s:
                 self._loop_delay_s += self._tick_s
         self._last_durable_count, self._last_appended_count, self._last_tick_at_s = (
             journal.durable_count,
@@ -86,11 +89,12 @@ class DiskHealth:
             self._update_status()
         if self._samples and is_idle and now_s - self._last_sample_at_s >= SAMPLE_INTERVAL_S:
             journal.write_probe()
+            self._last_appended_count = journal.appended_count
 
     def _record_sample(self, now_s: float) -> None:
         waited_s = round(self._sync_wait_s - self._loop_delay_s, 1)
         self._sync_wait_s = self._loop_delay_s = 0.0
-        if waited_s >= NEGLIGIBLE_SYNC_S:
+        if waited_s > 0:
             self._samples.append(waited_s)
             self._last_sample_at_s = now_s
         elif self._samples and now_s - self._last_sample_at_s >= SAMPLE_INTERVAL_S:
@@ -102,7 +106,7 @@ class DiskHealth:
         # A hanging disk must be detected even if the event loop is always late.
         if waited_s < SLOW_TOTAL_S:
             waited_s = round(self._sync_wait_s - self._loop_delay_s, 1)
-        recent = [waited_s if waited_s >= NEGLIGIBLE_SYNC_S else 0.0, *self._samples]
+        recent = [waited_s, *self._samples]
         sync_s, slow_total_s = max(recent), sum(one for one in recent if one >= SLOW_SYNC_S)
         is_slow = slow_total_s >= (SLOW_SYNC_S if self.is_slow else SLOW_TOTAL_S)
         if not any(self._samples):
@@ -120,6 +124,25 @@ class DiskHealth:
             self.is_slow, self.longest_sync_s = is_slow, sync_s
             for node in sorted(self._peers.up_nodes):
                 self._send_report(node)
+        self._update_lagging()
+
+    def _update_lagging(self) -> None:
+        samples, reports = self._samples, self._peer_reports
+        if self.is_lagging:
+            sync_s = max(samples, default=0.0)
+        else:
+            sync_s = min(samples) if len(samples) == SAMPLE_COUNT else 0.0
+        is_lagging = any(
+            2 * reports.get(node, (False, 0.0))[1] < sync_s for node in self._peers.up_nodes
+        )
+        if is_lagging and not (self.is_lagging or self.is_slow):
+            log.warning(
+                "the disk of this node is far slower than that of another node. Until it recovers, "
+                "the node lets nodes with faster disks lead its queues. Check the disk, and what "
+                "else uses it",
+                extra={"sync_s": sync_s},
+            )
+        self.is_lagging = is_lagging
 
     def _send_report(self, node: NodeId) -> None:
         self._peers.send(node, CHANNEL, (self.is_slow, self.longest_sync_s))

@@ -1,8 +1,8 @@
 """Balances the leadership of Raft groups across nodes, and hands it over at shutdown.
 
 Each group has a preferred leader, chosen by its placement or its number. That node requests the
-leadership, unless this would unbalance the load (see `leader_load`). A node with a slow disk gives
-its groups to faster nodes, and requests none until it has recovered.
+leadership, unless this would unbalance the load (see `leader_load`). A node whose disk is slow or
+short of space gives its groups to other nodes, and requests none until it has recovered.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Sequence
 import trio
 
 from leveret.consensus.config import LEADERSHIP_TRANSFER_LAG_MAX, ReplicasConfig
+from leveret.consensus.disk_space import DiskSpace
 from leveret.consensus.group.group import Group
 from leveret.consensus.replicas.disk_health import SLOW_TOTAL_S, DiskHealth
 from leveret.consensus.replicas.leader_load import LoadTracker, is_high_load
@@ -42,7 +43,6 @@ class LeaderBalancer:
 
     placement: returns the nodes that should hold a group's replicas, preferred leader first.
     draining_nodes: returns the nodes that are being drained for removal.
-    full_nodes: returns the nodes that must not lead any more groups.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class LeaderBalancer:
         *,
         placement: Callable[[int], Sequence[int] | None],
         draining_nodes: Callable[[], Collection[NodeId]],
-        full_nodes: Callable[[], Collection[int]],
+        disk_space: DiskSpace,
         config: ReplicasConfig,
     ) -> None:
         self._node = node
@@ -67,7 +67,7 @@ class LeaderBalancer:
         self._next_candidate: dict[int, int] = {}
         self._placement = placement
         self._draining_nodes = draining_nodes
-        self._full_nodes = full_nodes
+        self._low_nodes = disk_space.low_nodes
         self._config = config
         self._preferred_leader_overrides: dict[int, NodeId] = {}
         self._leadership_requested_at_s: dict[int, float] = {}
@@ -109,8 +109,9 @@ class LeaderBalancer:
                 connected = self._caught_up_voters(group, lag_max=None)
                 if not connected:
                     return
+                roomy = [node for node in connected if node not in self._low_nodes] or connected
                 self._start_transfer(
-                    group, [n for n in connected if not self._disk.is_slow_on(n)] or connected
+                    group, [node for node in roomy if not self._disk.is_slow_on(node)] or roomy
                 )
             await trio.sleep(TRANSFER_POLL_INTERVAL_S)
 
@@ -139,9 +140,13 @@ class LeaderBalancer:
     # Normal operation.
 
     def tick(self, now_s: float) -> None:
-        """Check the disk's speed, and give up this node's leaderships while the disk is slow."""
+        """Give up this node's leaderships while its disk is slow or short of space."""
         self._disk.tick(now_s)
-        if not self._disk.is_slow:
+        if self._node in self._low_nodes:
+            for group in self._groups:
+                if group.is_leader:
+                    self._yield_to_node_with_room(group)
+        if not (self._disk.is_slow or self._disk.is_lagging):
             self._slow_since_s = None
             return
         if self._slow_since_s is None:
@@ -157,6 +162,16 @@ class LeaderBalancer:
                 if group.leader == self._node:
                     self._yield_to_faster_node(group)
 
+    def _yield_to_node_with_room(self, group: Group) -> None:
+        """Give up a group's leadership if the nodes with room form a majority."""
+        members = group.configuration
+        roomy = sorted(self._peers.up_nodes & members.voters.keys() - self._low_nodes)
+        if not members.is_majority(len(roomy)):
+            return
+        # A transfer stops the group until its target has caught up.
+        if caught_up := [node for node in self._caught_up_voters(group) if node in roomy]:
+            self._start_transfer(group, caught_up)
+
     def _yield_to_faster_node(self, group: Group) -> None:
         """Give up a group's leadership if the nodes with faster disks form a majority."""
         members = group.configuration
@@ -166,7 +181,8 @@ class LeaderBalancer:
         if not members.is_majority(len(faster)):
             return
         if group.is_leader:
-            self._start_transfer(group, faster)
+            if roomy := [node for node in faster if node not in self._low_nodes]:
+                self._start_transfer(group, roomy)
         elif self._disk.longest_sync_s >= SLOW_TOTAL_S:
             # A transfer isn't possible until the first entry of this term is on disk.
             group.step_down()
@@ -184,7 +200,11 @@ class LeaderBalancer:
             if self._node in self._draining_nodes():
                 continue
             self._shed_load(now_s)
-            if self._disk.longest_sync_s or now_s < self._slow_until_s + self._slow_disk_backoff_s:
+            if (
+                self._disk.is_slow
+                or self._node in self._low_nodes
+                or now_s < self._slow_until_s + self._slow_disk_backoff_s
+            ):
                 continue
             for group in self._groups:
                 if (
@@ -197,7 +217,10 @@ class LeaderBalancer:
     def _should_request_leadership(self, group: Group, now_s: float) -> bool:
         """Return whether this node is the preferred leader and may request the group now."""
         group_id, voters = group.group_id, sorted(group.configuration.voters)
-        if len(voters) < 2 or group.leader == self._node:
+        leader = group.leader
+        if len(voters) < 2 or leader is None or leader == self._node:
+            return False
+        if self._disk.is_faster_on(leader):
             return False
         # Wait for the preferred leader even if it has no replica yet, because clients notice each
         # change of leader.
@@ -225,7 +248,7 @@ class LeaderBalancer:
             return
         excluded = {
             *self._draining_nodes(),
-            *self._full_nodes(),
+            *self._low_nodes,
             *filter(self._disk.is_slow_on, self._peers.up_nodes),
         }
         eligible = {

@@ -16,6 +16,7 @@ import trio
 
 from leveret.actors import ActorObserver, ActorStopped, current_turn, supervise
 from leveret.consensus.config import ReplicasConfig
+from leveret.consensus.disk_space import PAUSED_REPLICAS_FIRST_FORMAT, DiskSpace
 from leveret.consensus.errors import BadMessage
 from leveret.consensus.formats import FormatVersions
 from leveret.consensus.group.group import TICK, Group, GroupMessage, LinkChanged, PeerMessage
@@ -42,6 +43,7 @@ from leveret.consensus.raft.quiescence import CoalescedHeartbeats
 from leveret.consensus.repair.repairer import Repairer
 from leveret.consensus.replicas.disk_health import DiskHealth
 from leveret.consensus.replicas.leadership import LeaderBalancer
+from leveret.consensus.replicas.paused_replicas import PausedReplicaRefresher
 from leveret.consensus.replicas.snapshotter import GroupSnapshotStore, Snapshotter
 from leveret.consensus.replicas.throttle import NewReplicaThrottle
 from leveret.consensus.state.applier import PoisonCommand, StateMachine
@@ -76,6 +78,9 @@ COALESCED_HEARTBEAT_CHANNEL = "node beats"
 
 PLACEMENT_CHECK_TICKS = 10
 """The number of ticks between two checks of whether a quiesced group's placement has changed."""
+
+READ_ITERATIONS = 3
+"""The number of event loop iterations in which a link reads what is waiting in its socket."""
 
 
 class Replicas:
@@ -117,8 +122,8 @@ class Replicas:
         self._peers = peers
         self._config = config or ReplicasConfig()
         self._draining_until_s: dict[NodeId, float] = {}
-        self.full_nodes: Collection[int] = ()
-        """Nodes that must not lead any more groups."""
+        self.disk_space = DiskSpace()
+        self._formats = formats or FormatVersions()
         self._throttle = NewReplicaThrottle(
             peers,
             lambda group: self.groups[group].configuration,
@@ -150,6 +155,8 @@ class Replicas:
                 rng=Random(rng.random()),  # noqa: S311
                 config=self._config.group,
                 formats=formats,
+                # The catalog is small, and a node can't serve clients without it.
+                disk_space=self.disk_space if group_id else None,
                 quarantine=quarantine,
             )
             for group_id, machine in enumerate(machines)
@@ -163,10 +170,13 @@ class Replicas:
             self.disk_health,
             placement=placement,
             draining_nodes=lambda: self.draining_nodes,
-            full_nodes=lambda: self.full_nodes,
+            disk_space=self.disk_space,
             config=self._config,
         )
         self._snapshotter = Snapshotter(self.groups, stores)
+        self._refresher = PausedReplicaRefresher(
+            self.groups, self._snapshotter.save, reserve_bytes=journal.reserve_bytes
+        )
         self.repairer = Repairer(node, self.groups, journal, peers, self._snapshotter.save)
         self._is_running = False
         # The heartbeats to send to each node at the next tick.
@@ -229,6 +239,17 @@ class Replicas:
             if self._node in voters and known[self._node] != self._incarnation:
                 return False
         return True
+
+    def has_room(self) -> bool:
+        """Return whether every group can store messages without the nodes that are low on disk."""
+        low_nodes, reachable = self.disk_space.low_nodes, {self._node, *self._peers.up_nodes}
+        if self._formats.agreed() < PAUSED_REPLICAS_FIRST_FORMAT:
+            return not low_nodes
+        return all(
+            low_nodes.isdisjoint(group.configuration.voters)
+            or self.disk_space.has_majority_with_room(group.configuration, reachable)
+            for group in self.groups
+        )
 
     def drain_node(self, node: NodeId, duration_s: float) -> None:
         """Demote `node` to a learner in all groups for `duration_s`, before its removal.
@@ -297,6 +318,7 @@ class Replicas:
             nursery.start_soon(self._run_ticks)
             nursery.start_soon(self._snapshotter.run, self._config.snapshot_check_s)
             nursery.start_soon(self._balancer.run)
+            nursery.start_soon(self._refresher.run)
             nursery.start_soon(self.repairer.run)
             task_status.started()
 
@@ -438,6 +460,9 @@ class Replicas:
 
     async def _run_ticks(self) -> None:
         for tick in count():
+            now_s = trio.current_time()
+            for node in self._peers.take_active_nodes(now_s):
+                self._heartbeats.on_activity(node, now_s)
             members, draining = self._cluster_members(), self.draining_nodes
             if (members, draining) != self._last_cluster_state:
                 self._last_cluster_state = members, draining
@@ -452,14 +477,18 @@ class Replicas:
             for group_id in active_groups:
                 self._tick_group(self.groups[group_id], members)
             self._is_batching_heartbeats = False
-            self._throttle.tick(trio.current_time())
+            self._throttle.tick(now_s)
             heartbeats, self._heartbeat_batches = self._heartbeat_batches, {}
             for node, batch in heartbeats.items():
                 self._peers.send(node, HEARTBEAT_BATCH_CHANNEL, tuple(batch))
-            for node, heartbeat in self._heartbeats.tick(trio.current_time()):
+            for node, heartbeat in self._heartbeats.tick(now_s):
                 self._peers.send(node, COALESCED_HEARTBEAT_CHANNEL, heartbeat)
-            self._balancer.tick(trio.current_time())
+            self._balancer.tick(now_s)
             await trio.sleep(self._config.tick_s)
+            if trio.current_time() - now_s > 2 * self._config.tick_s:
+                # This node was held up, so it must read its links before it blames its peers.
+                for _ in range(READ_ITERATIONS):
+                    await trio.lowlevel.checkpoint()
 
     def _reannounce_leaders(self) -> None:
         """Announce this node's leadership to the non-members again.

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import trio
 
+from leveret.actors.pacing import run_paced
 from leveret.consensus.group.group import Group
 from leveret.consensus.raft.engine import SnapshotPosition
 from leveret.consensus.snapshots.transfer import is_leftover_snapshot
@@ -117,7 +118,8 @@ class Snapshotter:
         snapshot = member.take_snapshot()
         if snapshot is None or not await member.log.wait_committed():
             return False
-        is_saved = await self._stores[group_id].save(*snapshot)
+        position, steps = snapshot
+        is_saved = await self._stores[group_id].save(position, await run_paced(steps))
         if is_saved:
-            member.on_snapshot_saved(snapshot[0])
+            member.on_snapshot_saved(position)
         return is_saved

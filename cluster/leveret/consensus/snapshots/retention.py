@@ -53,11 +53,6 @@ class LogRetention:
             )
         )
 
-    def on_snapshot_taken(self, state_bytes: int, size_bytes: int) -> None:
-        """Record a snapshot's size, and the bytes applied since the previous snapshot."""
-        self.snapshot_size_bytes = state_bytes
-        self.applied_bytes += size_bytes
-
     def on_snapshot_saved(self, index: int) -> bool:
         """Record that the snapshot at `index` is on disk. Return whether it is the newest."""
         if index <= self.snapshot_index:

@@ -11,8 +11,9 @@ import logging
 from array import array
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 
+from leveret.actors.pacing import Steps
 from leveret.consensus.entries import (
     CONFIGURATION_PREFIX,
     NO_OP,
@@ -86,6 +87,9 @@ class EntryApplier:
         """Whether the state was rebuilt from the log and the listeners haven't been told yet."""
         self._group = group
         self._machine = machine
+        self._long_commands = machine if isinstance(machine, HasLongCommands) else None
+        self.unfinished_entry: Steps[None] | None = None
+        """The remaining steps of an entry that is partly applied. The caller of `apply` sets it."""
         self._node = node
         self._boot = boot
         self._log = log
@@ -108,8 +112,8 @@ class EntryApplier:
         completed, self.completed_batches = self.completed_batches, []
         return completed
 
-    def apply(self, index: int, payload: memoryview) -> None:
-        """Apply an entry.
+    def apply(self, index: int, payload: memoryview) -> Steps[None]:
+        """Apply an entry. It yields only if the state machine `HasLongCommands`.
 
         Raises:
             NewerFormat: the entry needs a newer release.
@@ -119,6 +123,7 @@ class EntryApplier:
         self.timestamp_ms = timestamp_ms = max(timestamp_ms, self.timestamp_ms)
         self.entries_since_snapshot += 1
         self.bytes_since_snapshot += len(payload)
+        completed: list[tuple[int, list[object]]] = []
         for batch, batch_offset in batches:
             if batch.node == self._node and batch.boot > self._boot:
                 raise SafetyViolation(
@@ -132,7 +137,10 @@ class EntryApplier:
             for command, offset in split_commands(batch):
                 arguments = index, timestamp_ms, command, batch_offset + offset
                 try:
-                    replies.append(self._machine.apply(*arguments) if command else None)
+                    if command and self._long_commands is not None:
+                        replies.append((yield from self._long_commands.apply_in_steps(*arguments)))
+                    else:
+                        replies.append(self._machine.apply(*arguments) if command else None)
                 except (MemoryError, RecursionError):
                     raise  # These errors aren't caused by the command, so a restart may succeed.
                 except Exception as error:  # noqa: BLE001 - it is logged
@@ -141,7 +149,9 @@ class EntryApplier:
             if batch.node != self._node:
                 self.recent_replies[batch.node].append((batch.boot, batch.sequence, replies))
             elif batch.boot == self._boot:
-                self.completed_batches.append((batch.sequence, replies))
+                completed.append((batch.sequence, replies))
+        # A submitter relies on the applied index once it has its reply, so none leaves earlier.
+        self.completed_batches += completed
 
     def _skip_poison_command(self, to_apply: _CommandToApply, error: Exception) -> None:
         log.error(
@@ -195,21 +205,27 @@ class EntryApplier:
                         if command:
                             yield _CommandToApply(index, newest_ms, command, batch_offset + offset)
 
-    def take_snapshot(self, configuration: Configuration) -> SnapshotManifest:
-        """Return the current state as a snapshot, and reset the entry and byte counters."""
+    def take_snapshot(self, configuration: Configuration) -> Steps[SnapshotManifest]:
+        """Return the state at the first step as a snapshot, and reset the entry and byte counters.
+
+        More entries may be applied between the steps.
+        """
         self.entries_since_snapshot = self.bytes_since_snapshot = 0
-        return SnapshotManifest(
+        timestamp_ms, (sessions, _) = (
             self.timestamp_ms,
-            configuration,
-            self.sessions,
-            array("Q", self._machine.live_entries()),
-            self._machine.snapshot(),
+            SessionTable.decode(self.sessions.encode(), 0),
         )
+        if isinstance(self._machine, HasLargeState):
+            live, state = yield from self._machine.snapshot_in_steps()
+        else:
+            live, state = array("Q", self._machine.live_entries()), self._machine.snapshot()
+            yield
+        return SnapshotManifest(timestamp_ms, configuration, sessions, live, state)
 
     def reset(self) -> None:
         """Reset to the empty state of a new member."""
         self.timestamp_ms = self.entries_since_snapshot = self.bytes_since_snapshot = 0
-        self.sessions = SessionTable()
+        self.sessions, self.unfinished_entry = SessionTable(), None
         self.recent_replies.clear()
         self.completed_batches.clear()
         self._machine.restore(self._empty_state)
@@ -217,7 +233,7 @@ class EntryApplier:
     def restore(self, manifest: SnapshotManifest) -> None:
         """Replace the state with that of a snapshot."""
         self.timestamp_ms = manifest.timestamp_ms
-        self.sessions = manifest.sessions
+        self.sessions, self.unfinished_entry = manifest.sessions, None
         self._machine.restore(manifest.machine_state)
 
 
@@ -255,4 +271,24 @@ class StateMachine(Protocol):
 
     def live_entries(self) -> Iterable[int]:
         """Return, in ascending order, the indexes of the log entries that the state refers to."""
+        ...
+
+
+@runtime_checkable
+class HasLongCommands(Protocol):
+    """A state machine in which one command can change very many things."""
+
+    def apply_in_steps(
+        self, index: int, timestamp_ms: int, command: bytes | memoryview, offset: int
+    ) -> Steps[object]:
+        """Do the same as `apply`. Between the steps, the state must be consistent for readers."""
+        ...
+
+
+@runtime_checkable
+class HasLargeState(Protocol):
+    """A state machine whose snapshot takes too long for one turn of the event loop."""
+
+    def snapshot_in_steps(self) -> Steps[tuple[array[int], bytes]]:
+        """Return `live_entries` and `snapshot` as of the first step, after at least one step."""
         ...

@@ -32,6 +32,9 @@ from leveret.transport import NodeId
 BATCH_BYTES_MAX = 1024 * 1024
 """The maximum size of a batch. A single larger command gets a batch of its own."""
 
+BATCH_COMMANDS_MAX = 1024
+"""The maximum number of commands in a batch or an entry. A shard applies an entry in one piece."""
+
 ASSUMED_THROUGHPUT_BYTES_PER_S = 4 * 1024 * 1024
 """The throughput that a busy cluster is assumed to reach. It is used to extend the resend timeout
 for large batches. If a batch were resent too early, the copy would queue up behind the original,
@@ -188,10 +191,11 @@ class ProposalQueue:
     def pop_batches(self) -> list[Batch]:
         """Remove and return the batches for one entry: at least one, up to `BATCH_BYTES_MAX`."""
         taken: list[Batch] = []
-        size = 0
+        size = count = 0
         while self._batches and len(taken) < BATCHES_PER_ENTRY_MAX:
             next_size = len(self._batches[0].body) + BATCH_HEADER_SIZE
-            if taken and size + next_size > BATCH_BYTES_MAX:
+            count += self._batches[0].command_count
+            if taken and (size + next_size > BATCH_BYTES_MAX or count > BATCH_COMMANDS_MAX):
                 break
             taken.append(self._batches.popleft())
             size += next_size
@@ -346,8 +350,9 @@ class CommandOutbox:
     def _make_batch(self) -> None:
         commands: list[Command] = []
         callbacks: list[ReplyCallback] = []
-        size, apply_before_commit = 0, True
-        while self._unbatched_commands:
+        size, count, apply_before_commit = 0, 0, True
+        while self._unbatched_commands and count < BATCH_COMMANDS_MAX:
+            count += 1
             command, callback, is_speculative = self._unbatched_commands[0]
             next_size = len(command) + COMMAND_HEADER_SIZE
             if commands and size + next_size > BATCH_BYTES_MAX:

@@ -1,6 +1,8 @@
 # Change this number, or use `kubectl scale`, to grow or shrink the cluster.
 replicas: 3
 image: leveret:1.0.0
+# For a private registry, such as [{ name: registry-login }].
+imagePullSecrets: []
 
 # The name of a Secret with the keys `token` (the nodes' shared secret) and `password`.
 secret: leveret
@@ -14,6 +16,10 @@ ports:
   amqp: 5672
   management: 15672
 
+# More volumes, such as certificates or a definitions file, in Kubernetes's own format.
+extraVolumes: []
+extraVolumeMounts: []
+
 storage:
   size: 20Gi
   className: ""
@@ -22,5 +28,6 @@ resources:
   limits: { memory: 2Gi }
 # Put each node on a machine of its own.
 spreadOverMachines: true
+tolerations: []
 # How long a departing node may take to move its replicas to the others. A restart takes 10 s.
 terminationGracePeriodSeconds: 900

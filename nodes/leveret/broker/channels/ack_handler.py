@@ -10,14 +10,8 @@ from typing import Final
 from leveret.amqp import errors
 from leveret.broker.clients.counters import ChannelCounts
 from leveret.broker.publishing.batch import ChannelIdentity
-from leveret.broker.queues.messages import (
-    Detach,
-    LocalConsumer,
-    Reject,
-    Requeue,
-    Settle,
-    StreamCredit,
-)
+from leveret.broker.queues.messages import Detach, LocalConsumer, Settle
+from leveret.broker.queues.protocol import Reject, Requeue, StreamCredit
 from leveret.broker.stream_arguments import not_supported_error
 from leveret.broker.tracing.archive import EventKind
 
@@ -208,10 +202,12 @@ class AckHandler:
                 kind: EventKind = "requeued" if outcome == "requeue" else "rejected"
                 self._recorder.on_settled(uid, self.client_identity, kind, sequences)
             if outcome == "requeue":
-                send_to_queue(self._connection, uid, Requeue(consumer, sequences, delivered=True))
+                send_to_queue(
+                    self._connection, uid, Requeue(consumer.number, sequences, delivered=True)
+                )
             else:
                 self._counters.settled += len(sequences)
-                send_to_queue(self._connection, uid, Reject(consumer, sequences))
+                send_to_queue(self._connection, uid, Reject(consumer.number, sequences))
 
     # Messages to the queues
 
@@ -230,13 +226,15 @@ class AckHandler:
             self._counters.settled += len(sequences)
             if uid not in self._recorder.untraced_queues:
                 self._recorder.on_settled(uid, self.client_identity, "acknowledged", sequences)
+            if self._connection.flow.earns_reserve:
+                self._connection.flow.earn_reserve(len(sequences))
             is_urgent = self._is_ack_urgent(uid, len(sequences))
             send_to_queue(self._connection, uid, Settle(sequences, is_urgent=is_urgent))
         if self._pending_stream_acks:
             read, self._pending_stream_acks = self._pending_stream_acks, {}
             for consumer, (uid, sequences) in read.items():
                 self._counters.settled += len(sequences)
-                send_to_queue(self._connection, uid, StreamCredit(consumer, sequences))
+                send_to_queue(self._connection, uid, StreamCredit(consumer.number, sequences))
         if self.cancelled_consumers:
             self._detach_cancelled()
 

@@ -21,7 +21,14 @@ from leveret.amqp.events import split_route
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 from leveret.broker.publishing.publisher_sequence import PublisherSequence
-from leveret.broker.queues.messages import ConsumerTimedOut, LocalConsumer, QueueFailed
+from leveret.broker.queues.messages import (
+    ConsumerCancelled,
+    ConsumerFailed,
+    ConsumerTimedOut,
+    LeaderChanged,
+    LocalConsumer,
+    QueueFailed,
+)
 from leveret.catalog.catalog import ChangeRefused
 
 from .interfaces import Connection
@@ -34,6 +41,8 @@ log = logging.getLogger(__name__)
 
 ReplyWriter: TypeAlias = Callable[[], None]
 """Writes the reply to a request. It is called inside the connection's actor."""
+QueueNotice: TypeAlias = LeaderChanged | ConsumerCancelled | ConsumerFailed
+"""The actor messages that a channel's owner passes to `Channel.on_queue_notice`."""
 
 
 class OperationDone(NamedTuple):
@@ -55,12 +64,12 @@ class Channel(ChannelState):
         publisher_sequence: PublisherSequence | None = None,
     ) -> None:
         super().__init__(number, epoch, connection, publisher_sequence=publisher_sequence)
-        self._backlog: deque[tuple[Callable[[], None], int]] = deque()
+        self._backlog: deque[tuple[Callable[[], None], int]] | None = None
         """The requests that wait for the running operation to finish, each with its size in
         bytes."""
         self._is_operation_running = False
-        self._operation_scope = trio.CancelScope()
-        self._operations_done = trio.Event()
+        self._operation_scope: trio.CancelScope | None = None
+        self._operations_done: trio.Event | None = None
         self._deferred_cancels: list[str] = []
         """The tags of cancelled consumers that are reported after the running operation's reply."""
 
@@ -82,6 +91,7 @@ class Channel(ChannelState):
         if not self._is_operation_running:
             # A back end must be asked, or the exchange is so new that this node doesn't know it
             # yet. Wait for that, and then try this message again before any other request.
+            assert self._backlog is not None
             self._backlog.rotate()
             self._start_operation(
                 ensure_exchange_exists(self, split_route(route)[0])
@@ -132,6 +142,8 @@ class Channel(ChannelState):
         count: otherwise, the number of the client's requests that it stands for.
         """
         size_bytes = MESSAGE_OVERHEAD_BYTES * (len(records) or count) + sum(map(len, records))
+        if self._backlog is None:
+            self._backlog = deque()
         self._backlog.append((request, size_bytes))
         self.connection.flow.charge_backlog(size_bytes, is_published=bool(records))
 
@@ -170,7 +182,7 @@ class Channel(ChannelState):
 
     def on_operation_done(self, outcome: ReplyWriter | errors.AmqpError | None) -> None:
         """Report the outcome of the operation, and continue with the backlog."""
-        self._is_operation_running = False
+        self._is_operation_running, self._operation_scope = False, None
         if outcome is not None:
             self.publish_handler.flush_responses()
             if isinstance(outcome, errors.AmqpError):
@@ -189,13 +201,19 @@ class Channel(ChannelState):
                 self.fail(error)
                 return
         if not self._is_operation_running:
+            self._backlog = None  # Even an empty deque is large.
+            self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
+        if self._operations_done is not None:
             self._operations_done.set()
+            self._operations_done = None
 
     async def wait_idle(self) -> None:
         """Wait until all operations and publishes on this channel have finished."""
         while not self.is_closed:
             if self._is_operation_running:
-                if self._operations_done.is_set():
+                if self._operations_done is None:
                     self._operations_done = trio.Event()
                 await self._operations_done.wait()
             elif self.publish_handler.in_flight:
@@ -205,7 +223,21 @@ class Channel(ChannelState):
 
     # Notifications from queues about consumers
 
-    def on_consumer_cancelled(self, uid: int, consumer: LocalConsumer) -> None:
+    def on_queue_notice(self, notice: QueueNotice) -> None:
+        """Handle what a queue reports about one of this channel's consumers."""
+        uid, consumer = notice.uid, notice.consumer
+        match notice:
+            case LeaderChanged():
+                self.delivery_handler.on_leader_changed(uid, consumer)
+            case ConsumerTimedOut():
+                self.delivery_handler.on_timed_out(notice)
+                self._on_consumer_cancelled(uid, consumer)
+            case ConsumerCancelled():
+                self._on_consumer_cancelled(uid, consumer)
+            case ConsumerFailed() if self.delivery_handler.has_consumer(uid, consumer):
+                self.connection.on_channel_error(self.number, errors.not_found(str(notice.failure)))
+
+    def _on_consumer_cancelled(self, uid: int, consumer: LocalConsumer) -> None:
         """Remove a consumer that its queue has cancelled, and notify the client."""
         if not self.delivery_handler.on_cancelled(uid, consumer):
             return
@@ -216,25 +248,21 @@ class Channel(ChannelState):
             # Like RabbitMQ, send delete-ok before the cancel. Otherwise py-amqp's consumers fail.
             self._deferred_cancels.append(tag)
 
-    def on_consumer_timed_out(self, message: ConsumerTimedOut) -> None:
-        """Cancel a consumer that missed its ack timeout, and revoke the overdue messages."""
-        self.delivery_handler.on_timed_out(message)
-        self.on_consumer_cancelled(message.uid, message.consumer)
-
     def close(self, *, has_crashed: bool) -> None:
         """Requeue all unacknowledged messages and discard the channel's state.
 
         has_crashed: whether the connection crashed. If so, the client may hold unrecorded messages.
         """
         self.is_closed = True
-        self._operation_scope.cancel()
+        if self._operation_scope is not None:
+            self._operation_scope.cancel()
         self.flush()
         self.delivery_handler.close(has_crashed=has_crashed)
         self._discard_transaction()
-        self.connection.flow.release(sum(size_bytes for _, size_bytes in self._backlog))
-        self._backlog.clear()
+        self.connection.flow.release(sum(size_bytes for _, size_bytes in self._backlog or ()))
+        self._backlog = None
         self.publish_handler.close()
-        self._operations_done.set()
+        self._wake_waiters()
 
 
 async def _error_operation(error: errors.AmqpError) -> None:

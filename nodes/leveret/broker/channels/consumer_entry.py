@@ -52,4 +52,4 @@ class ConsumerEntry:
         self.is_ready = False
         """Whether consume-ok has been written."""
         self.buffered: list[Deliver] = []
-        """Deliveries that arrived before consume-ok was written."""
+        """Deliveries that arrived before consume-ok was written, or that wait for their labels."""

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 from weakref import WeakMethod
 
+from leveret.actors import tell
 from leveret.amqp.delivery import Record, content_header_with_int64
-from leveret.broker.queues.messages import (
-    AdjustPrefetch,
-    Attach,
-    LocalConsumer,
-    Requeue,
-    StreamCredit,
-    split_by_redelivered,
-)
+from leveret.broker.queues.messages import LocalConsumer, split_by_redelivered
+from leveret.broker.queues.protocol import AdjustPrefetch, Requeue, StreamCredit
 from leveret.broker.stream_arguments import OFFSET_ARGUMENT
 
 from .consumer_entry import ConsumerEntry
-from .notifications import report_consumer_event, send_to_queue, trace_deliveries
-from .positions import PositionEncoder
+from .notifications import (
+    attach_without_waiting,
+    report_consumer_event,
+    send_to_queue,
+    trace_deliveries,
+)
 from .unacked import REVOKED_UID, UnackedMessage
 
 if TYPE_CHECKING:
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from leveret.broker.clients.counters import ChannelCounts
     from leveret.broker.direct_reply_to import ReplyConsumer, ReplyDelivery
+    from leveret.broker.labels import MessageLabels
     from leveret.broker.queues.messages import ConsumerTimedOut, Deliver, StreamPosition
     from leveret.broker.queues.protocol import GetOk
 
@@ -82,6 +83,13 @@ class DeliveryHandler:
                 self.deliver(message)
         self.flush_buffered()
 
+    def add_hidden_consumer(self, uid: int, consumer: LocalConsumer) -> None:
+        """Keep a consumer attached whose deliveries don't pass through this channel.
+
+        The caller attaches it for the first time. No events or counters report it.
+        """
+        self._consumers[consumer.tag or ""] = ConsumerEntry(uid, consumer, None, 0, auto_ack=True)
+
     def on_leader_changed(self, uid: int, consumer: LocalConsumer) -> None:
         """Reattach a consumer to its queue's new leader, reporting the messages it holds."""
         ack_handler = self._ack_handler
@@ -93,15 +101,15 @@ class DeliveryHandler:
             and consumer not in ack_handler.cancelled_consumers
         ):
             return  # The consumer was removed, and its `Detach` has already been sent.
-        send_to_queue(
-            self._connection,
-            uid,
-            Attach(consumer, self.sequences_held_by(consumer), is_reattach=True),
-        )
+        attach_without_waiting(self._connection, uid, consumer, consumer.unacked_sequences())
         if ack_handler.shared_prefetch is not None and ack_handler.shared_prefetch.is_paused(
             consumer
         ):
-            send_to_queue(self._connection, uid, AdjustPrefetch(consumer, paused=True))
+            send_to_queue(
+                self._connection,
+                uid,
+                AdjustPrefetch(consumer.number, consumer.prefetch, paused=True),
+            )
 
     def sequences_held_by(self, consumer: LocalConsumer) -> list[int]:
         """Return the sequence numbers of a consumer's unacknowledged and buffered messages."""
@@ -199,9 +207,31 @@ class DeliveryHandler:
         entry = self._consumers.get(consumer.tag or "")
         if entry is None or entry.consumer is not consumer:
             self._requeue_unsent(message)
-        elif not entry.is_ready:
+        elif not entry.is_ready or self._connection.flow.has_input_ended:
+            # For a client that has left, they must not count as deliveries.
             entry.buffered.append(message)
-        elif consumer.stream is not None:
+        elif entry.position_header is not None:
+            return self._deliver_labelled(entry, entry.position_header.labels, message)
+        else:
+            return self._deliver_now(entry, message)
+        return False
+
+    def _deliver_labelled(
+        self, entry: ConsumerEntry, labels: MessageLabels, message: Deliver
+    ) -> bool:
+        """Like `deliver`, but in `entry.buffered`, deliveries first wait for their labels."""
+        if message.sequences:
+            entry.buffered.append(message)
+        # The labels may arrive while the connection sleeps. An empty delivery brings it back here.
+        wake = partial(tell, self._connection.ref, message.slice(0, 0))
+        is_buffered = False
+        while entry.buffered and labels.ensure(entry.buffered[0].sequences, wake):
+            is_buffered |= self._deliver_now(entry, entry.buffered.pop(0))
+        return is_buffered
+
+    def _deliver_now(self, entry: ConsumerEntry, message: Deliver) -> bool:
+        consumer = message.consumer
+        if consumer.stream is not None:
             self._deliver_from_stream(entry, consumer.stream, message)
         elif (
             (shared_prefetch := self._ack_handler.shared_prefetch)
@@ -232,18 +262,22 @@ class DeliveryHandler:
         encoder, is_held, unacked = entry.encoder, not entry.auto_ack, self._ack_handler.unacked
         assert encoder is not None
         append = encoder.append
-        if entry.position_header is not None:
-            append = PositionEncoder(encoder, entry.position_header, sequences).append
-        size_bytes = 0
+        position, size_bytes = entry.position_header, 0
         for sequence, record, is_redelivered in zip(sequences, records, redelivered, strict=True):
             tag += 1
-            append(out, tag, is_redelivered, record, frame_max)
+            sent = record
+            if position is not None:
+                stored = Record(record)
+                sent = stored.with_other(position.add_to(stored.header, sequence, frame_max))
+            append(out, tag, is_redelivered, sent, frame_max)
             size_bytes += len(record)
             if is_held:
                 unacked[tag] = UnackedMessage(message.uid, sequence, consumer)
         if entry.auto_ack and not consumer.no_ack:
             self._ack_handler.auto_ack(message.uid, sequences)
         self._last_delivery_tag = tag
+        if message.lease is not None:
+            connection.unsent_leases[message.lease] = None
         self._counters.count_deliveries(
             self._counts, message.uid, len(sequences), sum(redelivered), needs_ack=is_held
         )
@@ -274,7 +308,7 @@ class DeliveryHandler:
     def _requeue_unsent(self, message: Deliver, start: int = 0) -> None:
         """Requeue the deliveries from position `start` on, which the client hasn't seen."""
         for was_delivered, sequences in split_by_redelivered(message, start):
-            back = Requeue(message.consumer, sequences, delivered=was_delivered)
+            back = Requeue(message.consumer.number, sequences, delivered=was_delivered)
             send_to_queue(self._connection, message.uid, back)
         records = message.records[start:]
         self._connection.record_deliveries(message, len(records), sum(map(len, records)))
@@ -295,7 +329,7 @@ class DeliveryHandler:
             # The leader counts the duplicates as unacknowledged. Return the credit for those that
             # the client has already acknowledged.
             settled = [sequence for sequence in repeated if sequence not in held]
-            send_to_queue(self._connection, message.uid, StreamCredit(consumer, settled))
+            send_to_queue(self._connection, message.uid, StreamCredit(consumer.number, settled))
         self._write_stream_deliveries(entry, message)
 
     def _write_stream_deliveries(self, entry: ConsumerEntry, message: Deliver) -> None:
@@ -310,6 +344,8 @@ class DeliveryHandler:
             # An end marker carries the offset of the last message that was searched.
             offset = sequence - 1 if sequence > 0 else -sequence - 2
             header = content_header_with_int64(record, OFFSET_ARGUMENT, offset)
+            if entry.position_header is not None:
+                header = entry.position_header.add_to(header, sequence, frame_max)
             encoder.append_changed(out, self._last_delivery_tag, record, header, frame_max)
             size_bytes += len(data)
             unacked[self._last_delivery_tag] = UnackedMessage(
@@ -359,6 +395,11 @@ class DeliveryHandler:
         self._counters.count_get(
             self._counts, entry.uid, redelivered=get_ok.redelivered, no_ack=no_ack
         )
+        if entry.consumer.pending_get_lease is not None:
+            self._connection.unsent_leases[entry.consumer.pending_get_lease] = None
+        flow = self._connection.flow
+        flow.delivered_count += 1
+        flow.delivered_bytes += len(get_ok.record)
         if not no_ack:
             self._ack_handler.unacked[self._last_delivery_tag] = UnackedMessage(
                 entry.uid, get_ok.sequence, entry.consumer

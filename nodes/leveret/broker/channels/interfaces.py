@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from leveret.broker.clients.permissions import ClientPermissions
     from leveret.broker.clients.services import BrokerServices
     from leveret.broker.clients.session import Session
+    from leveret.broker.queues.leases import DeliveryLease
     from leveret.broker.queues.messages import Deliver
 
     from .confirms import Confirm
@@ -55,6 +56,8 @@ class Connection(Protocol):
     exclusive_queues: ExclusiveQueues
     out: list[bytes | memoryview]
     """Encoded frames that wait for the next flush."""
+    unsent_leases: dict[DeliveryLease, None]
+    """The leases of the deliveries that are encoded, but not yet sent."""
     frame_max: int
     """The negotiated maximum frame size, in bytes."""
 

@@ -8,14 +8,13 @@ from typing import Literal
 from leveret.actors import tell
 from leveret.amqp.fields import Long, Value
 from leveret.broker.publishing.batch import ChannelIdentity
-from leveret.broker.queues.messages import (
+from leveret.broker.queues.messages import Attach, Detach, LocalConsumer, Settle
+from leveret.broker.queues.protocol import (
     AdjustPrefetch,
     Annotate,
-    Attach,
-    Detach,
+    DeliveriesWritten,
     Reject,
     Requeue,
-    Settle,
     StreamCredit,
 )
 
@@ -23,7 +22,15 @@ from .consumer_entry import ConsumerEntry
 from .interfaces import Connection
 
 MessageToQueue = (
-    AdjustPrefetch | Annotate | Attach | StreamCredit | Detach | Settle | Reject | Requeue
+    AdjustPrefetch
+    | Annotate
+    | Attach
+    | DeliveriesWritten
+    | StreamCredit
+    | Detach
+    | Settle
+    | Reject
+    | Requeue
 )
 
 
@@ -32,6 +39,13 @@ def send_to_queue(connection: Connection, uid: int, message: MessageToQueue) -> 
     ref = connection.services.directory.queue(uid)
     if ref is not None:
         tell(ref, message)
+
+
+def attach_without_waiting(
+    connection: Connection, uid: int, consumer: LocalConsumer, held: Sequence[int] = ()
+) -> None:
+    """Attach a consumer to its queue's present or next leader, as the holder of `held`."""
+    send_to_queue(connection, uid, Attach(consumer, held, is_reattach=True))
 
 
 def report_consumer_event(

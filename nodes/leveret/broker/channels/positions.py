@@ -9,14 +9,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from leveret.amqp.delivery import Record
 from leveret.amqp.fields import encode_table
 from leveret.amqp.properties import HEADERS, flags, with_table_entry, without_last_table_entry
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from .interfaces import DeliveryEncoder
+    from leveret.broker.labels import MessageLabels
 
 POSITION_ARGUMENT: Final = "x-leveret-position-header"
 """The consumer argument that names the header."""
@@ -26,46 +23,32 @@ _FRAME_OVERHEAD_BYTES: Final = 8
 
 
 class Position(NamedTuple):
-    """Where a message is stored. `queue` has its virtual host's ID and epoch, and its own ID."""
+    """Where a message is stored. `queue` is "virtual host's ID.queue's ID.message's label"."""
 
     queue: str
     sequence: int
 
+    @property
+    def label(self) -> str:
+        """The message's label. Without one, a copy of its queue may use the position again."""
+        return "".join(self.queue.split(".")[2:])
+
 
 class PositionHeader(NamedTuple):
-    """The name of the header that a consumer has asked for, and its positions' `queue`."""
+    """The header that a consumer has asked for. `queue` is `Position.queue` without the label."""
 
     name: str
-    get_queue: Callable[[], str]
+    queue: str
+    labels: MessageLabels
 
-
-class PositionEncoder:
-    """Encodes one batch of deliveries, each with its position as the last header."""
-
-    def __init__(
-        self, encoder: DeliveryEncoder, header: PositionHeader, sequences: Iterable[int]
-    ) -> None:
-        self._encoder = encoder
-        self._name, self._queue = header.name, header.get_queue()
-        self._sequences = iter(sequences)
-
-    def append(
-        self,
-        out: list[bytes | memoryview],
-        delivery_tag: int,
-        redelivered: bool,  # noqa: FBT001 - as in `DeliveryEncoder`
-        record: bytes | memoryview,
-        frame_max: int,
-    ) -> None:
-        """Append the frames of the next delivery. A full content header gets no position."""
-        stored = Record(record)
-        header = stored.header
+    def add_to(self, header: bytes, sequence: int, frame_max: int) -> bytes:
+        """Return a content header with a message's position as its last header, if that fits."""
         has_table = int(flags(header) & HEADERS > 0)
-        value = f"{self._queue} {next(self._sequences)} {has_table}"
-        entry = encode_table({self._name: value})[4:]
-        if len(header) + len(entry) + 4 <= frame_max - _FRAME_OVERHEAD_BYTES:
-            record = stored.with_other(with_table_entry(header, entry))
-        self._encoder.append(out, delivery_tag, redelivered, record, frame_max)
+        queue = f"{self.queue}.{self.labels[sequence]}".removesuffix(".")
+        entry = encode_table({self.name: f"{queue} {sequence} {has_table}"})[4:]
+        if len(header) + len(entry) + 4 > frame_max - _FRAME_OVERHEAD_BYTES:
+            return header
+        return with_table_entry(header, entry)
 
 
 def take_position(header: bytes, name: bytes) -> tuple[bytes, Position | None]:

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from leveret.amqp import errors
+from leveret.amqp.codec import summarize_records
+from leveret.amqp.delivery import Record
 from leveret.amqp.editing import HeaderEditor
 from leveret.amqp.fields import encode_shortstr
 from leveret.amqp.properties import (
@@ -93,6 +95,14 @@ def check_properties(
     if has_attributes:
         _check_expiration_and_delay(header, expiration)
     return CheckedProperties(header, has_attributes, cc_keys)
+
+
+def any_has_attributes(records: list[bytes]) -> bool:
+    """Return whether any of these stored messages may have an expiration, a delay or a group."""
+    present, found, *_ = summarize_records(records, CHECKED_MARKERS)
+    return bool(present & CHECKED_PROPERTIES or found) and any(
+        may_have_attributes(Record(record).header) for record in records
+    )
 
 
 def _extract_cc_keys(header: bytes) -> tuple[bytes, tuple[str, ...]]:

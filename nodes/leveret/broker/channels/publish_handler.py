@@ -13,10 +13,17 @@ from leveret.amqp.codec import summarize_records
 from leveret.amqp.delivery import Record
 from leveret.amqp.events import split_route
 from leveret.broker.publishing.batch import ChannelIdentity, PublishBatch
+from leveret.broker.queues.dead_letters import adopt_death_history
 from leveret.broker.tracing.fingerprints import TASK_OUTCOMES_ROUTING_KEY
 
 from .notifications import firehose_origin
-from .property_checks import CHECKED_MARKERS, CHECKED_PROPERTIES, NO_CC_KEYS, check_properties
+from .property_checks import (
+    CHECKED_MARKERS,
+    CHECKED_PROPERTIES,
+    NO_CC_KEYS,
+    any_has_attributes,
+    check_properties,
+)
 from .shared_prefetch import WaitTimeout
 
 if TYPE_CHECKING:
@@ -65,6 +72,39 @@ class _AuthorizedRoute(NamedTuple):
 class PublishHandler:
     """The publishing side of a channel: batching, confirms, returns and transactions."""
 
+    __slots__ = (
+        "_all_stored",
+        "_batches_to_return",
+        "_channel",
+        "_client_identity",
+        "_connection",
+        "_counters",
+        "_counts",
+        "_delivery_handler",
+        "_directory",
+        "_epoch",
+        "_flow",
+        "_has_published",
+        "_is_closed",
+        "_is_timer_set",
+        "_last_batch",
+        "_markers",
+        "_oldest_at_timer_start",
+        "_open_route",
+        "_pending_response_count",
+        "_permissions",
+        "_publisher_sequence",
+        "_recorder",
+        "_route_cache",
+        "_route_cache_version",
+        "_target_queue",
+        "_transaction",
+        "_vhost",
+        "confirms",
+        "in_flight",
+        "open_batch",
+    )
+
     def __init__(
         self,
         connection: Connection,
@@ -102,7 +142,7 @@ class PublishHandler:
         """The number of in-flight messages that may still need a confirm or a return.
 
         In confirm mode, all messages count. Otherwise only mandatory messages do."""
-        self._batches_to_return: set[PublishBatch] = set()
+        self._batches_to_return: dict[PublishBatch, None] = {}
         """Unroutable mandatory batches that will be returned to the client when they complete."""
         self._is_timer_set = False
         self._oldest_at_timer_start = 0
@@ -116,7 +156,7 @@ class PublishHandler:
         self._route_cache: dict[bytes, _AuthorizedRoute] = {}
         self._route_cache_version = 0
         """The directory's `publish_cache_version` for which the route cache is valid."""
-        self._all_stored = trio.Event()
+        self._all_stored: trio.Event | None = None
         self._is_closed = False
         self._has_published = False
 
@@ -164,7 +204,7 @@ class PublishHandler:
         """Add messages whose properties the broker interprets. Only CC and BCC end the batch."""
         add = partial(self._add, route, mandatory=mandatory, is_traced=is_traced)
         checked: list[bytes] = []
-        any_has_attributes, published_count = False, 0
+        some_have_attributes, published_count = False, 0
         try:
             for record in records:
                 message = Record(record)
@@ -180,7 +220,7 @@ class PublishHandler:
                     check_cc_keys(cc_keys)
                     earlier, checked = checked, []
                     if earlier:
-                        add(earlier, has_attributes=any_has_attributes)
+                        add(earlier, has_attributes=some_have_attributes)
                     self.flush_batch()
                     for key in cc_keys:
                         # As in RabbitMQ 4.0 and later, each CC key needs the same permission as a
@@ -189,13 +229,13 @@ class PublishHandler:
                     add([stored], has_attributes=has_attributes, cc_keys=cc_keys)
                 else:
                     checked.append(stored)
-                    any_has_attributes |= has_attributes
+                    some_have_attributes |= has_attributes
                 published_count += 1
                 self._counters.count_body(message.body_size)
         finally:
             del records[:published_count]
             if checked:
-                add(checked, has_attributes=any_has_attributes)
+                add(checked, has_attributes=some_have_attributes)
 
     def _add(
         self,
@@ -236,10 +276,20 @@ class PublishHandler:
         if cc_keys or batch.size_bytes >= BATCH_BYTES_MAX:
             self.flush_batch()
 
-    def renumber(self, sequence: PublisherSequence) -> None:
+    def publish_to_queue(self, queue: str, record: bytes) -> None:
+        """Publish a message straight to a queue, without permission checks."""
+        self.flush_batch()
+        actor = self._directory.exchange(self._vhost, "")
+        assert actor is not None, "each virtual host has the default exchange"
+        route, records = _AuthorizedRoute("", queue, actor), [record]
+        has_attributes = any_has_attributes(records)
+        self._add(route, records, mandatory=False, is_traced=False, has_attributes=has_attributes)
+        self.flush_batch()
+
+    def renumber(self, sequence: PublisherSequence | None) -> None:
         """Number the following messages from `sequence` on. The open batch must be flushed."""
         published = 0 if self.confirms is None else self.confirms.last_issued_tag
-        self._publisher_sequence = sequence._replace(
+        self._publisher_sequence = sequence and sequence._replace(
             last_sequence=sequence.last_sequence - published
         )
 
@@ -264,6 +314,7 @@ class PublishHandler:
         batch.sender = self._client_identity
         if self._target_queue is not None:
             batch.exchange, batch.routing_key, batch.cc_keys = "", self._target_queue, NO_CC_KEYS
+            batch.records = [adopt_death_history(one) for one in batch.records]
         if batch.is_always_traced and batch.routing_key == TASK_OUTCOMES_ROUTING_KEY:
             self._recorder.on_unroutable(self._vhost, batch)
         self._flow.on_batch_sent(batch)
@@ -293,7 +344,7 @@ class PublishHandler:
             self._pending_response_count -= len(batch.records)
         returned: tuple[bytes, ...] = ()
         if batch in self._batches_to_return:
-            self._batches_to_return.remove(batch)
+            del self._batches_to_return[batch]
             returned = tuple(batch.records)
         if batch.is_dropped:
             self._recorder.on_unroutable(self._vhost, batch)
@@ -308,20 +359,20 @@ class PublishHandler:
         if not self.in_flight:
             # The last batch may have been split, so the identity check above can miss it.
             self._last_batch = None
-            self._all_stored.set()
+            if self._all_stored is not None:
+                self._all_stored.set()
+                self._all_stored = None
         if self.confirms is not None and batch.first_confirm_tag:
             count = len(batch.records)
-            taken = min(batch.accepted_count, count)
-            if taken:
-                self.confirms.record_outcome(
-                    batch.first_confirm_tag, taken, refused=False, returned=returned
-                )
+            is_mixed = batch.accepted_count < count or batch.refused_positions
+            for start, taken, is_refused in batch.outcomes() if is_mixed else ((0, count, False),):
+                first = batch.first_confirm_tag + start
+                if is_refused:
+                    self.confirms.record_outcome(first, taken, refused=True)
+                    continue
+                self.confirms.record_outcome(first, taken, refused=False, returned=returned)
                 self._counters.confirmed += taken
                 self._counts.confirmed += taken
-            if taken < count:
-                self.confirms.record_outcome(
-                    batch.first_confirm_tag + taken, count - taken, refused=True
-                )
             return
         for record in returned:
             self._connection.on_return(self._channel, record)
@@ -342,7 +393,7 @@ class PublishHandler:
         The client's next request to a queue must see these messages.
         """
         while self.in_flight and not self._is_closed:
-            if self._all_stored.is_set():
+            if self._all_stored is None:
                 self._all_stored = trio.Event()
             await self._all_stored.wait()
 
@@ -362,11 +413,12 @@ class PublishHandler:
         self._is_closed = True
         self._counters.publishers -= self._has_published
         self._has_published = False
-        self._all_stored.set()
+        if self._all_stored is not None:
+            self._all_stored.set()
 
     def on_returned(self, batch: PublishBatch) -> None:
         """Mark the mandatory messages of `batch` to be returned when it completes."""
-        self._batches_to_return.add(batch)
+        self._batches_to_return[batch] = None
 
     def write_confirms(self) -> None:
         """Write the confirms that have become ready since the last call."""

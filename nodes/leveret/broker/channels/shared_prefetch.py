@@ -7,7 +7,8 @@ from collections.abc import Iterable, Mapping
 from itertools import groupby
 from typing import Final, NamedTuple, Protocol
 
-from leveret.broker.queues.messages import AdjustPrefetch, Deliver, LocalConsumer
+from leveret.broker.queues.messages import Deliver, LocalConsumer
+from leveret.broker.queues.protocol import AdjustPrefetch
 
 from .consumer_entry import ConsumerEntry
 from .interfaces import Connection
@@ -164,5 +165,5 @@ class SharedPrefetch:
 
     def _send_prefetch_update(self, consumer: LocalConsumer) -> None:
         entry = self._consumers[consumer.tag or ""]
-        adjust = AdjustPrefetch(consumer, paused=self.is_paused(consumer))
+        adjust = AdjustPrefetch(consumer.number, consumer.prefetch, paused=self.is_paused(consumer))
         send_to_queue(self._connection, entry.uid, adjust)

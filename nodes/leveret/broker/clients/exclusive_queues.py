@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import trio
 
+from leveret.actors.pacing import PacedQueue
 from leveret.catalog import Catalog
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
@@ -36,18 +38,22 @@ class ExclusiveQueues:
 
     async def delete_all(self) -> None:
         """Delete all the queues and wait until the catalog has done so."""
-        queues, self._queues = self._queues, {}
-        for queue in queues.values():
-            deleted = trio.Event()
+        queues, self._queues = list(self._queues.values()), {}
+        deleted = trio.Event()
+
+        def delete(queue: Queue) -> None:
             # Commands are applied in order, so waiting for the last one is enough.
-            self._delete_queue(queue, lambda _, deleted=deleted: deleted.set())  # type: ignore[misc]
+            self._delete_queue(queue, lambda _: deleted.set() if queue is queues[-1] else None)
+
         if queues:
+            PacedQueue(delete).extend(queues)
             await deleted.wait()
 
     def delete_all_nowait(self) -> None:
         """Start deleting all the queues, without waiting."""
-        while self._queues:
-            self._delete_queue(self._queues.popitem()[1], lambda _: None)
+        if self._queues:
+            queues, self._queues = self._queues.values(), {}
+            PacedQueue(partial(self._delete_queue, on_done=lambda _: None)).extend(reversed(queues))
 
     def close(self) -> None:
         """Mark the connection as closed, so that queues added later are deleted at once."""

@@ -14,11 +14,13 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from leveret.amqp import errors
+from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 from leveret.broker.publishing.budget import InFlightBudget
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from leveret.broker.publishing.alarm_reserve import AlarmReserve
     from leveret.broker.publishing.batch import PublishBatch
     from leveret.broker.publishing.lag import ConsumerLag
 
@@ -53,8 +55,45 @@ MESSAGES_PER_LAG_PAUSE: Final = 50
 This lets at least 10,000 messages per second through."""
 
 
+def _do_nothing() -> None:
+    pass
+
+
 class FlowControl:
     """Counts a connection's in-flight bytes and decides when to read its socket."""
+
+    __slots__ = (
+        "_charged_bytes",
+        "_had_budget_turn",
+        "_is_blocked_by_alarm",
+        "_is_reading_stopped",
+        "_is_waiting",
+        "_is_watching_for_stall",
+        "_lagging_messages",
+        "_partial_bytes_at_last_check",
+        "_queued_bytes",
+        "_resumed",
+        "_stalled_checks",
+        "_transaction_bytes",
+        "budget",
+        "delivered_bytes",
+        "delivered_count",
+        "earns_reserve",
+        "has_input_ended",
+        "has_overdrawn",
+        "in_flight_bytes",
+        "in_flight_bytes_max",
+        "is_deferred",
+        "is_publisher",
+        "lag",
+        "missed_heartbeats",
+        "on_first_publish",
+        "on_partial_message",
+        "on_reserve_empty",
+        "received_bytes",
+        "reserve",
+        "unfinished_bytes",
+    )
 
     def __init__(
         self,
@@ -73,8 +112,18 @@ class FlowControl:
         self.in_flight_bytes = 0
         self.is_publisher = False
         """Whether the client has published. The shared budget doesn't throttle other clients."""
-        self.on_first_publish: Callable[[], None] = lambda: None
+        self.on_first_publish: Callable[[], None] = _do_nothing
         """Called when the client first publishes."""
+        self.reserve: AlarmReserve | None = None
+        """The reserve that this client publishes from, during an alarm."""
+        self.earns_reserve = False
+        """Whether there is an alarm. Any acknowledgement frees room then, and Celery's worker
+        acknowledges on another connection than it stores results on."""
+        self.has_overdrawn = False
+        """Whether the client has published while the reserve was overdrawn."""
+        self.on_reserve_empty: Callable[[], None] = _do_nothing
+        self.delivered_count = self.delivered_bytes = 0
+        """The totals of the deliveries from queues, whose average size an ack earns back."""
         self._charged_bytes = 0
         """The bytes charged to the shared budget that this object must release itself.
 
@@ -82,7 +131,7 @@ class FlowControl:
         self._queued_bytes = 0
         self.unfinished_bytes = 0
         """The total size of the messages that have been only partly received."""
-        self.on_partial_message: Callable[[], None] = lambda: None
+        self.on_partial_message: Callable[[], None] = _do_nothing
         """A callback for when a message is only partly received.
 
         The connection then polls `is_stalled` until that returns None."""
@@ -95,6 +144,10 @@ class FlowControl:
         self._is_reading_stopped = False
         """Whether an alarm or this publisher's own limit has stopped reading from the socket."""
         self._is_waiting = False
+        self.is_deferred = False
+        """Whether the client's input waits behind a burst of other clients."""
+        self.has_input_ended = False
+        """Whether the client has disconnected. Its connection may still wait to be closed."""
         self.missed_heartbeats = 0
         """The number of heartbeat checks since the client last sent data. The reader resets it to
         0."""
@@ -103,8 +156,8 @@ class FlowControl:
         lag."""
         self._lagging_messages = 0
         """The number of consecutive recent messages that went to lagging queues."""
-        self._resumed = trio.Event()
-        self._resumed.set()
+        self._resumed: trio.Event | None = None
+        """What the reader waits for while reading is stopped."""
 
     def charge(self, size_bytes: int) -> None:
         """Charge received bytes to this connection and to the shared budget."""
@@ -158,6 +211,26 @@ class FlowControl:
             self._stop_reading()
         if not self.is_publisher:
             self._mark_as_publisher()
+        if self.reserve is not None:
+            self.reserve.spend(size_bytes)
+            if self.reserve.is_empty:
+                self.has_overdrawn = self.reserve.is_overdrawn
+                self.on_reserve_empty()
+
+    def earn_reserve(self, acked_count: int) -> None:
+        """Credit the reserve for acknowledged messages."""
+        self.budget.alarm_reserve.earn(acked_count * (self._average_bytes + MESSAGE_OVERHEAD_BYTES))
+
+    def set_alarm(self, *, is_active: bool) -> None:
+        """Record whether there is an alarm."""
+        if is_active and not self.earns_reserve and self.delivered_count:
+            # The backlog's sizes must count, and not those of months of earlier deliveries.
+            self.delivered_count, self.delivered_bytes = 1, self._average_bytes
+        self.earns_reserve = is_active
+
+    @property
+    def _average_bytes(self) -> int:
+        return self.delivered_bytes // max(self.delivered_count, 1)
 
     def on_batch_complete(self, batch: PublishBatch) -> None:
         """Release a batch that its queues have stored or refused."""
@@ -274,7 +347,8 @@ class FlowControl:
                 await self.lag.wait_caught_up()
         while self._must_wait():
             self._is_waiting = True
-            await self._resumed.wait()
+            if self._resumed is not None:
+                await self._resumed.wait()
             if not self._has_budget():
                 if self.budget.is_exhausted:
                     await self.budget.wait_for_room()
@@ -286,10 +360,12 @@ class FlowControl:
         """Release this connection's share of the budget, except for in-flight batches."""
         self.set_unfinished_bytes(0)
         self.budget.end_turn(self)
+        self.budget.alarm_reserve.waiters.pop(self, None)
         self.release_transaction(self._transaction_bytes)
         self.release_queued_input(self._queued_bytes)
         self.budget.release(self._charged_bytes)
         self._charged_bytes = 0
+        self.on_first_publish = self.on_reserve_empty = self.on_partial_message = _do_nothing
 
     def has_missed_heartbeats(self) -> bool:
         """Return whether the client has missed its heartbeats.
@@ -298,7 +374,7 @@ class FlowControl:
 
         Time during which the socket isn't read doesn't count.
         """
-        is_read = not (self._is_reading_stopped or self._is_waiting)
+        is_read = not (self.is_throttled or self.is_deferred)
         self.missed_heartbeats = self.missed_heartbeats + 1 if is_read else 0
         return self.missed_heartbeats > SILENT_CHECKS_MAX
 
@@ -325,4 +401,6 @@ class FlowControl:
     def _resume_if_possible(self) -> None:
         if not self._is_blocked_by_alarm and self.in_flight_bytes <= self.in_flight_bytes_max // 2:
             self._is_reading_stopped = False
-            self._resumed.set()
+            if self._resumed is not None:
+                self._resumed.set()
+                self._resumed = None

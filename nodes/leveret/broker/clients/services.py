@@ -45,3 +45,13 @@ class BrokerServices:
         self.consumer_timeout_ms = consumer_timeout_ms
         self.sync_barrier = SyncBarrier() if sync_barrier is None else sync_barrier
         self.counters = NodeCounters()
+
+    def count_things(self) -> int:
+        """Return the number of this node's connections, channels, consumers and queue actors."""
+        counters = self.counters
+        return (
+            (counters.connections_opened - counters.connections_closed)
+            + (counters.channels_opened - counters.channels_closed)
+            + counters.consumers
+            + len(self.directory.queue_actors)
+        )

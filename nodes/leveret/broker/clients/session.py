@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping
+from typing import Final
 
 from leveret.amqp.fields import Long, Value
 from leveret.broker.outside_users import OutsideUser
+
+_NUMBER_BITS: Final = 32
+"""The low bits of `Session.queue_owner`, which hold the connection number."""
 
 
 class Session:
@@ -59,6 +64,24 @@ class Session:
         """Whether the client wants to be notified when the broker cancels one of its consumers."""
         self.supports_blocked_notify = can_block
         """Whether the client wants to be notified when an alarm blocks its publishes."""
+        self.failover_key = b""
+        """Identifies the client across its reconnects. Empty if the client doesn't fail over."""
+        self.login_count = 1
+        """How often the client has logged in with this `failover_key`."""
+        self.queue_owner = number
+        """The owner of this connection's exclusive queues in the catalog."""
+
+    def set_failover_id(self, client_id: str, login_count: int) -> None:
+        """Record the ID that the client keeps across reconnects, and the number of this login."""
+        self.login_count = login_count
+        # With the user in the key, no client can pose as another user's.
+        key = repr((self.user, self.vhost, client_id)).encode()
+        self.failover_key = hashlib.sha256(key).digest()
+        self.queue_owner |= (int.from_bytes(self.failover_key[:4]) >> 1 | 1) << _NUMBER_BITS
+
+    def is_same_client(self, queue_owner: int) -> bool:
+        """Return whether an exclusive queue's owner is a connection of this same client."""
+        return bool(self.failover_key) and not (queue_owner ^ self.queue_owner) >> _NUMBER_BITS
 
     def channel_event_headers(self, channel: int) -> dict[str, Value]:
         """Return the headers that identify a channel in events."""

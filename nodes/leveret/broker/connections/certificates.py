@@ -6,6 +6,7 @@ everything but printable ASCII, so that existing user lists keep working.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cryptography import x509
@@ -135,3 +136,24 @@ def _escape(value: str | bytes) -> str:
         else:
             parts.append(character)
     return "".join(parts)
+
+
+def name_to_verify(chain_pem: bytes, host: str) -> str | None:
+    """Return a name in a server's certificate, if that isn't valid for `host`.
+
+    Raises:
+        ValueError: there is no certificate in `chain_pem`.
+    """
+    certificate = x509.load_pem_x509_certificates(chain_pem)[0]
+    names: list[str] = []
+    addresses: list[str] = []
+    with suppress(x509.ExtensionNotFound):
+        others = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        names = others.get_values_for_type(x509.DNSName)
+        addresses = [str(one) for one in others.get_values_for_type(x509.IPAddress)]
+    common_names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    names = names or [str(one.value) for one in common_names if not addresses]
+    if host.lower() in [*addresses, *map(str.lower, names)]:
+        return None
+    # Any label matches a wildcard.
+    return next((name.replace("*", "node") for name in (*names, *addresses)), None)

@@ -11,14 +11,23 @@ much other actors can send to it in the meantime.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
 import trio
 
-from leveret.actors import Actor, EndBatch, EndSlice, Pacer, is_time_slice_used_up, tell
+from leveret.actors import (
+    Actor,
+    EndBatch,
+    EndSlice,
+    Pacer,
+    RepeatingTimer,
+    burst_gate,
+    is_time_slice_used_up,
+    tell,
+)
 from leveret.amqp import errors
 from leveret.broker.channels.channel import Channel, OperationDone
 from leveret.broker.channels.confirms import Confirm
@@ -33,14 +42,8 @@ from leveret.broker.outside_users import OutsideUser
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES, BatchReturned, PublishBatch
 from leveret.broker.publishing.publisher_sequence import PublisherSequence
 from leveret.broker.queues.leader.consumer import WINDOW_BYTES, WINDOW_MESSAGES
-from leveret.broker.queues.messages import (
-    ConsumerCancelled,
-    ConsumerFailed,
-    ConsumerTimedOut,
-    Deliver,
-    DeliveriesWritten,
-    LeaderChanged,
-)
+from leveret.broker.queues.messages import ConsumerCancelled, ConsumerFailed, Deliver, LeaderChanged
+from leveret.broker.queues.protocol import DeliveriesWritten
 
 from .codec import Codec
 from .context import ConnectionContext
@@ -61,6 +64,7 @@ from .output import PendingOutput, SocketWriter
 from .outside_login import wait_for_expiry
 from .slow_readers import SlowReaderMonitor
 from .sockets import DISCONNECT_ERRORS
+from .unsent_deliveries import UnsentDeliveries
 
 log = logging.getLogger(__name__)
 
@@ -96,6 +100,45 @@ C = TypeVar("C", bound=Channel)
 class ConnectionActor(Actor[object], Generic[C]):
     """Owns a client's channels, which are of type `C`, and the output to the client."""
 
+    __slots__ = (
+        "_background_nursery",
+        "_blocked_reason",
+        "_channels",
+        "_channels_to_flush",
+        "_channels_with_buffered_deliveries",
+        "_channels_with_confirms",
+        "_event_pacer",
+        "_hang_up",
+        "_hangs_up_after_send",
+        "_has_crashed",
+        "_is_closed",
+        "_is_closing",
+        "_is_monitoring_slow_reader",
+        "_is_sending",
+        "_last_channel_epoch",
+        "_needs_sync",
+        "_output_channels",
+        "_pending_output",
+        "_protocol",
+        "_sent_blocked_reason",
+        "_stream",
+        "_timers",
+        "_unsent_deliveries",
+        "_writer",
+        "_written_bytes",
+        "_written_deliveries",
+        "exclusive_queues",
+        "flow",
+        "frame_max",
+        "out",
+        "permissions",
+        "services",
+        "session",
+        "unsent_leases",
+        "user",
+        "vhost",
+    )
+
     heartbeat_frame: ClassVar[bytes] = b""
     events_per_slice = 512
     """The number of events handled between two checks of whether to yield to other clients."""
@@ -123,11 +166,12 @@ class ConnectionActor(Actor[object], Generic[C]):
         self._last_channel_epoch = 0
         self._written_deliveries: list[tuple[Deliver, int, int]] = []
         self._written_bytes = 0
+        self._unsent_deliveries = UnsentDeliveries(session, services.directory)
+        self.unsent_leases = self._unsent_deliveries.leases
         self._writer = SocketWriter(context.stream)
         self._event_pacer = Pacer()
-        self._slow_reader_monitor = SlowReaderMonitor(
-            session, flow, self._unsent_bytes, self._abort
-        )
+        self._is_monitoring_slow_reader = False
+        self._timers: tuple[RepeatingTimer, ...] = ()
         self._pending_output = PendingOutput(services.sync_barrier, self._on_synced)
         self._needs_sync = False
         """Whether something in `out` must not be sent before the disk is synced."""
@@ -138,14 +182,19 @@ class ConnectionActor(Actor[object], Generic[C]):
         self._channels_to_flush: dict[int, Channel] = {}
         self._channels_with_buffered_deliveries: dict[int, Channel] = {}
         self._blocked_reason: str | None = None
-        self._has_sent_blocked = False
+        self._sent_blocked_reason: str | None = None
         self._is_closing = False
         """Whether the client has been notified that the connection is closing."""
         self._hangs_up_after_send = False
         self._is_closed = False
         self._has_crashed = False
-        flow.on_first_publish = self._update_blocked
+        flow.on_first_publish = flow.on_reserve_empty = self._update_blocked
         flow.on_partial_message = self._schedule_stall_check
+
+    @property
+    def open_channels(self) -> Mapping[int, C]:
+        """A live view of the channels, by number."""
+        return self._channels
 
     # Each protocol implements the following methods.
 
@@ -191,9 +240,7 @@ class ConnectionActor(Actor[object], Generic[C]):
     async def start(self) -> None:
         """Start sending and expecting heartbeats, if the client wants them."""
         if self.session.heartbeat_s:
-            self.start_background(
-                self._monitor_heartbeats(self.session.heartbeat_s / 2, sends_heartbeats=True)
-            )
+            self._monitor_heartbeats(self.session.heartbeat_s / 2, sends_heartbeats=True)
 
     def receive(self, message: object) -> None:
         """Handle one actor message. Any output is sent by `flush`."""
@@ -242,24 +289,10 @@ class ConnectionActor(Actor[object], Generic[C]):
                 channel = self._channel_of(message.batch)
                 if channel is not None:
                     channel.publish_handler.on_returned(message.batch)
-            case LeaderChanged():
+            case LeaderChanged() | ConsumerCancelled() | ConsumerFailed():
                 channel = self._channels.get(message.consumer.channel)
                 if channel is not None:
-                    channel.delivery_handler.on_leader_changed(message.uid, message.consumer)
-            case ConsumerTimedOut():
-                channel = self._channels.get(message.consumer.channel)
-                if channel is not None:
-                    channel.on_consumer_timed_out(message)
-            case ConsumerCancelled():
-                channel = self._channels.get(message.consumer.channel)
-                if channel is not None:
-                    channel.on_consumer_cancelled(message.uid, message.consumer)
-            case ConsumerFailed():
-                channel = self._channels.get(message.consumer.channel)
-                if channel is not None and channel.delivery_handler.has_consumer(
-                    message.uid, message.consumer
-                ):
-                    self.on_channel_error(channel.number, errors.not_found(str(message.failure)))
+                    channel.on_queue_notice(message)
             case WaitTimeout():
                 message.handler.on_wait_timeout()
                 channel = self._channels.get(message.channel)
@@ -316,18 +349,26 @@ class ConnectionActor(Actor[object], Generic[C]):
                 return None
             size_bytes = sum(map(len, data))
             self.session.sent_bytes += size_bytes
-            if rest := self._writer.send_now(data, size_bytes):
+            unsent = self._unsent_deliveries
+            is_in_doubt = unsent.leases and unsent.are_in_doubt()
+            if rest := b"".join(data) if is_in_doubt else self._writer.send_now(data, size_bytes):
                 self._is_sending = True
                 self._start_slow_reader_monitor()
-                return self._finish_send(self._writer.send_rest(rest))
-        if self._written_deliveries or self._writer.is_broken or self._hangs_up_after_send:
+                may_send = unsent.renew if unsent.leases else None
+                return self._finish_send(self._writer.send_rest(rest, may_send))
+        if (
+            self._written_deliveries
+            or self.unsent_leases
+            or self._writer.is_broken
+            or self._hangs_up_after_send
+        ):
             self._after_send()
         return None
 
     def _on_synced(self) -> None:
         """Send the output that waited for a disk sync. Any remainder goes with the next flush."""
         self._pending_output.is_waiting_for_sync = False
-        if self._is_sending:
+        if self._is_sending or (self.unsent_leases and self._unsent_deliveries.are_in_doubt()):
             tell(self.ref, OutputReleased())
             return
         data = self._pending_output.take_ready()
@@ -337,7 +378,12 @@ class ConnectionActor(Actor[object], Generic[C]):
         if rest:
             self._pending_output.put_back(rest)
             tell(self.ref, OutputReleased())
-        elif self._written_deliveries or self._writer.is_broken or self._hangs_up_after_send:
+        elif (
+            self._written_deliveries
+            or self.unsent_leases
+            or self._writer.is_broken
+            or self._hangs_up_after_send
+        ):
             self._after_send()
 
     async def _finish_send(self, rest: Awaitable[None]) -> None:
@@ -350,19 +396,22 @@ class ConnectionActor(Actor[object], Generic[C]):
         written, self._written_deliveries, self._written_bytes = self._written_deliveries, [], 0
         for message, count, size_bytes in written:
             self._report_written(message, count, size_bytes)
+        if self.unsent_leases and not (self.out or self._pending_output.held_chunks):
+            self._forget_sent_leases()
         if self._writer.is_broken or self._hangs_up_after_send:
             self._terminate()
+
+    def _forget_sent_leases(self) -> None:
+        self.unsent_leases.clear()
 
     def _report_written(self, message: Deliver, count: int, size_bytes: int) -> None:
         """Count written deliveries, and report them to their queue once a threshold is reached."""
         consumer = message.consumer
         report = consumer.pending_written_report
-        if report is None or report.attachment != message.attachment:
-            report = consumer.pending_written_report = DeliveriesWritten(
-                consumer, message.attachment, 0, 0
-            )
-        report.count += count
-        report.size_bytes += size_bytes
+        if report is not None and report.attachment == message.attachment:
+            count, size_bytes = count + report.count, size_bytes + report.size_bytes
+        report = DeliveriesWritten(consumer.number, message.attachment, count, size_bytes)
+        consumer.pending_written_report = report
         if report.count >= WRITTEN_REPORT_MESSAGES or report.size_bytes >= WRITTEN_REPORT_BYTES:
             consumer.pending_written_report = None
             ref = self.services.directory.queue(message.uid)
@@ -377,6 +426,9 @@ class ConnectionActor(Actor[object], Generic[C]):
         self._output_channels.add(message.consumer.channel)
         self._written_deliveries.append((message, count, size_bytes))
         self._written_bytes += size_bytes
+        if message.consumer.stream is None:
+            self.flow.delivered_count += count
+            self.flow.delivered_bytes += size_bytes
 
     def _flush_buffered_deliveries(self) -> None:
         while self._channels_with_buffered_deliveries:
@@ -578,6 +630,17 @@ class ConnectionActor(Actor[object], Generic[C]):
         with trio.move_on_after(CLOSE_TIMEOUT_S), suppress(*DISCONNECT_ERRORS):
             await self._stream.send_all(self._protocol.fail(errors.internal_error()))
 
+    def on_stopped(self) -> None:
+        """Drop the references that lead back to this actor, so that it is freed at once.
+
+        The garbage collector rarely looks at old objects; see `node/machine/garbage.py`.
+        """
+        for timer in self._timers:
+            timer.cancel()
+        self._timers = ()
+        self._pending_output.close()
+        self.permissions.on_renewed = lambda: None
+
     def _channel_of(self, batch: PublishBatch) -> Channel | None:
         channel = self._channels.get(batch.channel)
         return channel if channel is not None and channel.epoch == batch.epoch else None
@@ -597,23 +660,49 @@ class ConnectionActor(Actor[object], Generic[C]):
 
     # Heartbeats and alarms
 
-    async def _send_heartbeats(self, interval_s: float) -> None:
-        while True:
-            await trio.sleep(interval_s)
-            tell(self.ref, SendHeartbeat())
+    def _send_heartbeats(self, interval_s: float, *, phases: int = 0) -> None:
+        """Start sending heartbeats. See `TimerWheel.call_every` for `phases`."""
+        timers = self.services.timers
+        self._timers += (timers.call_every(interval_s, self._send_heartbeat, phases=phases),)
 
-    async def _monitor_heartbeats(
-        self, interval_s: float, *, sends_heartbeats: bool = False
-    ) -> None:
+    def _send_heartbeat(self) -> None:
+        """Send a heartbeat. If no other output is waiting, the actor needn't run for that."""
+        if (
+            self._is_sending
+            or self._is_closed
+            or self._hangs_up_after_send
+            or self.flow.has_input_ended
+        ):
+            return
+        if self.out or self._pending_output.held_chunks:
+            tell(self.ref, SendHeartbeat())
+            return
+        frame = self.heartbeat_frame
+        rest = self._writer.send_now([frame], len(frame))
+        self.session.sent_bytes += len(frame) - len(rest)
+        if rest:
+            self._pending_output.put_back(rest)
+        if rest or self._writer.is_broken:
+            tell(self.ref, OutputReleased())
+
+    def _monitor_heartbeats(self, interval_s: float, *, sends_heartbeats: bool = False) -> None:
         """Disconnect the client if it has sent nothing at six checks in a row.
 
-        This is a separate task, because the actor may be stuck sending to a client that is gone.
+        The checks run outside the actor, which may be stuck sending to a client that is gone.
         """
-        await trio.sleep(interval_s)
-        while not self.flow.has_missed_heartbeats():
-            if sends_heartbeats:
-                tell(self.ref, SendHeartbeat())
-            await trio.sleep(interval_s)
+        check = self._check_and_send_heartbeat if sends_heartbeats else self._check_heartbeats
+        self._timers += (self.services.timers.call_every(interval_s, check),)
+
+    def _check_and_send_heartbeat(self) -> None:
+        self._check_heartbeats()
+        self._send_heartbeat()
+
+    def _check_heartbeats(self) -> None:
+        if self.flow.has_missed_heartbeats():
+            self.flow.has_input_ended, self.flow.missed_heartbeats = True, 0
+            burst_gate().call(self._abort_silent_client)
+
+    def _abort_silent_client(self) -> None:
         log.warning(
             "missed heartbeats from client: closing its connection",
             extra={"connection": self.session.name},
@@ -626,9 +715,13 @@ class ConnectionActor(Actor[object], Generic[C]):
         tell(self.ref, ClientDisconnected())
 
     def _start_slow_reader_monitor(self) -> None:
-        if not self._slow_reader_monitor.is_running:
-            self._slow_reader_monitor.is_running = True
-            self.start_background(self._slow_reader_monitor.run())
+        if not self._is_monitoring_slow_reader:
+            self._is_monitoring_slow_reader = True
+            self.start_background(self._monitor_slow_reader())
+
+    async def _monitor_slow_reader(self) -> None:
+        await SlowReaderMonitor(self.session, self.flow, self._unsent_bytes, self._abort).run()
+        self._is_monitoring_slow_reader = False
 
     def _unsent_bytes(self) -> int:
         """Return the size of the deliveries that wait because the client isn't reading."""
@@ -638,7 +731,9 @@ class ConnectionActor(Actor[object], Generic[C]):
         return max(self._written_bytes + sum(sum(map(len, one)) for one in queued), 1)
 
     def _is_blocked_by_alarm(self) -> bool:
-        """Return whether this client is a publisher and an alarm is active."""
+        """Return whether an alarm keeps this client's socket from being read."""
+        if self.flow.reserve is not None:
+            return self.flow.has_overdrawn
         return self.flow.is_publisher and self._blocked_reason is not None
 
     def _update_blocked(self) -> None:
@@ -648,7 +743,10 @@ class ConnectionActor(Actor[object], Generic[C]):
         """
         blocks = self._is_blocked_by_alarm()
         self.flow.set_blocked(blocked=blocks)
-        if blocks == self._has_sent_blocked or not self.session.supports_blocked_notify:
-            return
-        self._has_sent_blocked = blocks
-        self.on_blocked(self._blocked_reason if blocks else None)
+        if blocks != (self._sent_blocked_reason is not None):
+            self._notify_blocked(self._blocked_reason if blocks else None)
+
+    def _notify_blocked(self, reason: str | None) -> None:
+        if reason != self._sent_blocked_reason and self.session.supports_blocked_notify:
+            self._sent_blocked_reason = reason
+            self.on_blocked(reason)

@@ -9,7 +9,6 @@ import msgspec
 from leveret.actors import Request
 from leveret.broker.channels.descriptions import (
     ChannelDescription,
-    ConsumerDescription,
     describe_channel,
 )
 
@@ -59,23 +58,15 @@ class DescribeConnection(Request[ConnectionDescription]):
         """The connection's AMQP 1.0 links, which such a connection fills in before it replies."""
 
     def reply_with(
-        self,
-        channels: Iterable[ChannelState],
-        *,
-        is_open: bool,
-        is_blocked: bool,
-        extra_consumers: Iterable[ConsumerDescription] = (),
+        self, channels: Iterable[ChannelState], *, is_open: bool, is_blocked: bool
     ) -> None:
         """Reply with a description of the connection and its `channels`.
 
         is_open: neither side has started to close.
         is_blocked: an alarm has stopped the client.
-        extra_consumers: consumers without a channel, which are listed under the first one.
         """
         state: ConnectionState = (
             "closing" if not is_open else "blocked" if is_blocked else "running"
         )
         described = [describe_channel(channel) for channel in channels]
-        if described:
-            described[0].consumers.extend(extra_consumers)
         self.reply(ConnectionDescription(state, described, self.links))

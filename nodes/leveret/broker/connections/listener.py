@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 import socket
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
 import trio
 
-from leveret.actors import Ref, tell
+from leveret.actors import Ref, burst_gate, tell
+from leveret.broker.channels.state import ChannelState
 from leveret.broker.clients.flow_control import FlowControl
 from leveret.broker.clients.services import BrokerServices
 from leveret.broker.clients.session import Session
@@ -75,10 +76,21 @@ class ConnectedClient(NamedTuple):
     local: tuple[str, int]
     is_tls: bool
     flow: FlowControl
+    channels: Mapping[int, ChannelState]
 
     def close(self, reason: str) -> None:
         """Close the client's connection, and send it the reason."""
-        tell(self.ref, Shutdown(reason))
+        burst_gate().call(partial(tell, self.ref, Shutdown(reason)))
+
+
+class _LoggedIn(NamedTuple):
+    """What remains of a successful login."""
+
+    peer_info: PeerInfo
+    session: Session
+    early_events: list[Any]
+    protocol: Codec
+    stream: ClientStream
 
 
 class Listener:
@@ -124,6 +136,10 @@ class Listener:
     def clients(self) -> list[ConnectedClient]:
         """Return the connected clients, oldest first."""
         return list(self._connections.values())
+
+    def client(self, number: int) -> ConnectedClient | None:
+        """Return the client with this connection number, if it is connected."""
+        return self._connections.get(number)
 
     async def bind(
         self, host: str, port: int, *, is_ipv6_only: bool = False
@@ -226,6 +242,8 @@ class Listener:
         if reason != self._blocked_reason:
             self._blocked_reason = reason
             self.budget.is_memory_low = "memory" in (reason or "")
+            if reason is None:
+                self.budget.alarm_reserve.refill()
             for client in self._connections.values():
                 tell(client.ref, Blocked(reason))
 
@@ -276,8 +294,12 @@ class Listener:
                 if proxied is None:
                     return
                 ends = proxied
-            peer_info = PeerInfo(handler, *ends, tls is not None)
-            await self._serve_socket(client, peer_info, may_start, tls)
+            login = await self._admit_socket(
+                client, PeerInfo(handler, *ends, tls is not None), may_start, tls
+            )
+            del may_start  # An idle connection keeps as little as possible.
+            if login is not None:
+                await self._serve_session(login)
         except Exception:  # A bug should close only this connection, not stop the node.
             log.exception(
                 "an error in Leveret ended a client's connection; please report the stack trace",
@@ -286,17 +308,14 @@ class Listener:
         finally:
             client.close()  # This also runs when the node's task is cancelled.
 
-    def _serve_socket(
+    async def _admit_socket(
         self,
         client: trio.socket.SocketType,
         peer_info: PeerInfo,
         may_start: trio.Event,
         tls: ssl.SSLContext | None,
-    ) -> Awaitable[None]:
-        """Return the coroutine that serves a client's socket.
-
-        This function isn't async, which saves one stack frame each time the coroutine resumes.
-        """
+    ) -> _LoggedIn | None:
+        """Secure a client's socket if the port has TLS, and log the client in."""
 
         async def connect(name: str) -> tuple[ClientStream, Callable[[], str] | None]:
             await may_start.wait()
@@ -318,7 +337,7 @@ class Listener:
             )
 
         is_loopback = is_loopback_address(peer_info.peer[0])
-        return self._log_in_and_serve(connect, peer_info, is_loopback=is_loopback)
+        return await self._admit(connect, peer_info, is_loopback=is_loopback)
 
     async def serve_stream(
         self,
@@ -345,17 +364,19 @@ class Listener:
             return stream, partial(user_from_certificate, certificate, self._config.login_from)
 
         peer_info = PeerInfo(handler, peer, local, is_tls)
-        await self._log_in_and_serve(connect, peer_info, is_loopback=is_loopback, on_login=on_login)
+        login = await self._admit(connect, peer_info, is_loopback=is_loopback)
+        if login is not None:
+            on_login()
+            await self._serve_session(login)
 
-    async def _log_in_and_serve(
+    async def _admit(
         self,
         connect: Callable[[str], Awaitable[tuple[ClientStream, Callable[[], str] | None]]],
         peer_info: PeerInfo,
         *,
         is_loopback: bool,
-        on_login: Callable[[], None] = lambda: None,
-    ) -> None:
-        """Log a client in, and serve it until it disconnects.
+    ) -> _LoggedIn | None:
+        """Log a client in. Return None if that fails.
 
         connect: returns the stream, and a function that gives the user name in the client's
             certificate.
@@ -382,12 +403,13 @@ class Listener:
                     ),
                 )
                 handshake.initial_data, handshake.bytes_max = initial_data, handler.login_bytes_max
+                handshake.local_port = peer_info.local[1]
                 session, early_events = await self._log_in(handshake)
                 session.outside_user = handshake.outside_user
             if login_scope.cancelled_caught:
-                return
+                return None
         except HandshakeFailed:
-            return
+            return None
         except (trio.TooSlowError, *DISCONNECT_ERRORS) as error:
             if handshake is not None and handshake.is_checking_password:
                 log.warning(
@@ -395,61 +417,60 @@ class Listener:
                     "many clients are logging in at once, or a login back end is slow",
                     extra={"connection": name, "setting": "amqp.handshake_timeout_s"},
                 )
-                return
+                return None
             _log_failed_handshake(
                 name, error, has_received_data=handshake is not None and handshake.has_received_data
             )
-            return
+            return None
         if self._is_closing:
             self._services.directory.connection_counts.remove_connection(session.number)
-            return
-        on_login()
-        events = self._services.directory.events
-        try:
-            peer_info.publish_created_event(events, session, frame_max=protocol.frame_max)
-            with self.connection_limiter.authenticated_slot():
-                await self._serve_session(peer_info, session, early_events, protocol, stream)
-        finally:
-            self._services.directory.connection_counts.remove_connection(session.number)
-            publish_closed_event(events, session)
+            return None
+        return _LoggedIn(peer_info, session, early_events, protocol, stream)
 
-    async def _serve_session(
+    async def _serve_session(self, login: _LoggedIn) -> None:
+        """Serve a client that has logged in, until it disconnects."""
+        peer_info, session, early_events, protocol, stream = login
+        directory = self._services.directory
+        flow = FlowControl(self._config.in_flight_bytes_max, budget=self.budget)
+        try:
+            peer_info.publish_created_event(directory.events, session, frame_max=protocol.frame_max)
+            with self.connection_limiter.authenticated_slot():
+                try:
+                    await serve_connection(
+                        peer_info.handler,
+                        session,
+                        early_events,
+                        protocol,
+                        stream,
+                        flow,
+                        self._services,
+                        self._poller,
+                        partial(self._add_client, peer_info, session, flow),
+                    )
+                finally:
+                    self._connections.pop(session.number, None)
+                await stream.close()
+                log.info("client disconnected", extra={"connection": session.name})
+        finally:
+            directory.connection_counts.remove_connection(session.number)
+            publish_closed_event(directory.events, session)
+
+    def _add_client(
         self,
         peer_info: PeerInfo,
         session: Session,
-        early_events: list[Any],
-        protocol: Codec,
-        stream: ClientStream,
+        flow: FlowControl,
+        ref: Ref[object],
+        channels: Mapping[int, ChannelState],
     ) -> None:
-        flow = FlowControl(self._config.in_flight_bytes_max, budget=self.budget)
-
-        def on_started(ref: Ref[object]) -> None:
-            client = ConnectedClient(
-                session, ref, peer_info.peer, peer_info.local, peer_info.is_tls, flow
-            )
-            self._connections[session.number] = client
-            self._close_if_user_or_vhost_deleted(
-                client
-            )  # The user or virtual host may have been deleted during the login.
-            if self._blocked_reason is not None:
-                tell(ref, Blocked(self._blocked_reason))
-
-        try:
-            await serve_connection(
-                peer_info.handler,
-                session,
-                early_events,
-                protocol,
-                stream,
-                flow,
-                self._services,
-                self._poller,
-                on_started,
-            )
-        finally:
-            self._connections.pop(session.number, None)
-        await stream.close()
-        log.info("client disconnected", extra={"connection": session.name})
+        client = ConnectedClient(
+            session, ref, peer_info.peer, peer_info.local, peer_info.is_tls, flow, channels
+        )
+        self._connections[session.number] = client
+        # The user or virtual host may have been deleted during the login.
+        self._close_if_user_or_vhost_deleted(client)
+        if self._blocked_reason is not None:
+            tell(ref, Blocked(self._blocked_reason))
 
 
 def _log_failed_handshake(name: str, error: BaseException, *, has_received_data: bool) -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
 import trio
 
-from leveret.actors import Pacer
+from leveret.actors import Pacer, burst_gate
 from leveret.amqp import errors
 from leveret.amqp.fields import decode_table
 from leveret.broker.access import LoginRefused, subject_of
@@ -49,6 +49,9 @@ class HandshakeFailed(Exception):
 class LoginBase(Generic[C]):
     """Reads a client's handshake and authenticates it. Each protocol has a subclass."""
 
+    rules_name = "amqp"
+    """The section of the settings whose login rules apply to the protocol."""
+
     def __init__(
         self,
         stream: ClientStream,
@@ -73,6 +76,7 @@ class LoginBase(Generic[C]):
         self._stream = stream
         self._protocol = protocol
         self._server_info = server_info
+        self._rules = server_info.login_rules[self.rules_name]
         self._access = access
         self._connection_counts = connection_counts
         self._is_loopback = is_loopback
@@ -82,6 +86,8 @@ class LoginBase(Generic[C]):
         self._on_attempt = on_attempt
         self.initial_data = b""
         """Bytes that were already read in order to detect the protocol."""
+        self.local_port = 0
+        """The port to which the client has connected."""
         self.bytes_max = LOGIN_BYTES_MAX
         """The maximum number of bytes that a client may send before it has logged in."""
         self._events: deque[Any] = deque()
@@ -94,7 +100,7 @@ class LoginBase(Generic[C]):
         """Whether the client is waiting for the node to verify its password."""
         self.mechanism = ""
         """The SASL mechanism that the client used."""
-        self.allowed_mechanisms = server_info.mechanisms
+        self.allowed_mechanisms = self._rules.mechanisms
         self._account: Account | None = None
         """The result of the latest successful login."""
 
@@ -140,6 +146,7 @@ class LoginBase(Generic[C]):
             )
             raise HandshakeFailed
         self.has_received_data = True
+        await burst_gate().wait()
         self._events.extend(await self._decode(data))
 
     async def _decode(self, data: bytes) -> list[Any]:
@@ -194,7 +201,7 @@ class LoginBase(Generic[C]):
         """Return the SASL mechanisms among `mechanisms` that this client can use."""
         unusable = {
             "EXTERNAL": self._certificate_user is None,
-            "ANONYMOUS": not self._server_info.anonymous_user,
+            "ANONYMOUS": not self._rules.anonymous_user,
         }
         return [
             one for one in mechanisms if one in self.allowed_mechanisms and not unusable.get(one)
@@ -207,7 +214,7 @@ class LoginBase(Generic[C]):
             lookup.close()
             raise LoginRefused(
                 f"the client asked for the login mechanism {mechanism!r}, which this node does "
-                "not offer; see the setting amqp.login_mechanisms"
+                f"not offer; see the setting {self.rules_name}.login_mechanisms"
             )
         return await lookup
 
@@ -271,9 +278,14 @@ class LoginBase(Generic[C]):
         """Return the certificate's user or the anonymous user, for a client without a name."""
         if self._certificate_user is not None:
             return await self._access.log_in(self._make_attempt(self._certificate_user(), None))
-        if has_password or not self._server_info.anonymous_user:
+        if has_password or not self._rules.anonymous_user:
             raise LoginRefused("the client sent neither a user name nor a certificate")
-        name = self._server_info.anonymous_user
+        return await self._authenticate_anonymously()
+
+    async def _authenticate_anonymously(self) -> Account:
+        name, password = self._rules.anonymous_user, self._rules.anonymous_password
+        if password:
+            return await self._check_password(name, password.encode())
         return self._access.log_in_anonymously(name, is_loopback=self._is_loopback)
 
     def _report_attempt(self, user: str, mechanism: str, error: str | None) -> None:

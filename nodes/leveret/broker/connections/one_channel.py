@@ -117,7 +117,7 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
         self._is_work_running = False
         self._work_bytes = 0
         """The bytes that flow control charged for the running work."""
-        self._backlog: deque[object] = deque()
+        self._backlog: deque[object] | None = None
         """Events that wait for the running work to finish."""
         self._receipts: PendingPublishAcks[T] = PendingPublishAcks()
         self._last_confirm_number = 0
@@ -220,6 +220,10 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
         except KeyError:
             raise ConnectionEnded from None
 
+    def _channel_getter(self) -> Callable[[], Channel]:
+        """Return a function like `channel` that forms no reference cycle with this actor."""
+        return partial(_only_channel, self._channels)
+
     @property
     def _is_channel_open(self) -> bool:
         return ONLY_CHANNEL in self._channels
@@ -261,8 +265,10 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
         else:
             self._handle_input(event)
 
-    def _add_to_backlog(self, event: object) -> None:
-        self._backlog.append(event)
+    def _add_to_backlog(self, event: object, *, is_first: bool = False) -> None:
+        if self._backlog is None:
+            self._backlog = deque()
+        (self._backlog.appendleft if is_first else self._backlog.append)(event)
         self.flow.charge_queued_input(self._backlog_bytes(event))
 
     def start_work(
@@ -314,6 +320,7 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
             self.flow.release_queued_input(self._backlog_bytes(event))
             with self._event_pacer.time_slice(EVENT_COST_BYTES):
                 self._handle_input(event)
+        self._backlog = self._backlog or None  # Even an empty deque is large.
 
     def start_new_consumers(self) -> None:
         """Start deliveries to new consumers. Call this after acknowledging their subscriptions."""
@@ -324,9 +331,15 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
                     channel.delivery_handler.start_deliveries(tag, via_mailbox=True)
 
     def _release_resources(self) -> None:
-        self.flow.release_queued_input(sum(map(self._backlog_bytes, self._backlog)))
-        self._backlog.clear()
+        self.flow.release_queued_input(sum(map(self._backlog_bytes, self._backlog or ())))
+        self._backlog = None
         super()._release_resources()
+
+
+def _only_channel(channels: dict[int, Channel]) -> Channel:
+    if ONLY_CHANNEL not in channels:
+        raise ConnectionEnded
+    return channels[ONLY_CHANNEL]
 
 
 def _split_off_first_slice(message: Deliver) -> tuple[Deliver, Deliver | None, int]:

@@ -3,32 +3,31 @@
 So the messages of many connections share a queue's command, a log entry and a sync. The busier the
 node is, the more sockets are ready at once. A single ready socket is read at once, too.
 
-A connection's own task sleeps meanwhile. It takes over when its client has to wait, sends expensive
-input, or disconnects. It also reads the streams that can't be polled, such as WebSockets.
+A connection needs no task for reading. Its reader starts one only while the client has to wait or
+sends expensive input, and for streams that can't be polled, such as WebSockets.
 """
 
 from __future__ import annotations
 
 import select
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from contextvars import copy_context
-from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
-import outcome
 import trio
 
 from leveret.actors import Turn, current_turn
+from leveret.actors.pacing import BURST_STEPS_MAX, SLICE_S
 
-from .sockets import ClientStream, TcpStream, TlsStream
+from .sockets import TcpStream, TlsStream
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import Callable
 
 SOCKETS_PER_TURN_MAX: Final = 128
 """The maximum number of sockets that share a turn. The others are first in the next turn."""
 
-_Socket: TypeAlias = TcpStream | TlsStream
+PolledStream: TypeAlias = TcpStream | TlsStream
 
 
 class PolledReader(Protocol):
@@ -36,6 +35,19 @@ class PolledReader(Protocol):
 
     read_bytes: int
     """The size of the next read."""
+
+    def try_defer(self, data: bytes) -> bool:
+        """Keep `data` for later, if it is part of a burst of clients that connect or leave."""
+
+    def take_over(self, data: bytes | None) -> None:
+        """Go on without the poller, which has stopped reading the socket.
+
+        data: input that is too expensive to share a turn, b"" at the end of the input, or None if
+            the client has to wait.
+        """
+
+    def on_error(self, error: Exception) -> None:
+        """End the connection. The poller has stopped reading the socket."""
 
     def try_admit(self, data: bytes) -> bool:
         """Return whether `data` may be handled now, in a turn with other clients' input."""
@@ -54,103 +66,104 @@ class SocketPoller:
         self._epoll: select.epoll | None = None
         self._scope = trio.CancelScope()
         self._client_count = 0
-        self._readers: dict[int, tuple[PolledReader, _Socket, trio.lowlevel.Task]] = {}
-        """The readers whose tasks sleep, by descriptor."""
+        self._readers: dict[int, tuple[PolledReader, PolledStream]] = {}
+        """The readers for which the poller reads at present, by descriptor."""
 
-    @contextmanager
-    def watch(
-        self, stream: ClientStream, reader: PolledReader
-    ) -> Iterator[Callable[[], Awaitable[bytes | None]] | None]:
-        """Yield a function that lets the poller read `stream` until the reader's task is needed.
-
-        It returns input that is too expensive to share a turn, b"" at the end of the input, or None
-        if the client has to wait. It raises the reader's errors.
-
-        Yield None instead if the stream can't be polled.
-        """
-        if not isinstance(stream, _Socket) or stream.descriptor is None or not self._start():
-            yield None
-            return
-        self._client_count += 1
-        try:
-            yield partial(self._serve, stream.descriptor, stream, reader)
-        finally:
-            self._client_count -= 1
-            if not self._client_count:
-                self._epoll = None
-                self._scope.cancel()
-
-    def _start(self) -> bool:
-        """Start the poller's task unless it is running. Return False if that is impossible."""
+    def add_client(self) -> bool:
+        """Keep the poller running until `remove_client`. Return False if it can't run."""
         if self._epoll is None and hasattr(select, "epoll"):
             with suppress(OSError):  # The process is out of descriptors.
                 self._epoll, self._scope = select.epoll(), trio.CancelScope()
                 trio.lowlevel.spawn_system_task(
                     self._run, self._epoll, self._scope, name="poller", context=copy_context()
                 )
+        self._client_count += self._epoll is not None
         return self._epoll is not None
 
-    async def _serve(self, descriptor: int, stream: _Socket, reader: PolledReader) -> bytes | None:
-        if stream.has_buffered_input:
-            return await stream.receive(reader.read_bytes)
+    def remove_client(self, stream: PolledStream) -> None:
+        """Stop reading a client's socket for good."""
+        self._unregister(stream.descriptor)
+        self._client_count -= 1
+        if not self._client_count:
+            self._epoll = None
+            self._scope.cancel()
+
+    def register(self, stream: PolledStream, reader: PolledReader) -> None:
+        """Read a client's socket, until its reader has to take over."""
         assert self._epoll is not None, "the poller is running"
-        self._epoll.register(descriptor, select.EPOLLIN)
-        self._readers[descriptor] = reader, stream, trio.lowlevel.current_task()
+        assert stream.descriptor is not None
+        self._epoll.register(stream.descriptor, select.EPOLLIN)
+        self._readers[stream.descriptor] = reader, stream
 
-        def abort(_: object) -> trio.lowlevel.Abort:
-            self._remove(descriptor)
-            return trio.lowlevel.Abort.SUCCEEDED
-
-        data: bytes | None = await trio.lowlevel.wait_task_rescheduled(abort)
-        return data
+    def _unregister(self, descriptor: int | None) -> PolledReader | None:
+        if descriptor not in self._readers:
+            return None
+        assert self._epoll is not None
+        self._epoll.unregister(descriptor)
+        return self._readers.pop(descriptor)[0]
 
     async def _run(self, epoll: select.epoll, scope: trio.CancelScope) -> None:
         turn, now_s = current_turn(), trio.lowlevel.current_clock().current_time
         with epoll, scope:
             while True:
                 await trio.lowlevel.wait_readable(epoll.fileno())
-                self._serve_ready(epoll.poll(0, SOCKETS_PER_TURN_MAX), turn, now_s)
+                ready = epoll.poll(0, SOCKETS_PER_TURN_MAX)
+                forwarded_count = self._serve_ready(ready, turn, now_s)
+                if len(ready) < SOCKETS_PER_TURN_MAX:
+                    continue
+                # Deferring input is cheap. Get past a burst quickly, to the clients behind it.
+                deadline_s = now_s() + SLICE_S
+                while (
+                    forwarded_count < len(ready) // 2
+                    and now_s() < deadline_s
+                    and self._epoll is epoll
+                ):
+                    ready = epoll.poll(0, SOCKETS_PER_TURN_MAX)
+                    forwarded_count += self._serve_ready(ready, turn, now_s)
 
     def _serve_ready(
         self, ready: list[tuple[int, int]], turn: Turn, now_s: Callable[[], float]
-    ) -> None:
+    ) -> int:
+        """Read these sockets and run the actors. Return how many sockets have shared the turn."""
         started_s, forwarded, size_bytes = now_s(), [], 0
+        is_burst = len(ready) > BURST_STEPS_MAX
         try:
             with turn:
                 for descriptor, _ in ready:
-                    if read_bytes := self._read(descriptor):
+                    if read_bytes := self._read(descriptor, is_burst=is_burst):
                         forwarded.append(descriptor)
                         size_bytes += read_bytes
             s_per_byte = (now_s() - started_s) / (size_bytes or 1)
             for descriptor in forwarded:
                 if descriptor in self._readers:  # The turn may have closed the connection.
-                    reader, stream, _task = self._readers[descriptor]
+                    reader, stream = self._readers[descriptor]
                     if not reader.after_turn(s_per_byte) or stream.has_buffered_input:
-                        self._wake(descriptor, outcome.Value(None))
+                        self._unregister(descriptor)
+                        reader.take_over(None)
         except Exception as error:  # noqa: BLE001 - it ends these connections, not the node
             for descriptor in forwarded:
-                self._wake(descriptor, outcome.Error(error))
+                self._fail(descriptor, error)
+        return len(forwarded)
 
-    def _read(self, descriptor: int) -> int:
+    def _read(self, descriptor: int, *, is_burst: bool) -> int:
         """Read a ready socket. Return the number of bytes that were forwarded to its actor."""
         try:
-            reader, stream, _ = self._readers[descriptor]
+            reader, stream = self._readers[descriptor]
             data = stream.receive_now(reader.read_bytes)
-            if data and reader.try_admit(data):
+            if is_burst and reader.try_defer(data):
+                self._unregister(descriptor)
+            elif data and reader.try_admit(data):
                 reader.forward(data)
                 return len(data)
-            self._wake(descriptor, outcome.Value(data))
+            else:
+                self._unregister(descriptor)
+                reader.take_over(data)
         except BlockingIOError:
             pass
-        except Exception as error:  # noqa: BLE001 - it is raised in the connection's own task
-            self._wake(descriptor, outcome.Error(error))
+        except Exception as error:  # noqa: BLE001 - it ends this connection, not the node
+            self._fail(descriptor, error)
         return 0
 
-    def _wake(self, descriptor: int, result: outcome.Outcome[bytes | None]) -> None:
-        if descriptor in self._readers:
-            trio.lowlevel.reschedule(self._remove(descriptor), result)
-
-    def _remove(self, descriptor: int) -> trio.lowlevel.Task:
-        assert self._epoll is not None
-        self._epoll.unregister(descriptor)
-        return self._readers.pop(descriptor)[2]
+    def _fail(self, descriptor: int, error: Exception) -> None:
+        if (reader := self._unregister(descriptor)) is not None:
+            reader.on_error(error)

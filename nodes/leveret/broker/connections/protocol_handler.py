@@ -5,6 +5,7 @@ A protocol consists of a codec, a login, and a subclass of `ConnectionActor`.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -31,6 +32,9 @@ class ProtocolHandler(NamedTuple):
     """The maximum number of bytes per socket read. 0 selects the default sizes."""
     login_bytes_max: int = LOGIN_BYTES_MAX
     """The maximum number of bytes that a client may send before it has logged in."""
+    lifecycle_pattern: re.Pattern[bytes] | None = None
+    """Matches the start of the requests with which a client sets itself up or leaves. If many
+    clients send them at once, they wait, so that other clients' messages can pass."""
 
     async def detect_protocol(self, stream: ClientStream) -> tuple[ProtocolHandler, bytes]:
         """Detect a client's protocol. Return its handler and the bytes read so far."""

@@ -28,13 +28,15 @@ class PendingPublishAcks(Generic[T]):
     """The acknowledgements that a connection still owes its publisher, in sending order."""
 
     def __init__(self) -> None:
-        self._waiting: deque[PendingPublishAck[T]] = deque()
+        self._waiting: deque[PendingPublishAck[T]] | None = None
         self._by_tag: dict[int, PendingPublishAck[T]] = {}
         """The pending acknowledgement for each unconfirmed message, by ascending confirm tag."""
 
     def add(self, payload: T, tags: Sequence[int]) -> None:
         """Add an acknowledgement that becomes ready once all of `tags` are confirmed."""
         receipt = PendingPublishAck(payload, len(tags))
+        if self._waiting is None:
+            self._waiting = deque()
         self._waiting.append(receipt)
         is_earlier = bool(self._by_tag and tags) and tags[0] < next(reversed(self._by_tag))
         for tag in tags:
@@ -65,3 +67,4 @@ class PendingPublishAcks(Generic[T]):
         """Remove and yield the acknowledgements that can be sent now, in order."""
         while self._waiting and not self._waiting[0].unconfirmed_count:
             yield self._waiting.popleft()
+        self._waiting = self._waiting or None  # Even an empty deque is large.

@@ -1,28 +1,39 @@
-"""Runs a logged-in client's actor and the task that reads its socket."""
+"""Runs a logged-in client's actor and reads its socket."""
 
 from __future__ import annotations
 
 import logging
-from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import trio
 
-from leveret.actors import Actor, ActorStopped, Pacer, Ref, current_turn, supervise, tell
+from leveret.actors import (
+    ActorStopped,
+    Mailbox,
+    Pacer,
+    Ref,
+    burst_gate,
+    current_turn,
+    run_unsupervised,
+    tell,
+)
 
 from .context import ConnectionContext
 from .messages import ClientDisconnected, EventsReceived, TaskCrashed
+from .poller import PolledStream, SocketPoller
 from .sockets import DISCONNECT_ERRORS, ClientStream
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    import re
+    from collections.abc import Callable, Mapping
 
+    from leveret.broker.channels.state import ChannelState
     from leveret.broker.clients.flow_control import FlowControl
     from leveret.broker.clients.services import BrokerServices
     from leveret.broker.clients.session import Session
 
     from .codec import Codec
-    from .poller import SocketPoller
     from .protocol_handler import ProtocolHandler
 
 log = logging.getLogger(__name__)
@@ -66,12 +77,14 @@ async def serve_connection(
     flow: FlowControl,
     services: BrokerServices,
     poller: SocketPoller,
-    on_started: Callable[[Ref[object]], None],
+    on_started: Callable[[Ref[object], Mapping[int, ChannelState]], None],
 ) -> None:
     """Serve a client until it disconnects and its resources are released.
 
-    early_events: events that the client sent along with its login.
-    on_started: called with the address of the connection's actor.
+    The connection's actor runs in the caller's task, which is an idle connection's only one.
+
+    early_events: events that the client sent along with its login. The list is emptied.
+    on_started: called with the address of the connection's actor, and a view of its channels.
     """
     log.info(
         "client connected",
@@ -79,103 +92,68 @@ async def serve_connection(
     )
     session.connected_at_ms = services.directory.now_ms()
     services.counters.connections_opened += 1
+    ref: Mailbox[object] = Mailbox(f"connection {session.name}", limit=CONNECTION_MAILBOX_MAX)
+    actor = None
     try:
-        async with trio.open_nursery() as operations, supervise() as supervisor:
-            with trio.CancelScope() as reading:
-                actor = handler.make_actor(
-                    ConnectionContext(
-                        session, protocol, stream, flow, services, operations, reading.cancel
-                    )
-                )
-                ref = supervisor.spawn(
-                    _non_restarting_factory(actor, reading.cancel),
-                    f"connection {session.name}",
-                    limit=CONNECTION_MAILBOX_MAX,
-                )
-                try:
-                    on_started(ref)
-                    if session.outside_user is not None:
-                        actor.start_background(actor.close_at_expiry(session.outside_user))
-                    if early_events:
-                        tell(ref, EventsReceived(early_events))
-                    async with trio.open_nursery() as reader:
-                        # A separate task keeps the coroutine stack short. Every wake-up passes
-                        # through the whole stack.
-                        reader.start_soon(
-                            read_socket,
-                            stream,
-                            protocol,
-                            ref,
-                            flow,
-                            actor.estimate_memory,
-                            handler.read_bytes_max,
-                            poller,
-                        )
-                finally:
-                    tell(ref, ClientDisconnected())
-            await ref.wait_stopped()
-            if ref.statistics().crashes:
-                await actor.clean_up_after_crash()
-            operations.cancel_scope.cancel()
+        async with trio.open_nursery() as nursery:
+            reader = SocketReader(stream, protocol, ref, flow, nursery)
+            reader.bytes_max, reader.lifecycle_pattern = (
+                handler.read_bytes_max,
+                handler.lifecycle_pattern,
+            )
+            actor = handler.make_actor(
+                ConnectionContext(session, protocol, stream, flow, services, nursery, reader.stop)
+            )
+            try:
+                on_started(ref, actor.open_channels)
+                del on_started
+                if session.outside_user is not None:
+                    actor.start_background(actor.close_at_expiry(session.outside_user))
+                if early_events:
+                    tell(ref, EventsReceived(early_events.copy()))
+                    early_events.clear()
+                reader.start(actor.estimate_memory, poller)
+                if not await run_unsupervised(ref, actor):
+                    reader.stop()
+                    await actor.clean_up_after_crash()
+            finally:
+                reader.stop()
+            nursery.cancel_scope.cancel()
     finally:
+        if actor is not None:
+            actor.on_stopped()
         services.counters.connections_closed += 1
         flow.close()
 
 
-async def read_socket(
-    stream: ClientStream,
-    protocol: Codec,
-    ref: Ref[object],
-    flow: FlowControl,
-    estimate_memory: Callable[[list[Any], int], int],
-    bytes_max: int = 0,
-    poller: SocketPoller | None = None,
-) -> None:
-    """Read, decode and forward the client's input, under flow control, until it ends.
-
-    estimate_memory: see `ConnectionActor.estimate_memory`.
-    poller: reads for this task whenever it can.
-    """
-    reader, turn = _Reader(protocol, ref, flow, estimate_memory, bytes_max), current_turn()
-    try:
-        with nullcontext() if poller is None else poller.watch(stream, reader) as poll:
-            while (data := await (poll() if poll else stream.receive(reader.read_bytes))) != b"":
-                if data is not None:
-                    if not reader.try_admit(data):
-                        await reader.wait_for_slice()
-                    started_s = trio.current_time()
-                    with turn:
-                        reader.forward(data)
-                    if reader.after_turn((trio.current_time() - started_s) / len(data)):
-                        continue
-                await reader.wait_until_readable()
-    except (*DISCONNECT_ERRORS, ActorStopped):
-        return
-    except Exception:
-        log.exception(
-            "an error in Leveret ended a client's connection; please report the stack trace",
-            extra={"actor": ref.name},
-        )
-        tell(ref, TaskCrashed())
-        await ref.wait_stopped()
+def _same_size(_: list[Any], size_bytes: int) -> int:
+    return size_bytes
 
 
-class _Reader:
+class SocketReader:
     """Turns a client's input into events for its actor, and decides when and how much to read."""
 
     def __init__(
         self,
+        stream: ClientStream,
         protocol: Codec,
         ref: Ref[object],
         flow: FlowControl,
-        estimate_memory: Callable[[list[Any], int], int],
-        bytes_max: int,
+        nursery: trio.Nursery,
     ) -> None:
+        """nursery: runs the reader's task, while it needs one."""
+        self.bytes_max = 0
+        self.lifecycle_pattern: re.Pattern[bytes] | None = None
+        """See `ProtocolHandler` for both."""
+        self._stream = stream
+        self._nursery = nursery
+        self._poller: SocketPoller | None = None
+        self._task_scope: trio.CancelScope | None = None
+        self._is_stopped = False
         self._protocol = protocol
         self._ref = ref
         self._flow = flow
-        self._estimate_memory = estimate_memory
-        self._bytes_max = bytes_max
+        self._estimate_memory: Callable[[list[Any], int], int] = _same_size
         self._pacer = Pacer()
         self.read_bytes = READ_BYTES
         """The size of the next read."""
@@ -186,15 +164,103 @@ class _Reader:
         """The events of the latest read, until the turn has ended."""
         self._is_actor_busy = False
 
-    async def wait_for_slice(self) -> None:
-        """Wait until the input that `try_admit` has refused may be handled."""
-        await self._pacer.admit(self._paced_bytes)
+    def start(
+        self, estimate_memory: Callable[[list[Any], int], int], poller: SocketPoller | None = None
+    ) -> None:
+        """Read under flow control. At the end of the input, send the actor `ClientDisconnected`.
 
-    async def wait_until_readable(self) -> None:
-        """Wait until the connection's actor and its flow control allow the next read."""
-        if self._is_actor_busy:
-            await self._ref.wait_for_room()
-        await self._flow.wait_until_readable()
+        estimate_memory: see `ConnectionActor.estimate_memory`.
+        poller: reads for this reader whenever it can.
+        """
+        self._estimate_memory, stream = estimate_memory, self._stream
+        is_pollable = isinstance(stream, PolledStream) and stream.descriptor is not None
+        if is_pollable and poller is not None and poller.add_client():
+            self._poller = poller
+        if not self._hand_to_poller():
+            self.take_over(None)
+
+    def stop(self) -> None:
+        """Stop reading for good."""
+        self._is_stopped, self._estimate_memory = True, _same_size
+        if self._task_scope is not None:
+            self._task_scope.cancel()
+        if self._poller is not None:
+            self._poller.remove_client(cast("PolledStream", self._stream))
+            self._poller = None
+
+    def _hand_to_poller(self) -> bool:
+        """Let the poller do the next reads. Return False if that is impossible."""
+        if self._poller is None:
+            return False
+        stream = cast("PolledStream", self._stream)
+        if stream.has_buffered_input:
+            return False
+        self._poller.register(stream, self)
+        return True
+
+    def take_over(self, data: bytes | None) -> None:
+        """Handle `data`, if any, and read in a task until the poller can do so again."""
+        if data == b"":
+            self._on_end_of_input()
+        elif not self._is_stopped:
+            self._flow.is_deferred = False
+            self._task_scope = trio.CancelScope()
+            self._nursery.start_soon(self._read, self._task_scope, data, name="reader")
+
+    async def _read(self, scope: trio.CancelScope, data: bytes | None) -> None:
+        turn, stream = current_turn(), self._stream
+        try:
+            with scope:
+                while data != b"":
+                    may_read = False
+                    if data is not None:
+                        if not self.try_admit(data):
+                            await self._pacer.admit(self._paced_bytes)
+                        started_s = trio.current_time()
+                        with turn:
+                            self.forward(data)
+                        may_read = self.after_turn((trio.current_time() - started_s) / len(data))
+                    if not may_read:
+                        if self._is_actor_busy:
+                            await self._ref.wait_for_room()
+                        await self._flow.wait_until_readable()
+                    if self._poller is not None and self._hand_to_poller():
+                        self._task_scope = None
+                        return
+                    data = await stream.receive(self.read_bytes)
+                self._on_end_of_input()
+        except Exception as error:  # noqa: BLE001 - it ends this connection, not the node
+            self.on_error(error)
+
+    def _on_end_of_input(self) -> None:
+        self._flow.has_input_ended = True
+        burst_gate().call(partial(tell, self._ref, ClientDisconnected()))
+
+    def on_error(self, error: Exception) -> None:
+        """End the connection, because it is lost or because of a bug."""
+        if isinstance(error, (*DISCONNECT_ERRORS, ActorStopped)):
+            self._on_end_of_input()
+            return
+        log.error(
+            "an error in Leveret ended a client's connection; please report the stack trace",
+            exc_info=error,
+            extra={"actor": self._ref.name},
+        )
+        tell(self._ref, TaskCrashed())
+
+    def try_defer(self, data: bytes) -> bool:
+        """Keep `data` for later, if it is part of a burst of clients that connect or leave."""
+        pattern = self.lifecycle_pattern
+        if (
+            pattern is None
+            or not pattern.match(data)
+            or self._flow.unfinished_bytes
+            or (gate := burst_gate()).try_pass()
+        ):
+            return False
+        self._flow.is_deferred = True
+        gate.defer(partial(self.take_over, data))
+        return True
 
     def try_admit(self, data: bytes) -> bool:
         """Return whether `data` may be handled now, in a turn with other clients' input."""
@@ -245,34 +311,9 @@ class _Reader:
         last_bytes, size_bytes = self._last_read_bytes, max(self.read_bytes, READ_BYTES)
         if self._flow.lag is not None:
             size_bytes = READ_BYTES
-        elif self._bytes_max:
-            size_bytes = min(max(4 * last_bytes, READ_BYTES), self._bytes_max)
+        elif self.bytes_max:
+            size_bytes = min(max(4 * last_bytes, READ_BYTES), self.bytes_max)
         elif last_bytes >= READ_BYTES:
             is_dense = event_count * LARGE_READ_BYTES > EVENTS_PER_LARGE_READ_MAX * last_bytes
             size_bytes = READ_BYTES if is_dense else LARGE_READ_BYTES
         self.read_bytes = min(size_bytes, max(self._pacer.slice_budget_bytes, SMALL_READ_BYTES))
-
-
-class _CrashedConnection(Actor[object]):
-    """Replaces a crashed connection actor, and only closes the connection."""
-
-    def __init__(self, hang_up: Callable[[], None]) -> None:
-        self._hang_up = hang_up
-
-    async def start(self) -> None:
-        self.ref.close()
-        self._hang_up()
-
-    def receive(self, message: object) -> None:
-        """Ignore the message."""
-
-
-def _non_restarting_factory(
-    actor: Actor[object], hang_up: Callable[[], None]
-) -> Callable[[], Actor[object]]:
-    """Return a factory that returns `actor` first, and a `_CrashedConnection` after that.
-
-    A connection can't be resumed halfway through.
-    """
-    instances = [actor]
-    return lambda: instances.pop() if instances else _CrashedConnection(hang_up)

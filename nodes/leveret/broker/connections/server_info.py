@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import platform
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.broker.stream_keys import STREAM_KEYS_FORMAT
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable, Mapping
 
     from leveret.amqp.fields import Value
 
@@ -17,6 +17,23 @@ ADDRESSES_BYTES_MAX: Final = 2_048
 
 That method must fit into a 4,096-byte frame. Further addresses are omitted, since a client needs
 only one that works."""
+
+
+class LoginRules(NamedTuple):
+    """How the clients of a protocol may log in.
+
+    anonymous_user: the user for clients that give no credentials, or "" to refuse them.
+    anonymous_password: if not empty, it is checked as if the client had sent it.
+    vhost: the virtual host for clients that name none.
+    needs_user_name, uses_vhost_mappings: see these settings of the section `mqtt`.
+    """
+
+    mechanisms: Collection[str]
+    anonymous_user: str = ""
+    anonymous_password: str = ""
+    vhost: str = "/"
+    needs_user_name: bool = False
+    uses_vhost_mappings: bool = False
 
 
 class ServerInfo:
@@ -35,16 +52,11 @@ class ServerInfo:
         frame_max: int,
         heartbeat_s: int,
         refused_login_delay_s: float,
-        anonymous_user: str,
-        mechanisms: Collection[str],
-        default_vhost: str = "/",
-        mqtt_vhost: str = "/",
+        login_rules: Mapping[str, LoginRules],
     ) -> None:
         """Store the values to announce.
 
-        anonymous_user: the user for clients that give no credentials, or "" to refuse them.
-        mechanisms: the allowed SASL mechanisms.
-        default_vhost, mqtt_vhost: the virtual host for clients that name none.
+        login_rules: by `LoginBase.rules_name`.
         addresses: returns the current client URLs of the cluster's nodes.
         """
         self._addresses = addresses
@@ -65,10 +77,7 @@ class ServerInfo:
         self.frame_max = frame_max
         self.heartbeat_s = heartbeat_s
         self.refused_login_delay_s = refused_login_delay_s
-        self.anonymous_user = anonymous_user
-        self.mechanisms = mechanisms
-        self.default_vhost = default_vhost
-        self.mqtt_vhost = mqtt_vhost
+        self.login_rules = login_rules
 
     @property
     def properties(self) -> dict[str, Value]:

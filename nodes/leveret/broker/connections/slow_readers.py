@@ -40,7 +40,6 @@ class SlowReaderMonitor:
         self._flow = flow
         self._get_unsent_bytes = get_unsent_bytes
         self._close_connection = close
-        self.is_running = False
 
     async def run(self) -> None:
         """Monitor the connection until it has no unsent deliveries, or close it."""
@@ -50,7 +49,7 @@ class SlowReaderMonitor:
             await trio.sleep(interval_s)
             unsent_bytes = self._get_unsent_bytes()
             if not unsent_bytes:
-                break
+                return
             is_reading = session.sent_bytes - sent_bytes >= flow.in_flight_bytes_max // 8
             is_stuck = unsent_bytes == previous_unsent_bytes and interval_s == POLL_INTERVAL_MAX_S
             is_memory_critical = flow.budget.is_memory_low and is_stuck
@@ -75,4 +74,3 @@ class SlowReaderMonitor:
             is_same = unsent_bytes == previous_unsent_bytes
             interval_s = min(2 * interval_s, POLL_INTERVAL_MAX_S) if is_same else POLL_INTERVAL_S
             sent_bytes, previous_unsent_bytes = session.sent_bytes, unsent_bytes
-        self.is_running = False

@@ -15,6 +15,7 @@ from typing import Final, Protocol
 
 import trio
 
+from leveret.actors import burst_gate
 from leveret.transport import receive, send_now
 
 LINGER_S: Final = 2.0
@@ -116,6 +117,10 @@ class TcpStream:
             while rest:
                 rest = rest[await self._socket.send(rest) :]
 
+    async def wait_writable(self) -> None:
+        """Wait until `send_now` may be able to send something."""
+        await self._socket.wait_writable()
+
     async def close(self) -> None:
         """Discard any remaining input, then close the socket.
 
@@ -160,6 +165,7 @@ class TlsStream:
                 await self._flush()
                 if data := await self._tcp.receive(TLS_RECORD_BYTES):
                     self._incoming.write(data)
+                    await burst_gate().wait()
                 else:
                     self._incoming.write_eof()
             except ssl.SSLError:
@@ -191,6 +197,10 @@ class TlsStream:
         rest = memoryview(data)
         while rest := rest[self.send_now(rest) :]:
             await self._flush()
+
+    async def wait_writable(self) -> None:
+        """Wait until `send_now` may be able to send something."""
+        await self._socket.wait_writable()
 
     def _flush_now(self) -> bool:
         """Write encrypted data without waiting. Return whether all of it was written."""

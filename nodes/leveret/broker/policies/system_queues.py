@@ -14,7 +14,15 @@ from typing import Final, Literal
 
 from leveret.broker.arguments import decode_arguments
 from leveret.catalog.model import Binding, CatalogModel, Exchange, Queue
-from leveret.histories import records
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.names import (
+    BEAT_QUEUE_PREFIX,
+    CHORD_STREAM,
+    KEY_QUEUE_PREFIX,
+    RESULT_STREAM,
+    REVOCATION_STREAM,
+    SCHEDULE_QUEUE_PREFIX,
+)
 
 SystemKind = Literal["history", "timers", "results", "lock", "permits", "chord", "schedule"]
 
@@ -40,22 +48,21 @@ _HARMFUL_SETTINGS: Final = frozenset(
         *("message-ttl", "expires", "max-age", "max-length", "max-length-bytes", "overflow"),
         *("delivery-limit", "delayed-retry-type", "delayed-retry-min", "delayed-retry-max"),
         *("dead-letter-exchange", "dead-letter-routing-key", "dead-letter-strategy"),
-        *("stream-compact", "group-by", "group-limit", "group-rate"),
+        *("stream-compact", "stream-delete-retention", "group-by", "group-limit", "group-rate"),
     }
 )
-_RESULT_STREAM: Final = "celery.results"
 _STREAM_KINDS: Final[Mapping[str, SystemKind]] = {
-    _RESULT_STREAM: "results",
-    "celery.revoked": "results",
-    "celery.chords": "chord",
+    RESULT_STREAM: "results",
+    REVOCATION_STREAM: "results",
+    CHORD_STREAM: "chord",
 }
 _WORKFLOW_ARGUMENTS: Final = {"x-queue-type": "classic"}
-_LOCK_EXCHANGE: Final = "celery.unique."
+_LOCK_EXCHANGE: Final = KEY_QUEUE_PREFIX
 _CHORD_ARGUMENTS: Final = frozenset({"x-max-length", "x-overflow", "x-expires"})
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _PREFIXES: Final = (records.QUEUE_PREFIX, "celery.")
 _decode_cached: Final = lru_cache(maxsize=16)(decode_arguments)
-SCHEDULER_PREFIXES: Final = ("celery.beat.", "celery.periodic.")
+SCHEDULER_PREFIXES: Final = (BEAT_QUEUE_PREFIX, SCHEDULE_QUEUE_PREFIX)
 """The prefixes of the scheduler's queues. Unlike task queues, they never have bindings."""
 
 
@@ -66,7 +73,7 @@ def without_harmful_settings(definition: Mapping[str, object]) -> dict[str, obje
 
 def is_retention_policy(pattern: str, queue: Queue) -> bool:
     """Return whether a policy names the stream of task results, and so may limit its retention."""
-    return queue.name == _RESULT_STREAM and "results" in pattern
+    return queue.name == RESULT_STREAM and "results" in pattern
 
 
 def is_listing_exchange(name: str, *, is_internal: bool) -> bool:

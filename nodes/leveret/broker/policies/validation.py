@@ -289,6 +289,7 @@ _USER_POLICY_CHECKS: Final = {
         _is_one_of("disabled", "all", "failed", "returned"), "is not a valid delayed retry type"
     ),
     "stream-compact": _make_check(_is_one_of(True, False), "is not true or false"),
+    "stream-delete-retention": _make_check(_is_int_at_least(0), "is not a valid time in ms"),
     "group-by": _make_check(_is_header_name, "is not a valid header name"),
     "group-limit": _make_check(_is_int_at_least(1), "is not a valid limit per group"),
     "group-rate": _make_check(is_valid_rate, "is not a valid number of messages per second"),

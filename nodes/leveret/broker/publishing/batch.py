@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.actors import tell
 from leveret.consensus import Durability
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection, Sequence
 
     from leveret.actors import Ref
 
@@ -78,6 +79,7 @@ class PublishBatch:
         "publisher_sequence",
         "queue_count",
         "records",
+        "refused_positions",
         "routing_key",
         "sender",
         "size_bytes",
@@ -133,6 +135,8 @@ class PublishBatch:
         a queue gets a channel's messages in order even through different exchanges."""
         self.accepted_count = ALL_MESSAGES
         """How many messages at the start of the batch every queue accepted. The rest are nacked."""
+        self.refused_positions: Collection[int] = ()
+        """Further messages that a full queue refused, although it took later ones."""
         self.is_dropped = False
         """Whether the batch was routed to no queue."""
         self.durability = Durability.WRITTEN
@@ -170,7 +174,18 @@ class PublishBatch:
     @property
     def is_refused(self) -> bool:
         """Whether any queue refused any of the messages."""
-        return self.accepted_count < len(self.records)
+        return self.accepted_count < len(self.records) or bool(self.refused_positions)
+
+    def outcomes(self) -> list[tuple[int, int, bool]]:
+        """Return runs of messages with the same outcome, as (position, count, is refused)."""
+        runs, start = [], 0
+        for is_refused, run in groupby(
+            at >= self.accepted_count or at in self.refused_positions
+            for at in range(len(self.records))
+        ):
+            runs.append((start, count := len(list(run)), is_refused))
+            start += count
+        return runs
 
     @property
     def first_publisher_sequence(self) -> int:
@@ -269,6 +284,14 @@ class PublishBatch:
     def on_queue_deleted(self) -> None:
         """Record that a destination queue was deleted and so needn't store the batch."""
         self.on_queue_done()
+
+    def on_queue_refused(self, positions: Sequence[int]) -> None:
+        """Record that a queue has stored all messages except those at these ascending positions."""
+        if positions and positions[0] + len(positions) < len(self.records):
+            self.refused_positions = {*self.refused_positions, *positions}
+            self.on_queue_done()
+        else:
+            self.on_queue_done(accepted=positions[0] if positions else ALL_MESSAGES)
 
     def on_queue_done(self, *, accepted: int = ALL_MESSAGES) -> None:
         """Record that a queue has stored the first `accepted` messages.

@@ -17,6 +17,8 @@ from typing import Final
 
 import trio
 
+from .alarm_reserve import AlarmReserve
+
 IN_FLIGHT_BYTES_TOTAL: Final = 256 << 20
 """The default value of the setting `limits.in_flight_bytes_total`."""
 
@@ -44,6 +46,7 @@ class InFlightBudget:
         """Whether publishers have to wait."""
         self.is_memory_low = False
         """Whether a memory alarm is active."""
+        self.alarm_reserve = AlarmReserve()
         self._has_room = trio.Event()
         self._has_room.set()
         self._turn_holder: object | None = None
@@ -85,8 +88,11 @@ class InFlightBudget:
         """Return whether `client` may continue sending an incomplete message."""
         if self.unfinished_bytes < self.bytes_max:
             return True
-        if self._turn_holder is None and not self._turn_waiters:
-            self._turn_holder = client
+        if self._turn_holder is None:
+            # The limit may be reached again before all waiters that were woken have run.
+            self._turn_holder = next(iter(self._turn_waiters), client)
+            if self._turn_holder is not client:
+                self._turn_waiters[self._turn_holder].set()
         return self._turn_holder is client
 
     def is_turn_of(self, client: object) -> bool:

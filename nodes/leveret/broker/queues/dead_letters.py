@@ -170,6 +170,14 @@ class DeadLetterCopy(PublishBatch):
         self.dead_letter.on_copy_done(self)
 
 
+def adopt_death_history(data: bytes) -> bytes:
+    """Return a stored message from another broker, so that its `x-death` counts continue here."""
+    record = Record(data)
+    if b"x-death" not in (header := record.header):
+        return data
+    return encode_record(record.route, header, record.body, is_dead_letter=True)
+
+
 class _DeathHeader(NamedTuple):
     """A dead letter's rewritten content header, and the routing data derived from it."""
 

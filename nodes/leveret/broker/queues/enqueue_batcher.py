@@ -11,23 +11,24 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from leveret.actors import tell
-from leveret.broker.publishing.batch import ALL_MESSAGES
 from leveret.consensus import UnknownReply
-from leveret.histories.records import is_history_queue
+from leveret.task_protocol.histories.records import is_history_queue
 
+from .dead_letters import DeadLetterCopy
 from .group_headers import GROUP_HEADER_ENCODED, turns_groups_on
 from .interfaces import UNREACHABLE
-from .leader.dead_letterer import dead_letter_refused_publishes
+from .leader.dead_letterer import on_queue_full
 from .leader.incremental import STEP_MESSAGES_MAX
 from .logs.transient import RemoteTransientLog
 from .messages import ResumeWork
 from .replicated import machine
+from .replicated.admission import ADMISSION_FORMAT
 from .replicated.incoming import PublisherRange
-from .replicated.message_attributes import read_attributes
+from .replicated.message_attributes import read_attributes, read_kinds
 from .replicated.ranges import to_ranges
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Container, Iterable
 
     from leveret.actors import Ref
     from leveret.broker.publishing.batch import PublishBatch
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
 
     from .features import QueueFeatures
     from .interfaces import QueueActorState, QueueContext, QueueLog
-    from .leader.queue_leader import QueueLeader
+    from .leader.base import Leader
     from .messages import ConfirmedSettle, LeaderEvent
 
 log = logging.getLogger(__name__)
@@ -85,7 +86,7 @@ class EnqueueBatcher:
                 self._actor_state.pending_publishes[:0] = incoming[position:]
                 self._context.after(FORMAT_POLL_INTERVAL_S, self._ref, ResumeWork())
                 break
-            if batch.is_queue_move:
+            if batch.is_queue_move or (self.features.publish_limit and self._comes_back(batch)):
                 if batches:
                     self._submit_batches(batches)
                     batches, size = [], 0
@@ -99,11 +100,21 @@ class EnqueueBatcher:
         if batches:
             self._submit_batches(batches)
 
+    def _comes_back(self, batch: PublishBatch) -> bool:
+        """Return whether the batch is a dead letter of this very queue.
+
+        Like a requeued message, it needs no room. If it were refused, its ordered group would wait
+        for it, and so the queue might never have room again.
+        """
+        return isinstance(batch, DeadLetterCopy) and batch.dead_letter.source == self._uid
+
     def _submit_batches(self, batches: list[PublishBatch]) -> None:
         features = self.features
         records: list[bytes] = []
         is_deduplicated = is_always_traced = False
         limit = features.limit if batches[0].is_queue_move else features.publish_limit
+        if limit is not None and self._comes_back(batches[0]):
+            limit = None
         has_attributes = features.needs_message_attributes or limit is not None
         for batch in batches:
             records += batch.records
@@ -116,9 +127,13 @@ class EnqueueBatcher:
             command = machine.enqueue_stream(self._uid, records, publisher_ranges(batches))
         elif has_attributes:
             attributes = read_attributes(records, features)
-            command = machine.enqueue_with_attributes(
-                self._uid, records, publisher_ranges(batches), attributes, limit
-            )
+            fields = self._uid, records, publisher_ranges(batches), attributes
+            if limit is None or batches[0].is_queue_move or not self._can_admit_singly():
+                command = machine.enqueue_with_attributes(*fields, limit)
+            else:
+                command = machine.admit(
+                    *fields, limit, read_kinds(records, features), self._log.term
+                )
         elif is_deduplicated:
             command = machine.enqueue_deduplicated(self._uid, records, publisher_ranges(batches))
         else:
@@ -138,6 +153,9 @@ class EnqueueBatcher:
             self._log.submit_fan_out(command, stored)
         else:
             self._log.submit(command, stored, durability)
+
+    def _can_admit_singly(self) -> bool:
+        return self._context.cluster_format() >= ADMISSION_FORMAT
 
     def _prepare_groups(self, records: list[bytes]) -> bool:
         """Turn message groups on before the first message with the group header is stored.
@@ -181,17 +199,6 @@ class EnqueueBatcher:
 
     def _on_stored(self, batches: list[PublishBatch], reply: object) -> None:
         features = self.features
-        if features.overflow == "reject-publish-dlx" and not batches[0].is_queue_move:
-            match reply:
-                case ("full", int(taken)):
-                    refused = [record for batch in batches for record in batch.records][taken:]
-                    dead_letter_refused_publishes(
-                        self._uid, refused, features, self._context, self._ref
-                    )
-        if reply is UnknownReply.REPLY and features.publish_limit is not None:
-            # The reply was lost and may have been a refusal. Nack the messages, because a duplicate
-            # is better than a loss.
-            reply = machine.full_reply(0)
         if self.lag is not None and self.lag.is_behind:
             for batch in batches:
                 # One lagging queue shouldn't slow down a publisher that fans out to several queues.
@@ -204,14 +211,41 @@ class EnqueueBatcher:
             for batch in batches:
                 batch.on_queue_done()
             return
-        match reply:
-            case ("full", int(taken)):
-                self._context.recorder.on_refused(self._uid, batches, taken)
-            case _ if reply in (UNREACHABLE, machine.INVALID):
-                self._context.recorder.on_refused(self._uid, batches, 0)
-        _complete_batches(batches, reply)
+        if reply == machine.GONE:
+            for batch in batches:
+                batch.on_queue_deleted()
+            return
+        self._complete_refused(batches, reply)
 
-    def submit_acks(self, leader: QueueLeader | None) -> None:
+    def _complete_refused(self, batches: list[PublishBatch], reply: object) -> None:
+        """Complete batches that the queue may have stored only in part."""
+        features, is_full = self.features, True
+        everything = range(sum(len(batch.records) for batch in batches))
+        refused: Container[int]
+        match reply:
+            case ("refused", [*positions]):
+                refused = set(cast("list[int]", positions))
+            case ("full", int(taken)):
+                refused = everything[taken:]
+            # A lost reply may have been a refusal, and a duplicate is better than a loss.
+            case UnknownReply.REPLY if features.publish_limit is not None:
+                refused, is_full = everything, False
+            case _:
+                is_lost = reply in (UNREACHABLE, machine.INVALID)
+                refused, is_full = everything if is_lost else (), False
+        first = 0
+        for batch in batches:
+            own = [at for at in range(len(batch.records)) if first + at in refused]
+            first += len(batch.records)
+            if own:
+                self._context.recorder.on_refused(self._uid, batch, own)
+            if is_full:
+                on_queue_full(
+                    self._uid, batch, own, features=features, context=self._context, ref=self._ref
+                )
+            batch.on_queue_refused(own)
+
+    def submit_acks(self, leader: Leader | None) -> None:
         """Submit a command that removes the acknowledged messages.
 
         leader: the queue's leader object if this node leads the queue, otherwise None.
@@ -225,23 +259,23 @@ class EnqueueBatcher:
             tell(self._ref, ResumeWork())
 
         # No client waits for this. If it is lost with this node, the messages are redelivered.
-        on_removed = (lambda _: None) if leader is None else leader.settler.track_removal(sequences)
+        on_removed = (lambda _: None) if leader is None else leader.track_removal(sequences)
         command = machine.settle(self._uid, to_ranges(sequences))
         # The next message of a group may be waiting for this removal.
-        if leader is not None and leader.messages.groups is not None:
-            is_awaited = leader.messages.groups.awaits_removal(sequences)
+        if leader is not None:
+            is_awaited = leader.awaits_removal(sequences)
         else:
-            state = self._log.queue_state(self._uid) if leader is None else leader.messages.state
+            state = self._log.queue_state(self._uid)
             is_awaited = self.features.groups is not None or (
                 state is not None and state.paused_groups is not None
             )
         durability = self.features.durability
         self._log.submit(command, on_removed, durability if is_awaited else durability.deferred)
 
-    def submit_confirmed_ack(self, settle: ConfirmedSettle, leader: QueueLeader | None) -> None:
+    def submit_confirmed_ack(self, settle: ConfirmedSettle, leader: Leader | None) -> None:
         """Submit the removal of messages at once, and report the outcome when it is durable."""
         sequences = settle.sequences
-        on_removed = None if leader is None else leader.settler.track_removal(sequences)
+        on_removed = None if leader is None else leader.track_removal(sequences)
 
         def applied(reply: object) -> None:
             if on_removed is not None:
@@ -278,19 +312,3 @@ def publisher_ranges(batches: Iterable[PublishBatch]) -> list[PublisherRange]:
         else:
             origins.append(PublisherRange(publisher, first, stop))
     return origins
-
-
-def _complete_batches(batches: list[PublishBatch], reply: object) -> None:
-    match reply:
-        case ("full", int(taken)):
-            for batch in batches:
-                batch.on_queue_done(accepted=max(taken, 0))
-                taken -= len(batch.records)
-        case machine.GONE:
-            for batch in batches:
-                batch.on_queue_deleted()
-        case _:
-            for batch in batches:
-                batch.on_queue_done(
-                    accepted=0 if reply in (UNREACHABLE, machine.INVALID) else ALL_MESSAGES
-                )

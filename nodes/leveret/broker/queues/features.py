@@ -22,6 +22,9 @@ from .group_headers import GROUP_HEADER, RATE_MIN
 RETRY_DELAY_MAX_MS: Final = 10 * 365 * 86_400_000
 """The longest delay before a redelivery: ten years."""
 
+DELETE_RETENTION_MS: Final = 86_400_000
+"""The default time for which a stream keeps a tombstone: one day, as in Kafka."""
+
 LengthLimit = tuple[int | None, int | None]
 """A queue's maximum number of messages and total body size. None means no limit."""
 RetryType = Literal["all", "failed", "returned"]
@@ -37,6 +40,8 @@ class Retention:
     """The maximum total size of the stored messages, including their properties."""
     compacts: bool = False
     """Whether only the newest message of each key is kept."""
+    tombstone_ms: int = DELETE_RETENTION_MS
+    """How long a tombstone stays, so that readers who were away learn of the deletion."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,6 +185,7 @@ def resolve_features(
         return effective_string(arguments, definition, key)
 
     if arguments.get("x-queue-type") == "stream":
+        tombstone_ms = number("x-stream-delete-retention")
         return QueueFeatures(
             vhost=vhost,
             name=name,
@@ -192,6 +198,7 @@ def resolve_features(
                 max_bytes=number("x-max-length-bytes"),
                 compacts=arguments.get("x-stream-compact", definition.get("stream-compact"))
                 is True,
+                tombstone_ms=DELETE_RETENTION_MS if tombstone_ms is None else tombstone_ms,
             ),
         )
     limit = number("x-delivery-limit")

@@ -14,6 +14,8 @@ from leveret.amqp.properties import APP_ID, Properties, find_header, flags
 GROUP_HEADER: Final = "x-message-group"
 """The default header for the group's name. It also turns groups on in a queue that has none."""
 GROUP_HEADER_ENCODED: Final = GROUP_HEADER.encode()
+FENCING_TOKEN_HEADER: Final = "x-fencing-token"  # noqa: S105 - not a secret
+"""The header of an ordered delivery whose value rises with each delivery from its queue."""
 GROUP_ID: Final = "group-id"
 """The value of `x-group-by` that selects AMQP 1.0's `group-id`, which is stored as `app_id`."""
 RATE_MIN: Final = 1e-9
@@ -94,6 +96,8 @@ def _positive_number(header: bytes, name: bytes) -> float:
     try:
         encoded = find_header(header, name)
         value = decode_value(encoded) if encoded else None
+        if isinstance(value, str) and value.lower() == "true":
+            return 1.0  # STOMP and MQTT have only strings.
         number = float(value) if isinstance(value, int | float | Decimal | str) else 0.0
     except (AmqpError, ValueError):
         return 0.0

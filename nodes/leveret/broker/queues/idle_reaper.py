@@ -12,7 +12,6 @@ from typing import Any, Final
 from leveret.actors import Actor, Ref, TimerWheel
 
 from .interfaces import QueueActorState
-from .leader.queue_leader import QueueLeader
 
 IDLE_CHECK_INTERVAL_S: Final = 2.0
 """The interval between idle checks. An actor is stopped if it receives nothing between two
@@ -62,6 +61,4 @@ def _is_idle(actor_state: QueueActorState) -> bool:
         or actor_state.is_recovering
     ):
         return False
-    return actor_state.leader is None or (
-        isinstance(actor_state.leader, QueueLeader) and actor_state.leader.is_idle
-    )
+    return actor_state.leader is None or actor_state.leader.is_idle

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 
     from .dead_letters import DeadLetter, DeadLetterReason
     from .features import QueueFeatures
+    from .leases import DeliveryLease, LapseCounter
     from .messages import LocalConsumer
     from .protocol import LinkMessage
     from .replicated.chunks import AllowedUserId
@@ -35,8 +37,8 @@ RECENT_SEQUENCES_MAX: Final = 4_000
 """The maximum number of recent rejections, and of no-ack deliveries, that a node remembers.
 
 The node reports them to the next leader if the current one fails."""
-CYCLE_WARNING_INTERVAL_MS: Final = 60_000
-"""The minimum time between a queue's log warnings about dead-letter cycles."""
+DELIVERY_TOKENS_PER_MS: Final = 1_000
+"""Far more than a queue delivers, but so few that JavaScript's numbers hold a token exactly."""
 
 
 class QueueLog(Protocol):
@@ -78,6 +80,9 @@ class QueueLog(Protocol):
         must not use a deferred durability.
         """
 
+    def barrier(self, done: Callable[[], None]) -> None:
+        """Call `done` once this node has applied all entries committed before this call."""
+
     def queue_state(self, uid: int) -> QueueState | None:
         """Return this node's replica of the queue's state, or None before its first message."""
 
@@ -94,9 +99,6 @@ class StreamLog(QueueLog, Protocol):
     @property
     def commit_index(self) -> int:
         """The last log entry that this node knows to be committed."""
-
-    def barrier(self, done: Callable[[], None]) -> None:
-        """Call `done` once this node has applied all entries committed before this call."""
 
 
 class EntryReader(Protocol):
@@ -135,6 +137,7 @@ class QueueContext(Protocol):
     dead_letter_counts: Counter[DeadLetterReason]
     """Counts of dead-lettered messages by reason, for metrics."""
     recorder: TraceRecorder
+    lapses: LapseCounter
     is_draining: bool
     """Whether the node is about to stop. Its consumers then get no messages that need an ack."""
 
@@ -191,12 +194,24 @@ class QueueContext(Protocol):
         """Send `message` to `ref` after `delay_s` seconds."""
 
 
-class HasUnackedCount(Protocol):
-    """The part of a queue's leader that metrics need."""
+class LeaderStatus(Protocol):
+    """The part of a queue's leader that the rest of the node may look at."""
 
     @property
     def unacked(self) -> int:
         """The number of unacknowledged messages."""
+
+    @property
+    def subscribed_count(self) -> int:
+        """The number of consumers that compete for messages."""
+
+    @property
+    def wants_messages(self) -> bool:
+        """Whether no message is ready, although a consumer has room for one."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the queue has no consumers, pending work or timers."""
 
 
 class QueueActorState:
@@ -208,13 +223,17 @@ class QueueActorState:
         self.consumers: dict[int, LocalConsumer] = {}
         self.last_request_number = 0
         """The ID of the most recent request that this node sent to the queue's leader."""
+        self.lease: DeliveryLease | None = None
+        """The lease of the deliveries that arrive now, or None before the first actor starts."""
+        self.delivery_tokens = itertools.count(1)
+        """The fencing tokens for the ordered deliveries of this node's leaders."""
         self.was_started = False
         self.dead_letter_cycle_count = 0
         """The number of dead letters that were dropped here because of a cycle."""
         self.last_cycle_warning_ms = 0
         self.last_led_term = 0
         """The most recent Raft term in which this node acted as the queue's leader."""
-        self.leader: HasUnackedCount | None = None
+        self.leader: LeaderStatus | None = None
         """The queue's leader object, or None if this node isn't the leader."""
         self.is_recovering = False
         """Whether this node has just become leader and is waiting for the nodes' consumer
@@ -254,10 +273,12 @@ class QueueActorState:
         """The number of unacknowledged messages, or 0 if this node isn't the leader."""
         return 0 if self.leader is None else self.leader.unacked
 
-    def count_dead_letter_cycles(self, count: int, now_ms: int) -> bool:
-        """Count dead letters dropped in a cycle. Return whether a log warning is due."""
-        self.dead_letter_cycle_count += count
-        is_time = now_ms >= self.last_cycle_warning_ms + CYCLE_WARNING_INTERVAL_MS
-        if is_time:
-            self.last_cycle_warning_ms = now_ms
-        return is_time
+    def raise_delivery_tokens(self, log: QueueLog) -> None:
+        """Continue above the fencing tokens of all earlier leaders. Call it when a term starts.
+
+        A leader writes to the log before it delivers, so the log's time never falls below the start
+        of a leader that has delivered. The term breaks a tie. Unlike a term or an index, the time
+        also rises if the queue is declared again or restored.
+        """
+        start = (log.now_ms() + log.term) * DELIVERY_TOKENS_PER_MS
+        self.delivery_tokens = itertools.count(max(start, next(self.delivery_tokens)))

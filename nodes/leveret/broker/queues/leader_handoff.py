@@ -9,14 +9,10 @@ actor crash doesn't know what the first one delivered.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from . import protocol
 from .interfaces import QueueActorState, QueueLog
-from .leader.queue_leader import QueueLeader
-from .leader.stream_leader import StreamLeader
-
-AnyLeader = TypeVar("AnyLeader", bound="QueueLeader | StreamLeader")
+from .leader.base import Leader
 
 
 class LeaderHandoff:
@@ -38,32 +34,19 @@ class LeaderHandoff:
         The next leader object may have the same term."""
         self._handoff_messages: list[protocol.ToLeader] = []
 
-    def on_leader_started(self, leader: AnyLeader) -> AnyLeader:
-        """Set the term whose handoff report the new leader may trust. Return the leader."""
-        if isinstance(leader, QueueLeader):
-            if leader.term != self._actor_state.last_led_term:
-                leader.trusted_handoff_term = leader.term - 1
-            elif leader.term == self._ended_term:
-                leader.trusted_handoff_term = leader.term
-            self._actor_state.last_led_term, self._ended_term = leader.term, 0
-        return leader
+    def on_leader_started(self, leader: Leader) -> None:
+        """Set the term whose handoff report the new leader may trust."""
+        if leader.term != self._actor_state.last_led_term:
+            leader.trusted_handoff_term = leader.term - 1
+        elif leader.term == self._ended_term:
+            leader.trusted_handoff_term = leader.term
+        self._actor_state.last_led_term, self._ended_term = leader.term, 0
 
-    def send_handoff_report(self, previous_leader: QueueLeader | StreamLeader | None) -> None:
-        """Send the outgoing leader's report, as soon as the next leader is known.
-
-        previous_leader: the leader that has just stopped, if any.
-        """
-        if isinstance(previous_leader, QueueLeader):
+    def send_handoff_report(self, previous_leader: Leader | None) -> None:
+        """Stop the outgoing leader, if any, and send its report once the next leader is known."""
+        if previous_leader is not None:
             self._ended_term = previous_leader.term
-            self._handoff_messages = [
-                protocol.UndeliveredFrom(
-                    previous_leader.term, previous_leader.messages.first_undelivered
-                ),
-                protocol.ConsumerNodes(
-                    sorted({node for node, _ in previous_leader.dispatcher.consumers})
-                ),
-            ]
-            self._actor_state.orphaned_dead_letters += previous_leader.dead_letterer.in_flight
+            self._handoff_messages = previous_leader.stop(self._actor_state)
         if self._log.leader is not None:
             messages, self._handoff_messages = self._handoff_messages, []
             for message in messages:

@@ -15,7 +15,8 @@ from leveret.consensus import Durability
 
 from . import protocol
 from .interfaces import QueueActorState, QueueContext, QueueLog
-from .leader.read_ahead import ReadAheadBuffer
+from .leader.read_ahead import REQUEUE_IN_ORDER_FORMAT, ReadAheadBuffer
+from .leases import DeliveryLease
 from .messages import (
     Attach,
     Cancel,
@@ -62,6 +63,10 @@ class LeaderProxy:
         self.durability = Durability.SYNCED
         """The queue's durability mode, copied from its features."""
         self._consumers = actor_state.consumers
+        self._lapses = context.lapses
+        self._lease = actor_state.lease = actor_state.lease or DeliveryLease(
+            uid, context.lapses.count()
+        )
         self._attachments: dict[int, int] = {}
         """The ID of each consumer's latest attach request, by consumer number."""
         self._pending_requests: dict[int, LeaderRequest] = {}
@@ -132,6 +137,7 @@ class LeaderProxy:
 
         A consumer's requests are resent after its channel has reattached it.
         """
+        self._replace_lease()
         self._attachments.clear()
         self._reported_consumers.clear()
         self._settle_recent_no_ack()
@@ -156,6 +162,9 @@ class LeaderProxy:
             if isinstance(request, GetCounts | Purge):
                 del self._pending_requests[number]
                 self._send_request(request)
+
+    def _replace_lease(self) -> None:
+        self._lease = self._actor_state.lease = self._lease.replace()
 
     def _settle_recent_no_ack(self) -> None:
         """Settle the recent no-ack deliveries, in case their leader failed before doing so."""
@@ -248,6 +257,7 @@ class LeaderProxy:
                 return
             else:
                 holder.pending_get = answer.sequence
+                holder.pending_get_lease = self._lease if self._lapses.is_watching else None
         del self._pending_requests[request_id]
         if (
             not isinstance(request, GetCounts | Purge)
@@ -287,10 +297,14 @@ class LeaderProxy:
                 consumer.activation_stamp = notice.activation_stamp
             case protocol.AckTimedOut():
                 consumer.is_subscribed = False
+                self._replace_lease()
                 late = ConsumerTimedOut(self._uid, consumer, notice.sequences)
                 tell(consumer.connection, late)
             case protocol.ReturnReadAheadMessages():
                 self.return_buffered(consumer.number)
+                if buffer := self.read_ahead_buffers.get(consumer.number):
+                    buffer.on_settled(buffer.requeued)
+                    buffer.requeued.clear()
 
     def _consumer_by_attachment(self, attachment: int) -> LocalConsumer | None:
         """Return the consumer whose latest attach request has the ID `attachment`, if any."""
@@ -319,6 +333,9 @@ class LeaderProxy:
                 leader_message.records,
                 # Either the queue or the consumer can opt out of the wait for the disk.
                 consumer.durability if self.durability.waits_for_sync else self.durability,
+                self._lease
+                if self._lapses.is_watching and not consumer.no_ack and consumer.stream is None
+                else None,
             )
             buffer = self.read_ahead_buffers.get(number)
             if buffer is None:
@@ -348,6 +365,17 @@ class LeaderProxy:
             buffer.on_settled(settled)
             for message in buffer.take_deliverable():
                 self._send_to_connection(message)
+
+    def requeue(self, consumer_number: int, sequences: Sequence[int], *, delivered: bool) -> None:
+        """Give a consumer's messages back to the leader."""
+        buffer, kind = self.read_ahead_buffers.get(consumer_number), protocol.Requeue
+        if delivered and buffer and self._context.cluster_format() >= REQUEUE_IN_ORDER_FORMAT:
+            buffer.requeued += sequences
+            kind = protocol.RequeueInOrder
+        for part in split_for_peer_message(sequences):
+            self._send_to_leader(kind(consumer_number, part, delivered))
+        if kind is protocol.Requeue:
+            self.deliver_buffered(consumer_number, sequences)
 
     def return_buffered(self, consumer_number: int) -> None:
         """Return the messages in a consumer's read-ahead buffer to the leader, as undelivered."""

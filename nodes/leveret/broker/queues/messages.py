@@ -2,6 +2,8 @@
 
 They carry batches. A `PublishBatch` has a channel's consecutive publishes with the same route. A
 `Deliver` has all messages that one consumer gets in one round of dispatching.
+
+A message that the queue's actor only passes on to the leader is defined in `protocol`.
 """
 
 from __future__ import annotations
@@ -9,13 +11,15 @@ from __future__ import annotations
 from bisect import bisect_left
 from typing import TYPE_CHECKING, TypeVar
 
+import msgspec
+
 from leveret.actors import Ref, Request
 from leveret.broker.publishing.batch import PublishBatch
 from leveret.broker.stream_arguments import START_AT_SEQUENCE, StartPosition
 from leveret.consensus import Durability
 from leveret.storage import DamagedEntry
 
-from .protocol import GetOk, QueueCounts, ToFollower, ToLeader
+from .protocol import DeliveriesWritten, GetOk, QueueCounts, ToFollower, ToLeader
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -26,6 +30,7 @@ if TYPE_CHECKING:
     from leveret.broker.stream_keys import KeyQuery
 
     from .features import QueueFeatures
+    from .leases import DeliveryLease
     from .replicated.machine import Effect
 
 M = TypeVar("M")
@@ -100,6 +105,7 @@ class LocalConsumer:
         "no_ack",
         "number",
         "pending_get",
+        "pending_get_lease",
         "pending_written_report",
         "prefetch",
         "priority",
@@ -160,6 +166,7 @@ class LocalConsumer:
         self.pending_get: int | None = None
         """The sequence number of a message fetched by basic.get that hasn't reached the channel
         yet."""
+        self.pending_get_lease: DeliveryLease | None = None
         self.get_unacked_sequences: WeakMethod[Callable[[LocalConsumer], list[int]]] | None = None
         """A weak reference to the channel's method that lists a consumer's unacknowledged
         messages."""
@@ -170,38 +177,19 @@ class LocalConsumer:
         return [] if holding is None else holding(self)
 
 
-class Deliver:
+class Deliver(msgspec.Struct, eq=False):
     """An actor message that brings a connection deliveries for one of its consumers."""
 
-    __slots__ = (
-        "attachment",
-        "consumer",
-        "durability",
-        "records",
-        "redelivered",
-        "sequences",
-        "uid",
-    )
-
-    def __init__(
-        self,
-        uid: int,
-        consumer: LocalConsumer,
-        attachment: int,
-        sequences: Sequence[int],
-        redelivered: Sequence[bool],
-        records: Sequence[bytes | memoryview],
-        durability: Durability = Durability.SYNCED,
-    ) -> None:
-        self.uid = uid
-        self.consumer = consumer
-        self.attachment = attachment
-        """The ID of the attach request that these deliveries belong to. It identifies stale
-        deliveries."""
-        self.sequences = sequences
-        self.redelivered = redelivered
-        self.records = records
-        self.durability = durability
+    uid: int
+    consumer: LocalConsumer
+    attachment: int
+    """The ID of the attach request that these deliveries belong to. It identifies stale ones."""
+    sequences: Sequence[int]
+    redelivered: Sequence[bool]
+    records: Sequence[bytes | memoryview]
+    durability: Durability = Durability.SYNCED
+    lease: DeliveryLease | None = None
+    """None if no other consumer can get these messages instead."""
 
     @property
     def is_end_marker(self) -> bool:
@@ -219,6 +207,7 @@ class Deliver:
             self.redelivered[at],
             self.records[at],
             self.durability,
+            self.lease,
         )
 
 
@@ -233,38 +222,28 @@ def split_by_redelivered(message: Deliver, start: int = 0) -> list[tuple[bool, l
     return [(again, part) for again, part in ((False, fresh), (True, old)) if part]
 
 
-class LeaderChanged:
+class LeaderChanged(msgspec.Struct):
     """Asks a connection to reattach a consumer to its queue's new leader.
 
     The connection then reports the consumer's unacknowledged messages.
     """
 
-    __slots__ = ("consumer", "uid")
-
-    def __init__(self, uid: int, consumer: LocalConsumer) -> None:
-        self.uid = uid
-        self.consumer = consumer
+    uid: int
+    consumer: LocalConsumer
 
 
-class ConsumerCancelled:
+class ConsumerCancelled(msgspec.Struct):
     """Tells a connection that a consumer was cancelled, usually by a queue deletion."""
 
-    __slots__ = ("consumer", "uid")
-
-    def __init__(self, uid: int, consumer: LocalConsumer) -> None:
-        self.uid = uid
-        self.consumer = consumer
+    uid: int
+    consumer: LocalConsumer
 
 
 class ConsumerTimedOut(ConsumerCancelled):
     """Tells a connection that a consumer was cancelled because it missed its ack timeout."""
 
-    __slots__ = ("sequences",)
-
-    def __init__(self, uid: int, consumer: LocalConsumer, sequences: Sequence[int]) -> None:
-        super().__init__(uid, consumer)
-        self.sequences = sequences
-        """The revoked messages. The client may still try to acknowledge them."""
+    sequences: Sequence[int]
+    """The revoked messages. The client may still try to acknowledge them."""
 
 
 class QueueGone(Exception):
@@ -278,15 +257,12 @@ class QueueFailed(Exception):
     """
 
 
-class ConsumerFailed:
+class ConsumerFailed(msgspec.Struct):
     """Tells a connection that a consumer's queue has failed and is unavailable for now."""
 
-    __slots__ = ("consumer", "failure", "uid")
-
-    def __init__(self, uid: int, consumer: LocalConsumer, failure: QueueFailed) -> None:
-        self.uid = uid
-        self.consumer = consumer
-        self.failure = failure
+    uid: int
+    consumer: LocalConsumer
+    failure: QueueFailed
 
 
 class ExclusiveUseConflict(Exception):
@@ -341,119 +317,33 @@ class Cancel(QueueRequest[None]):
         self.consumer = consumer
 
 
-class Detach:
+class Detach(msgspec.Struct):
     """Asks a queue to remove a consumer and to requeue its unacknowledged messages."""
 
-    __slots__ = ("consumer", "held")
-
-    def __init__(self, consumer: LocalConsumer, held: Sequence[int] | None = None) -> None:
-        self.consumer = consumer
-        self.held = held
-        """The unacknowledged messages that were sent to the client, or None if that is unknown."""
+    consumer: LocalConsumer
+    held: Sequence[int] | None = None
+    """The unacknowledged messages that were sent to the client, or None if that is unknown."""
 
 
-class Settle:
+class Settle(msgspec.Struct):
     """Asks a queue to remove acknowledged or dropped messages.
 
     is_urgent: False if the consumer has enough prefetch left that the leader needn't know at once.
     """
 
-    __slots__ = ("is_urgent", "sequences")
-
-    def __init__(self, sequences: Sequence[int], *, is_urgent: bool = True) -> None:
-        self.sequences = sequences
-        self.is_urgent = is_urgent
+    sequences: Sequence[int]
+    is_urgent: bool = True
 
 
-class ConfirmedSettle:
+class ConfirmedSettle(msgspec.Struct):
     """Asks a queue to remove acknowledged messages, and to confirm once the removal is stored.
 
     `on_removed` is called with the messages that this request removed. If a message was delivered
     to two consumers, only one of their requests removes it.
     """
 
-    __slots__ = ("on_removed", "sequences")
-
-    def __init__(
-        self, sequences: Sequence[int], on_removed: Callable[[Collection[int]], None]
-    ) -> None:
-        self.sequences = sequences
-        self.on_removed = on_removed
-
-
-class StreamCredit:
-    """Tells a stream that a consumer has acknowledged messages and has room for as many more."""
-
-    __slots__ = ("consumer", "sequences")
-
-    def __init__(self, consumer: LocalConsumer, sequences: Sequence[int]) -> None:
-        self.consumer = consumer
-        self.sequences = sequences
-
-
-class Reject:
-    """Tells a queue that a client has rejected messages without requeueing them."""
-
-    __slots__ = ("consumer", "sequences")
-
-    def __init__(self, consumer: LocalConsumer, sequences: Sequence[int]) -> None:
-        self.consumer = consumer
-        self.sequences = sequences
-
-
-class Annotate:
-    """Asks a queue to add headers to messages that the client is about to requeue or reject."""
-
-    __slots__ = ("consumer", "count_offset", "headers", "sequences")
-
-    def __init__(
-        self, consumer: LocalConsumer, sequences: Sequence[int], headers: bytes, count_offset: int
-    ) -> None:
-        self.consumer = consumer
-        self.sequences = sequences
-        self.headers = headers
-        self.count_offset = count_offset
-
-
-class Requeue:
-    """Asks a queue to requeue messages. `delivered` is False if they never reached the client."""
-
-    __slots__ = ("consumer", "delivered", "sequences")
-
-    def __init__(
-        self, consumer: LocalConsumer, sequences: Sequence[int], *, delivered: bool
-    ) -> None:
-        self.consumer = consumer
-        self.sequences = sequences
-        self.delivered = delivered
-
-
-class DeliveriesWritten:
-    """Tells a queue how many deliveries have left the connection's buffer.
-
-    A delivery counts when it is written to the socket, or requeued without being sent. Each is
-    reported exactly once, in batches. The report lets the leader send the consumer more messages.
-    """
-
-    __slots__ = ("attachment", "consumer", "count", "size_bytes")
-
-    def __init__(
-        self, consumer: LocalConsumer, attachment: int, count: int, size_bytes: int
-    ) -> None:
-        self.consumer = consumer
-        self.attachment = attachment
-        self.count = count
-        self.size_bytes = size_bytes
-
-
-class AdjustPrefetch:
-    """Tells a queue that a consumer's prefetch limit or pause state has changed."""
-
-    __slots__ = ("consumer", "paused")
-
-    def __init__(self, consumer: LocalConsumer, *, paused: bool) -> None:
-        self.consumer = consumer
-        self.paused = paused
+    sequences: Sequence[int]
+    on_removed: Callable[[Collection[int]], None]
 
 
 class Get(QueueRequest[GetOk | None]):
@@ -486,50 +376,35 @@ class RoleChanged:
     """Tells a queue that its shard's leader has changed or become known."""
 
 
-class CommandsApplied:
+class CommandsApplied(msgspec.Struct):
     """Brings a queue's actor the effects of its commands that the shard has just applied."""
 
-    __slots__ = ("effects",)
-
-    def __init__(self, effects: list[Effect]) -> None:
-        self.effects = effects
+    effects: list[Effect]
 
 
-class PeerMessage:
+class PeerMessage(msgspec.Struct):
     """Brings a queue's actor a message from the same queue's actor on another node."""
 
-    __slots__ = ("body", "node")
-
-    def __init__(self, node: int, body: ToLeader | ToFollower) -> None:
-        self.node = node
-        self.body = body
+    node: int
+    body: ToLeader | ToFollower
 
 
-class PeerUp:
+class PeerUp(msgspec.Struct):
     """Tells a queue that the link to a node has come up."""
 
-    __slots__ = ("node",)
-
-    def __init__(self, node: int) -> None:
-        self.node = node
+    node: int
 
 
-class PeerDown:
+class PeerDown(msgspec.Struct):
     """Tells a queue that the link to a node has gone down."""
 
-    __slots__ = ("node",)
-
-    def __init__(self, node: int) -> None:
-        self.node = node
+    node: int
 
 
-class FeaturesChanged:
+class FeaturesChanged(msgspec.Struct):
     """Tells a queue that its features have changed, usually because of a policy."""
 
-    __slots__ = ("features",)
-
-    def __init__(self, features: QueueFeatures) -> None:
-        self.features = features
+    features: QueueFeatures
 
 
 class LeaderTimerFired:
@@ -540,13 +415,10 @@ class ResumeWork:
     """Makes a queue's actor flush again, because it has unfinished work."""
 
 
-class RecoveryTick:
+class RecoveryTick(msgspec.Struct):
     """A timer tick on which a new leader stops waiting for unresponsive nodes."""
 
-    __slots__ = ("recovery_id",)
-
-    def __init__(self, recovery_id: int) -> None:
-        self.recovery_id = recovery_id
+    recovery_id: int
 
 
 class ReattachTimeout:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from leveret.actors import tell
+from leveret.actors.pacing import PacedQueue
 from leveret.catalog.commands import Created, Restored
 from leveret.catalog.model import Queue
 from leveret.transport import Peers
@@ -49,6 +50,8 @@ class QueuePeerDispatcher:
         self._queue_actors = queue_actors
         self._early_messages: dict[int, list[tuple[int, object]]] = {}
         """Messages for queues that aren't in this node's catalog yet, by uid."""
+        self._link_changes: list[PacedQueue[int]] = []
+        """For each recent link change, oldest first, the uids of the queues still to be told."""
         catalog.on_change(self._on_catalog_changed)
         links.on_message(PEER_CHANNEL, self._on_peer_message)
         links.on_up(self._on_link_up)
@@ -68,7 +71,15 @@ class QueuePeerDispatcher:
         elif isinstance(message, protocol.ApplyCommand | protocol.CommandApplied):
             self._logs.on_peer_message(node, uid, message)
         elif ref is not None and message is not None:
+            if self._link_changes:
+                self._tell_link_changes(uid)
             tell(ref, PeerMessage(node, message))
+
+    def _tell_link_changes(self, uid: int) -> None:
+        """Let a queue know of earlier link changes, before it gets a message from a peer."""
+        for change in self._link_changes:
+            change.handle_now(uid)
+        self._link_changes = [change for change in self._link_changes if change.waiting]
 
     def _on_catalog_changed(self, event: Event) -> None:
         """Deliver the buffered messages of queues that have now appeared in the catalog."""
@@ -97,6 +108,14 @@ class QueuePeerDispatcher:
         self._on_link_changed(node, is_up=False)
 
     def _on_link_changed(self, node: int, *, is_up: bool) -> None:
-        for uid, ref in list(self._queue_actors.items()):
-            self._logs.on_link_changed(node, uid, is_up=is_up)
-            tell(ref, PeerUp(node) if is_up else PeerDown(node))
+        self._logs.on_link_changed(node, is_up=is_up)
+        earlier = [one for one in self._link_changes if one.waiting]
+
+        def tell_queue(uid: int) -> None:
+            for change in earlier:
+                change.handle_now(uid)
+            if (ref := self._queue_actors.get(uid)) is not None:
+                ref.tell_in_background(PeerUp(node) if is_up else PeerDown(node))
+
+        self._link_changes = [*earlier, PacedQueue(tell_queue)]
+        self._link_changes[-1].extend(self._queue_actors)

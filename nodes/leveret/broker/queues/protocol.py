@@ -37,7 +37,8 @@ class _WireMessage(
 class DeliveriesWritten(_WireMessage, frozen=True, tag="written"):
     """Reports how many of a consumer's deliveries have left its connection's buffer.
 
-    They were either written to the socket, or requeued without being sent.
+    They were either written to the socket, or requeued without being sent. Each is reported exactly
+    once, so that the leader can send more.
     """
 
     consumer: int
@@ -68,6 +69,13 @@ class Requeue(_WireMessage, frozen=True, tag="back"):
     consumer: int
     sequences: Sequence[int]
     delivered: bool
+
+
+class RequeueInOrder(Requeue, frozen=True, tag="requeue in order"):
+    """A `Requeue` from a consumer with read-ahead messages, which must not overtake these.
+
+    The leader first answers `ReturnReadAheadMessages`. Needs format 7.
+    """
 
 
 class Reject(_WireMessage, frozen=True, tag="reject"):
@@ -256,15 +264,14 @@ LeaderRequest = (
 )
 """The messages to which the leader sends a reply."""
 
+FromChannel = DeliveriesWritten | StreamCredit | Requeue | Reject | Annotate | AdjustPrefetch
+"""The messages that a channel sends to its queue's actor, which passes them on to the leader."""
+
 ToLeader = (
     LeaderRequest
-    | DeliveriesWritten
+    | FromChannel
     | ReleaseSettled
-    | StreamCredit
-    | Requeue
-    | Reject
-    | Annotate
-    | AdjustPrefetch
+    | RequeueInOrder
     | ClaimHeld
     | EnableReadAhead
     | StreamFilterValues
@@ -276,6 +283,9 @@ ToLeader = (
     | RecentlyRejected
     | RecoveryReported
 )
+
+ListsSequences = ReleaseSettled | StreamCredit | Reject | Annotate | SeenByClient
+"""Messages whose `sequences` may have to be split over several messages."""
 
 # Messages from the leader
 

@@ -13,9 +13,9 @@ before it delivers; see `recovery`.
 
 from __future__ import annotations
 
-import logging
-from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
 
 from leveret.actors import Actor, EndBatch, tell
 from leveret.broker.publishing.batch import PublishBatch
@@ -23,23 +23,22 @@ from leveret.storage import DamagedEntry
 
 from . import protocol
 from .actions.action import LeaderAction, NotLeader
-from .actions.move import resume_move
+from .actions.move import ResumeMove
 from .dead_letters import DeadLetter
 from .enqueue_batcher import EnqueueBatcher
 from .features import DEFAULT_FEATURES, QueueFeatures
 from .interfaces import QueueActorState, QueueContext, QueueLog
+from .leader.base import Leader
+from .leader.dead_letterer import complete_dead_letter
 from .leader.queue_leader import QueueLeader
-from .leader.stream_leader import StreamLeader, UnpackingUnfinished
+from .leader.stream_leader import StreamLeader
 from .leader_handoff import LeaderHandoff
 from .leader_proxy import LeaderProxy
 from .messages import (
-    AdjustPrefetch,
-    Annotate,
     Attach,
     Cancel,
     CommandsApplied,
     ConfirmedSettle,
-    DeliveriesWritten,
     Detach,
     FeaturesChanged,
     Get,
@@ -54,15 +53,12 @@ from .messages import (
     QueueGone,
     ReattachTimeout,
     RecoveryTick,
-    Reject,
     ReleaseMemory,
-    Requeue,
     RestartLeader,
     ResumeWork,
     RetryCongested,
     RoleChanged,
     Settle,
-    StreamCredit,
 )
 from .recovery import LeaderRecovery, RecoveryReporter, sort_requests_for_new_leader
 from .replicated import machine
@@ -71,8 +67,6 @@ from .replicated.ranges import split_for_peer_message
 if TYPE_CHECKING:
     from .replicated.state import QueueState
 
-log = logging.getLogger(__name__)
-
 QueueMessage = (
     PublishBatch
     | Attach
@@ -80,12 +74,7 @@ QueueMessage = (
     | Detach
     | Settle
     | ConfirmedSettle
-    | StreamCredit
-    | Reject
-    | Annotate
-    | Requeue
-    | DeliveriesWritten
-    | AdjustPrefetch
+    | protocol.FromChannel
     | Get
     | GetCounts
     | Purge
@@ -138,7 +127,7 @@ class QueueActor(Actor[QueueMessage]):
         self._log = log
         self._context = context
         self._actor_state = actor_state
-        self._leader: QueueLeader | StreamLeader | None = None
+        self._leader: Leader | None = None
         self._needs_leader_flush = True
         """Whether the leader may have work to do at the next flush.
 
@@ -158,6 +147,8 @@ class QueueActor(Actor[QueueMessage]):
         self._damaged_entry_count = 0
         """How often the leader has hit a damaged log entry."""
         self._is_deleted = False
+        self._lost_link: tuple[int, int] | None = None
+        """The node whose link last went down, and the term in which it did."""
         self._leader_handoff = LeaderHandoff(log, actor_state, self._send_to_leader)
 
     async def start(self) -> None:
@@ -214,7 +205,10 @@ class QueueActor(Actor[QueueMessage]):
                 else:
                     self._needs_leader_flush = True
             case DeadLetter() if message.is_completion_for(self.uid):
-                self._on_dead_letter_complete(message)
+                sender = None if self._leader is None else self._leader.dead_letterer
+                complete_dead_letter(
+                    message, sender, self._features, self._context, self._actor_state
+                )
                 self._completed_dead_letters += 1
                 if self._completed_dead_letters % DEAD_LETTERS_BEFORE_YIELD_MAX == 0:
                     raise EndBatch
@@ -228,16 +222,14 @@ class QueueActor(Actor[QueueMessage]):
                 # Release the messages in the leader now. The removal might be applied only after
                 # the consumer has detached, which would requeue them.
                 queue_leader = self._current_leader()
-                if isinstance(queue_leader, QueueLeader):
+                if queue_leader is not None:
                     queue_leader.release_acked(self._context.node, message.sequences)
                     # If the ack isn't urgent, no message is waiting for the freed credit.
                     if message.is_urgent:
                         self._on_room_freed()
                 else:
-                    for part in split_for_peer_message(message.sequences):
-                        self._send_to_leader(
-                            protocol.ReleaseSettled(part), is_urgent=message.is_urgent
-                        )
+                    release = protocol.ReleaseSettled(message.sequences)
+                    self._send_in_parts(release, is_urgent=message.is_urgent)
                 for number in self._proxy.read_ahead_buffers:
                     self._proxy.deliver_buffered(number, message.sequences)
             case ConfirmedSettle():
@@ -247,12 +239,11 @@ class QueueActor(Actor[QueueMessage]):
                     self._recovery.tick()
             case ReattachTimeout():
                 self._proxy.report_slow_consumers()
-            case StreamCredit():
-                for part in split_for_peer_message(message.sequences):
-                    self._send_to_leader(protocol.StreamCredit(message.consumer.number, part))
-            case Reject():
+            case protocol.StreamCredit() | protocol.Annotate():
+                self._send_in_parts(message)
+            case protocol.Reject():
                 self._reject(message)
-                self._proxy.deliver_buffered(message.consumer.number, message.sequences)
+                self._proxy.deliver_buffered(message.consumer, message.sequences)
             case FeaturesChanged():
                 self._features = self._batcher.features = message.features
                 self._proxy.durability = message.features.durability
@@ -264,34 +255,16 @@ class QueueActor(Actor[QueueMessage]):
             case RetryCongested():
                 if self._leader is not None:
                     self._leader.on_congestion_timer()
-            case DeliveriesWritten():
-                self._send_to_leader(
-                    protocol.DeliveriesWritten(
-                        message.consumer.number,
-                        message.attachment,
-                        message.count,
-                        message.size_bytes,
-                    )
+            case protocol.DeliveriesWritten():
+                self._send_to_leader(message)
+            case protocol.Requeue():
+                self._proxy.requeue(
+                    message.consumer, message.sequences, delivered=message.delivered
                 )
-            case Requeue():
-                for part in split_for_peer_message(message.sequences):
-                    self._send_to_leader(
-                        protocol.Requeue(message.consumer.number, part, message.delivered)
-                    )
-                self._proxy.deliver_buffered(message.consumer.number, message.sequences)
-            case Annotate():
-                number, headers = message.consumer.number, message.headers
-                for part in split_for_peer_message(message.sequences):
-                    self._send_to_leader(
-                        protocol.Annotate(number, part, headers, message.count_offset)
-                    )
-            case AdjustPrefetch():
-                number = message.consumer.number
-                self._proxy.return_buffered(number)
-                self._proxy.read_ahead_buffers.pop(number, None)
-                self._send_to_leader(
-                    protocol.AdjustPrefetch(number, message.consumer.prefetch, message.paused)
-                )
+            case protocol.AdjustPrefetch():
+                self._proxy.return_buffered(message.consumer)
+                self._proxy.read_ahead_buffers.pop(message.consumer, None)
+                self._send_to_leader(message)
             case Attach() | Get() | Cancel() | GetCounts() | Purge():
                 if isinstance(message, Attach) and not message.consumer.durability.waits_for_sync:
                     self._batcher.has_no_sync_consumer = True
@@ -304,11 +277,14 @@ class QueueActor(Actor[QueueMessage]):
             case Detach():
                 self._proxy.return_buffered(message.consumer.number)
                 self._proxy.remove_consumer(message.consumer.number)
-                for part in () if message.held is None else split_for_peer_message(message.held):
-                    self._send_to_leader(protocol.SeenByClient(message.consumer.number, part))
+                if message.held is not None:
+                    self._send_in_parts(
+                        protocol.SeenByClient(message.consumer.number, message.held)
+                    )
                 self._send_to_leader(protocol.Detach(message.consumer.number))
             case RoleChanged():
                 self._update_role()
+                self._check_for_lost_link()
                 self._proxy.reattach_all()
             case DamagedEntry():
                 self.handle_error(message)
@@ -319,8 +295,10 @@ class QueueActor(Actor[QueueMessage]):
                 if self._recovery is not None:
                     self._recovery.request_report(message.node)
                 if message.node == self._log.leader:
+                    self._check_for_lost_link()
                     self._proxy.reattach_all()
             case PeerDown():
+                self._lost_link = message.node, self._log.term
                 self._forget_node(message.node)
             case QueueDeleted():
                 self._on_deleted()
@@ -333,15 +311,11 @@ class QueueActor(Actor[QueueMessage]):
     def flush(self) -> None:
         """Submit the collected publishes and acks, and deliver ready messages."""
         if self._actor_state.pending_publishes:
-            if len(self._actor_state.pending_publishes[0].records) > 1 and isinstance(
-                self._leader, QueueLeader
-            ):
-                self._leader.advance_watermark_with_publishes()
+            if len(self._actor_state.pending_publishes[0].records) > 1 and self._leader is not None:
+                self._leader.before_publishes()
             self._batcher.submit_publishes()
         if self._actor_state.pending_acks:
-            self._batcher.submit_acks(
-                self._leader if isinstance(self._leader, QueueLeader) else None
-            )
+            self._batcher.submit_acks(self._leader)
         if not self._log.is_durable:
             self._receive_own_effects()
         if self._needs_leader_flush:
@@ -370,8 +344,7 @@ class QueueActor(Actor[QueueMessage]):
 
     def _on_room_freed(self) -> None:
         """Flush after an acknowledgement, unless this node leads and nothing waits for one."""
-        leader = self._leader
-        if not (isinstance(leader, QueueLeader) and leader.is_drained):
+        if self._leader is None or not self._leader.is_drained:
             self._needs_leader_flush = True
 
     def _settle_confirmed(self, settle: ConfirmedSettle) -> None:
@@ -381,17 +354,15 @@ class QueueActor(Actor[QueueMessage]):
         self._send_to_leader(protocol.ReleaseSettled(settle.sequences))
         for number in self._proxy.read_ahead_buffers:
             self._proxy.deliver_buffered(number, settle.sequences)
-        self._batcher.submit_confirmed_ack(
-            settle, self._leader if isinstance(self._leader, QueueLeader) else None
-        )
+        self._batcher.submit_confirmed_ack(settle, self._leader)
 
-    def _announce_had_consumer(self, queue_leader: QueueLeader | StreamLeader) -> None:
+    def _announce_had_consumer(self, queue_leader: Leader) -> None:
         """Tell the other nodes that this auto-delete queue has had a consumer.
 
         If this node fails along with the last consumer, the next leader can then delete the queue.
         """
-        if isinstance(queue_leader, QueueLeader) and self._log.is_durable:
-            self._actor_state.had_consumer |= queue_leader.dispatcher.subscribed_count > 0
+        if self._log.is_durable:
+            self._actor_state.had_consumer |= queue_leader.subscribed_count > 0
             self._has_announced_consumer = self._actor_state.had_consumer
             for node in self._context.peers() if self._has_announced_consumer else ():
                 self._context.send_to_peer(node, self.uid, protocol.HadConsumer())
@@ -427,48 +398,18 @@ class QueueActor(Actor[QueueMessage]):
             self._update_role()
             self._resync_all()
 
-    def _on_dead_letter_complete(self, letter: DeadLetter) -> None:
-        if letter.cycle_count and self._actor_state.count_dead_letter_cycles(
-            letter.cycle_count, self._context.now_ms()
-        ):
-            log.warning(
-                "dropped dead letters that were caught in a cycle: they would have passed through "
-                "the same queues forever",
-                extra={
-                    "queue": self._features.name,
-                    "vhost": self._features.vhost,
-                    "exchange": letter.exchange,
-                    "dropped": self._actor_state.dead_letter_cycle_count,
-                },
-            )
-        if letter.is_unroutable:
-            if self._context.park_dead_letter(self._features.vhost, letter):
-                return
-            self._context.recorder.on_unroutable(self._features.vhost, letter)
-        if letter.sequence is None:
-            return
-        if not letter.is_refused:
-            self._actor_state.pending_acks.append(letter.sequence)
-            self._context.dead_letter_counts[letter.reason] += 1
-        if not (
-            isinstance(self._leader, QueueLeader) and letter.owner is self._leader.dead_letterer
-        ):
-            self._actor_state.orphaned_dead_letters = max(
-                self._actor_state.orphaned_dead_letters - 1, 0
-            )
-        if isinstance(self._leader, QueueLeader):
-            self._leader.dead_letterer.on_complete(letter)
-
-    def _reject(self, message: Reject) -> None:
+    def _reject(self, message: protocol.Reject) -> None:
         if self._features.dead_letter_exchange is None:
             self._actor_state.pending_acks += message.sequences
-            for part in split_for_peer_message(message.sequences):
-                self._send_to_leader(protocol.ReleaseSettled(part))
+            self._send_in_parts(protocol.ReleaseSettled(message.sequences))
         else:
             if self._log.is_durable:
                 self._actor_state.record_rejected(message.sequences)
-            for part in split_for_peer_message(message.sequences):
-                self._send_to_leader(protocol.Reject(message.consumer.number, part))
+            self._send_in_parts(message)
+
+    def _send_in_parts(self, body: protocol.ListsSequences, *, is_urgent: bool = True) -> None:
+        for part in split_for_peer_message(body.sequences):
+            self._send_to_leader(replace(body, sequences=part), is_urgent=is_urgent)
 
     def _send_to_leader(self, body: protocol.ToLeader, *, is_urgent: bool = True) -> None:
         """Send a message to the queue's leader.
@@ -480,6 +421,13 @@ class QueueActor(Actor[QueueMessage]):
             self._handle_as_leader(leader, body)
         elif leader is not None:
             self._context.send_to_peer(leader, self.uid, body, is_urgent=is_urgent)
+
+    def _check_for_lost_link(self) -> None:
+        """Count a lapse if the leader has outlived a link, and so dropped our consumers."""
+        leader = self._log.leader
+        if self._lost_link == (leader, self._log.term) and leader in self._context.peers():
+            self._lost_link = None
+            self._context.lapses.add()
 
     def _recover_from_crash(self) -> None:
         """Resume after a crash: nack the pending publishes, and resynchronize consumers."""
@@ -521,6 +469,8 @@ class QueueActor(Actor[QueueMessage]):
     def _on_deleted(self) -> None:
         """Handle the queue's deletion: complete all publishes and cancel all consumers."""
         self._is_deleted = True
+        if self._leader is not None:
+            self._leader.stop(self._actor_state)
         self._leader = self._batcher.lag = None
         self._set_recovery(None)
         self._recovery_reporter.pending_requests.clear()
@@ -531,7 +481,7 @@ class QueueActor(Actor[QueueMessage]):
 
     # Leadership
 
-    def _current_leader(self) -> QueueLeader | StreamLeader | None:
+    def _current_leader(self) -> Leader | None:
         """Return the queue's leader object if, according to the log, this node still leads.
 
         The log may know of a leader change before this actor is notified. A deposed leader must
@@ -558,6 +508,7 @@ class QueueActor(Actor[QueueMessage]):
             self._requests_awaiting_leader = []
         self._leader_handoff.send_handoff_report(former)
         if self._log.is_leader and not self._is_deleted:
+            self._actor_state.raise_delivery_tokens(self._log)
             state = self._log.queue_state(self.uid)
             if state is not None and state.fencing_token not in {0, self._own_fencing_token}:
                 self._replace_fencing_token()
@@ -605,24 +556,18 @@ class QueueActor(Actor[QueueMessage]):
             self._handle_action(action)
 
     def _start_leader(self) -> None:
-        queue_leader = self._leader = self._leader_handoff.on_leader_started(self._make_leader())
+        queue_leader = self._leader = self._make_leader()
+        self._leader_handoff.on_leader_started(queue_leader)
         self._has_announced_consumer = False
-        if isinstance(queue_leader, QueueLeader):
-            self._batcher.lag = queue_leader.lag
-            if queue_leader.state.fencing_token:
-                resume_move(queue_leader)
-            if self._actor_state.had_consumer:
-                queue_leader.auto_deleter.start_grace_period()
+        self._batcher.lag = queue_leader.lag
+        if queue_leader.state.fencing_token:
+            ResumeMove().run(queue_leader)
         early, self._requests_awaiting_leader = self._requests_awaiting_leader, []
-        with (
-            queue_leader.auto_deleter.defer_auto_delete()
-            if isinstance(queue_leader, QueueLeader)
-            else nullcontext()
-        ):
+        with queue_leader.taking_over(self._actor_state):
             for node, body in sort_requests_for_new_leader(early):
                 self._handle_as_leader(node, body)
 
-    def _make_leader(self) -> QueueLeader | StreamLeader:
+    def _make_leader(self) -> Leader:
         return (QueueLeader if self._features.stream is None else StreamLeader)(
             self.uid,
             self._features,
@@ -661,21 +606,10 @@ class QueueActor(Actor[QueueMessage]):
             action.fail(NotLeader())
         else:
             try:
-                self._execute_action(action, queue_leader)
+                action.run(queue_leader)
             except DamagedEntry as error:
                 action.fail(NotLeader())
                 self.handle_error(error)
-
-    def _execute_action(
-        self, action: LeaderAction[Any], queue_leader: QueueLeader | StreamLeader
-    ) -> None:
-        if isinstance(queue_leader, StreamLeader):
-            try:
-                action.execute_on_stream(queue_leader)
-            except UnpackingUnfinished as unfinished:
-                queue_leader.retry_action(action, unfinished.cursor)
-        else:
-            action.execute(queue_leader)
 
     def _handle_as_leader(self, node: int, body: protocol.ToLeader) -> None:
         """Handle a message that the actor on `node` sent to the leader.

@@ -171,12 +171,17 @@ def _exceeds_value_count(value: object, limit: int) -> bool:
     return False
 
 
+def normalize_headers(headers: Mapping[str, object]) -> dict[str, object]:
+    """Return a message's headers in the form that `unmet_headers` takes."""
+    return {name: _normalize(value) for name, value in headers.items()}
+
+
 def unmet_headers(arguments: Mapping[str, object], headers: Mapping[str, object]) -> list[str]:
     """Return the headers that a binding requires but that are missing or have another value."""
     return [
         name
         for name, normal in _parse_conditions(arguments)[1]
-        if name not in headers or normal not in (None, _normalize(headers[name]))
+        if name not in headers or normal not in (None, headers[name])
     ]
 
 

@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from difflib import SequenceMatcher
+import reprlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache
 from heapq import nlargest
-from itertools import islice
+from itertools import islice, pairwise
 from typing import Final, NamedTuple
 
-from leveret.catalog.model import CatalogModel, Exchange
+from leveret.catalog.model import Binding, CatalogModel, Exchange
 
 from .exchange_types import effective_type
 from .explain import RoutingHop
-from .headers import unmet_headers
+from .headers import normalize_headers, unmet_headers
 from .topic import split_words
 
 NEAR_MISSES_MAX: Final = 5
 COMPARED_BINDINGS_MAX: Final = 2_000
-"""The maximum number of bindings compared with a message, so that a request takes only a few ms."""
+COMPARED_BYTES_MAX: Final = 128 << 10
+"""The limits for the bindings that are compared with a message, and for their keys and arguments
+together. They keep a request down to milliseconds."""
+
+_short: Final = reprlib.Repr()
+_short.maxstring = _short.maxother = 200
+_short.maxlevel = 2
 
 TableDecoder = Callable[[bytes], Mapping[str, object]]
 
@@ -53,48 +60,68 @@ def find_near_misses(
             if binding.source not in reached and binding.source not in upstream:
                 upstream.add(binding.source)
                 bindings += model.bindings_to(vhost, "exchange", binding.source)
+        considered: Iterable[Binding] = bindings
     else:
-        bindings = [
-            one
-            for name in reached
-            for one in islice(model.bindings_from(vhost, name), COMPARED_BINDINGS_MAX)
-        ]
+        considered = (one for name in reached for one in model.bindings_from(vhost, name))
     followed = {hop.binding for hop in hops}
     candidates = (
-        RoutingHop(reached[one.source], one.kind, one.destination, one)
-        for one in bindings
-        if one.source and one.source in reached and one not in followed
+        one for one in considered if one.source and one.source in reached and one not in followed
     )
+    key_ngrams = _ngrams(message.routing_key)
+    headers = normalize_headers(message.headers)
 
-    def closeness(hop: RoutingHop, *, is_exact: bool = False) -> float:
-        assert hop.binding is not None
-        if effective_type(hop.exchange.type, decode(hop.exchange.arguments)) == "headers":
-            return 1 / (1 + len(unmet_headers(decode(hop.binding.arguments), message.headers)))
-        matcher = SequenceMatcher(
-            None, hop.binding.routing_key.lower(), message.routing_key.lower()
-        )
-        return matcher.ratio() if is_exact else matcher.quick_ratio()
+    @cache
+    def kind_of(exchange: str) -> str:
+        return effective_type(reached[exchange].type, decode(reached[exchange].arguments))
 
-    close = nlargest(4 * NEAR_MISSES_MAX, islice(candidates, COMPARED_BINDINGS_MAX), key=closeness)
-    closest = nlargest(NEAR_MISSES_MAX, close, key=lambda hop: closeness(hop, is_exact=True))
-    return [(hop, _miss_reason(hop, message, decode)) for hop in closest]
+    def unmet(binding: Binding) -> list[str]:
+        return unmet_headers(decode(binding.arguments), headers)
+
+    def closeness(binding: Binding) -> float:
+        if kind_of(binding.source) == "headers":
+            return 1 / (1 + len(unmet(binding)))
+        ngrams = _ngrams(binding.routing_key)
+        return 2 * len(ngrams & key_ngrams) / (len(ngrams) + len(key_ngrams))
+
+    def reason(binding: Binding) -> str:
+        if (kind := kind_of(binding.source)) == "headers":
+            return _headers_reason(unmet(binding), decode(binding.arguments), message.headers)
+        return _key_reason(kind, binding.routing_key, message.routing_key)
+
+    return [
+        (RoutingHop(reached[one.source], one.kind, one.destination, one), reason(one))
+        for one in nlargest(NEAR_MISSES_MAX, _within_budget(candidates), key=closeness)
+    ]
 
 
-def _miss_reason(hop: RoutingHop, message: RoutedMessage, decode: TableDecoder) -> str:
-    assert hop.binding is not None
-    key, wanted = message.routing_key, hop.binding.routing_key
-    kind = effective_type(hop.exchange.type, decode(hop.exchange.arguments))
-    if kind == "headers":
-        arguments = decode(hop.binding.arguments)
-        return (
-            "; ".join(
-                f'the header "{name}" is {message.headers[name]!r}, not {arguments[name]!r}'
-                if name in message.headers
-                else f'the header "{name}" is missing'
-                for name in unmet_headers(arguments, message.headers)[:NEAR_MISSES_MAX]
-            )
-            or "it asks for any of its headers, and names none"
-        )
+def _within_budget(bindings: Iterable[Binding]) -> Iterator[Binding]:
+    size_bytes = 0
+    for binding in islice(bindings, COMPARED_BINDINGS_MAX):
+        yield binding
+        size_bytes += len(binding.routing_key) + len(binding.arguments)
+        if size_bytes > COMPARED_BYTES_MAX:
+            return
+
+
+def _ngrams(key: str) -> set[object]:
+    """Return a key's letters and bigrams. Unlike `difflib`, they compare in linear time."""
+    text = f" {key.strip().lower()} "
+    return {*text, *pairwise(text)}
+
+
+def _headers_reason(
+    unmet: Sequence[str], arguments: Mapping[str, object], headers: Mapping[str, object]
+) -> str:
+    reasons = (
+        f'the header "{name}" is {_short.repr(headers[name])}, not {_short.repr(arguments[name])}'
+        if name in headers
+        else f'the header "{name}" is missing'
+        for name in unmet[:NEAR_MISSES_MAX]
+    )
+    return "; ".join(reasons) or "it asks for any of its headers, and names none"
+
+
+def _key_reason(kind: str, wanted: str, key: str) -> str:
     if kind not in {"direct", "topic"}:
         return f"an exchange of the type {kind} chooses only one of its bindings"
     if key.strip().lower() == wanted.strip().lower():

@@ -50,7 +50,9 @@ _ID_HEADER_BYTES: Final = b"\x02idS\0\0\0"
 _ARGSREPR_HEADER_BYTES: Final = b"argsreprS"  # This also matches the end of `kwargsrepr`.
 _STATE_PATTERN: Final = re.compile(rb"status[^A-Z]{1,12}([A-Z][A-Z_]{1,31})")
 _EXCEPTION_PATTERN: Final = re.compile(rb"exc_type[^A-Za-z]{1,12}(\w{1,80})")
-_DELIVERY_COUNT_PATTERN: Final = re.compile(rb"\x10x-delivery-countl.{8}", re.DOTALL)
+_ADDED_HEADER_PATTERN: Final = re.compile(
+    rb"(?:\x10x-delivery-count|\x0fx-fencing-token)l.{8}", re.DOTALL
+)
 _PRIORITY_HEADERS: Final = ("task", "id", "parent_id", "root_id", "retries", "traceparent")
 
 RawBytes = bytes | memoryview
@@ -111,12 +113,10 @@ def sample_hash(record: RawBytes) -> int:
     header_at, body_at = record_offsets(record)
     at, has_table = _find_header_table(record, header_at)
     if has_table:
-        at += 4  # Skip the table's length, which changes if a queue adds a delivery count.
+        at += 4  # Skip the table's length, which changes if a queue adds a header.
     # CRC-32 is linear, so without the multiplication, sequential IDs would be sampled in patterns.
     return (
-        crc32(_DELIVERY_COUNT_PATTERN.sub(b"", record[at : body_at + 64]))
-        * 0x9E3779B1
-        % SAMPLE_RANGE
+        crc32(_ADDED_HEADER_PATTERN.sub(b"", record[at : body_at + 64])) * 0x9E3779B1 % SAMPLE_RANGE
     )
 
 

@@ -8,7 +8,7 @@ client waits for it.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -162,27 +162,22 @@ class TraceRecorder:
             traced_queue = self._traced_queue(uid, is_always_traced=batch.is_always_traced)
             if traced_queue is not None and not batch.is_queue_move:
                 self._add_report(
-                    len(batch.records), self._record_published, traced_queue, "published", batch, 0
-                )
-
-    def on_refused(self, uid: int, batches: Iterable[PublishBatch], accepted_count: int) -> None:
-        """Report that a queue stored only the first `accepted_count` messages of these batches."""
-        traced_queue = self._traced_queue(uid)
-        for batch in batches:
-            if (
-                traced_queue is not None
-                and accepted_count < len(batch.records)
-                and not batch.is_queue_move
-            ):
-                self._add_report(
                     len(batch.records),
                     self._record_published,
                     traced_queue,
-                    "refused",
+                    "published",
                     batch,
-                    accepted_count,
+                    batch.records,
                 )
-            accepted_count = max(accepted_count - len(batch.records), 0)
+
+    def on_refused(self, uid: int, batch: PublishBatch, positions: Collection[int]) -> None:
+        """Report that a queue hasn't stored the messages at these positions of a batch."""
+        traced_queue = self._traced_queue(uid)
+        if traced_queue is not None and not batch.is_queue_move:
+            records = [batch.records[at] for at in positions]
+            self._add_report(
+                len(records), self._record_published, traced_queue, "refused", batch, records
+            )
 
     def on_unroutable(self, vhost: str, batch: PublishBatch) -> None:
         """Report that a batch was unroutable.
@@ -196,7 +191,12 @@ class TraceRecorder:
             batch.is_always_traced or traced_queue.sample_threshold
         ):
             self._add_report(
-                len(batch.records), self._record_published, traced_queue, "unroutable", batch, 0
+                len(batch.records),
+                self._record_published,
+                traced_queue,
+                "unroutable",
+                batch,
+                batch.records,
             )
 
     def on_delivered(
@@ -367,9 +367,8 @@ class TraceRecorder:
         traced_queue: _TracedQueue,
         kind: EventKind,
         batch: PublishBatch,
-        start: int,
+        records: list[bytes],
     ) -> None:
-        records = batch.records[start:]
         if self.spans is not None:
             destination = traced_queue.queue or batch.exchange or batch.routing_key
             self.spans.add_instant_spans(at_ms, kind, traced_queue.vhost, destination, records)

@@ -27,9 +27,7 @@ from leveret.cli.tasks.app import (
 from leveret.cli.tasks.daemon import daemon_options, pid_file, start_daemon
 from leveret.client import connect
 from leveret.node.escaping import escape_invisible
-from leveret.tasks import App, states
-from leveret.tasks.config.configuration import import_by_name
-from leveret.tasks.events import (
+from leveret.task_protocol.events import (
     MONITOR_QUEUE_OPTIONS,
     State,
     Task,
@@ -37,6 +35,8 @@ from leveret.tasks.events import (
     monitor_queue_name,
     parse_events,
 )
+from leveret.tasks import App, states
+from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.events.snapshot import evcam
 
 REFRESH_INTERVAL_S: Final = 0.25

@@ -9,6 +9,7 @@ to the whole process group (by systemd or Ctrl-C) counts only once.
 from __future__ import annotations
 
 import atexit
+import faulthandler
 import os
 import signal
 import sys
@@ -29,7 +30,13 @@ from leveret.tasks.worker.crash_journal import CrashJournal, CrashReport
 from leveret.tasks.worker.poison_tasks import connect_and_publish_crash_report
 from leveret.tasks.worker.processes import describe_exit
 
-FORWARDED_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
+FORWARDED_SIGNALS: Final = (
+    signal.SIGINT,
+    signal.SIGTERM,
+    signal.SIGQUIT,
+    signal.SIGHUP,
+    signal.SIGUSR1,
+)
 CRASH_REPORT_TIMEOUT_S: Final = 2.0
 """Timeout for a restarted worker to report the previous process's crash to the other workers."""
 QUICK_CRASH_S: Final = 60.0
@@ -54,7 +61,10 @@ def receive_stop_signals(child: SupervisedProcess | None = None) -> AsyncIterato
     """Return an iterator of the stop signals, for an event loop in any thread.
 
     Call this in the main thread. A supervised process gets its signals only from its parent.
+    SIGUSR1 prints the stacks of all threads, unless the project handles it.
     """
+    if signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
+        faulthandler.register(signal.SIGUSR1, file=2)
     if child is None:
         read_fd, write_fd = os.pipe()
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT):
@@ -167,10 +177,15 @@ class _WorkerSupervisor:
         return SupervisedProcess(self._crash_journal, crash_report, signal_pipe)
 
     def _forward_signal(self, signal_number: int, _frame: FrameType | None) -> None:
-        """Forward a stop signal to the worker.
+        """Forward a signal to the worker.
 
         Without a terminal, SIGHUP also requests a restart.
         """
+        if signal_number == signal.SIGUSR1:
+            with suppress(OSError):  # the worker has just exited
+                if self._crash_journal.handles_signals:
+                    os.kill(self._worker_pid, signal_number)
+            return
         if signal_number == signal.SIGHUP and not self._has_terminal and not self._is_stopping:
             self._is_restart_requested = True
         else:

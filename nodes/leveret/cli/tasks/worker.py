@@ -200,8 +200,7 @@ def worker(
 ) -> None:
     """Run the tasks of an app.
 
-    The first Ctrl-C or SIGTERM lets running tasks end; a second one, or SIGQUIT, gives them back to
-    the broker.
+    The first Ctrl-C or SIGTERM lets running tasks end; a second one, or SIGQUIT, interrupts them.
 
     \b
     Examples:
@@ -263,7 +262,7 @@ def worker(
         _warn_about_settings(app)
         warn_about_pool(app, choice)
         instance.run_in_main_thread(
-            partial(run_until_signalled, instance.stop, instance.run, receive_stop_signals(child))
+            partial(run_until_signalled, instance, instance.run, receive_stop_signals(child))
         )
     log.info("worker %s has stopped", name)
 
@@ -331,29 +330,38 @@ async def _run_beat(app: App, scheduler: Beat) -> None:
 
 
 async def run_until_signalled(
-    warm_shutdown: Callable[[], None] | None,
+    worker: Worker | None,
     run: Callable[[], Awaitable[None]],
     signal_numbers: AsyncIterator[int],
 ) -> None:
     """Run `run` until it returns or is stopped by signals.
 
-    The first signal calls `warm_shutdown`. A second signal, or SIGQUIT, cancels `run`. If
-    `warm_shutdown` is None, the first signal already cancels.
+    The first signal lets a worker finish its running tasks. A second signal, or SIGQUIT, cancels
+    `run` after `worker_soft_shutdown_timeout`, and a further one at once.
     """
+    cold_signals = {signal.SIGQUIT}
+    if os.environ.get("REMAP_SIGTERM") == "SIGQUIT":  # as in Celery
+        cold_signals.add(signal.SIGTERM)
     async with trio.open_nursery() as nursery:
 
         async def listen() -> None:
-            warm = warm_shutdown
+            is_stopping = is_cold = False
             async for number in signal_numbers:
-                if warm is None or number == signal.SIGQUIT:
+                if worker is None or is_cold:
                     nursery.cancel_scope.cancel()
                     return
-                log.info(
-                    "stopping as soon as the running tasks have ended; to stop at once, send the "
-                    "signal again"
-                )
-                warm()
-                warm = None
+                is_cold, is_stopping = is_stopping or number in cold_signals, True
+                worker.shut_down(signal.Signals(number).name, is_cold=is_cold)
+                timeout_s = worker.app.conf.worker_soft_shutdown_timeout or 0
+                if is_cold:
+                    nursery.cancel_scope.deadline = trio.current_time() + timeout_s
+                if timeout_s or not is_cold:
+                    log.info(
+                        "stopping as soon as the running tasks have ended%s; to stop %s, send the "
+                        "signal again",
+                        f", or in {timeout_s:g} s" if is_cold else "",
+                        "sooner" if timeout_s and not is_cold else "at once",
+                    )
 
         nursery.start_soon(listen)
         await run()

@@ -24,12 +24,12 @@ from leveret.cli.node_discovery import find_node
 from leveret.cli.output import echo_escaped
 from leveret.cli.tasks.app import translate_project_errors, with_app
 from leveret.client.address import parse_url
-from leveret.histories.history import History
-from leveret.histories.records import Record
 from leveret.management.operations.operation import Operation
 from leveret.management.operations.workflows.history import read_history
 from leveret.management.operations.workflows.runs import OPEN_STATE, list_runs
 from leveret.node.escaping import escape_invisible
+from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Record
 from leveret.tasks import App
 
 OperationCaller = Callable[..., Any]

@@ -365,7 +365,8 @@ class Channel(ChannelDeclarations):
                 message.ack()
                 if message.is_end_marker:
                     return found
-                found.append(message)
+                if not message.is_tombstone:
+                    found.append(message)
         raise TimedOut(
             f"the broker did not finish searching stream '{declared_name(stream)}' in time"
         )

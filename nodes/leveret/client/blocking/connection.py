@@ -23,8 +23,8 @@ from random import Random
 from typing import Self
 
 from leveret.client.address import Address, ConnectionTarget, parse_url
-from leveret.client.base_connection import CLOSE_TIMEOUT_S, SILENT_HALF_INTERVALS_MAX
-from leveret.client.core.connection import ConnectionCore, State, closed_by_program_error
+from leveret.client.base_connection import CLOSE_TIMEOUT_S
+from leveret.client.core.connection import ConnectionCore, closed_by_program_error
 from leveret.client.core.outcome import Outcome
 from leveret.client.errors import ClientError, ConnectionLost, TimedOut
 from leveret.client.password_file import POLL_INTERVAL_S
@@ -239,10 +239,11 @@ class Connection(ConnectionIO):
         """
         core = self._core
         target = self._target
-        timeout_s = target.connect_timeout_s
+        timeout_s = self._start_attempt(time.monotonic())
         deadline = time.monotonic() + timeout_s
         try:
-            transport = dial(address, target.tls, target.server_hostname, timeout_s)
+            name = self._reconnect_policy.server_hostname(address)
+            transport = dial(address, target.tls, name, timeout_s)
         except OSError as socket_error:
             return False, ConnectionLost(describe_transport_error(socket_error))
         with self._lock:
@@ -251,9 +252,7 @@ class Connection(ConnectionIO):
                 return False, ConnectionLost("the connection was closed by the program")
             self._transport = transport
             self._send_error = None
-            self._address = address
-            self._follow_password_file()
-            core.start_handshake(self._login)
+            self._start_handshake(address)
             self._flush()
         error: ClientError
         try:
@@ -277,10 +276,8 @@ class Connection(ConnectionIO):
     def _run_session(self, transport: SocketTransport, deadline: float) -> ClientError:
         """Read and write until the transport fails or closes, and return the reason."""
         core = self._core
-        silent_half_intervals = 0
         heartbeat_at = flush_at = float("inf")
         poll_at = float("inf") if self._password_file is None else 0.0
-        has_received = False
         while True:
             now = time.monotonic()
             if self._is_flush_scheduled and flush_at == float("inf"):
@@ -300,12 +297,10 @@ class Connection(ConnectionIO):
             now = time.monotonic()
             with self._lock:
                 if data:
-                    has_received = True
                     core.receive(data)
                     deadline = self._session_deadline(deadline, time.monotonic)
-                    is_ready = core.state is State.READY
-                    if is_ready and core.heartbeat_s and heartbeat_at == float("inf"):
-                        heartbeat_at = now + core.heartbeat_s / 2
+                    if heartbeat_at == float("inf") and core.logged_in.is_done:
+                        heartbeat_at = now + core.heartbeats.tick_s
                 if transport.unsent_bytes:
                     transport.send(b"")
                 if data or now >= flush_at:
@@ -316,27 +311,17 @@ class Connection(ConnectionIO):
                     return core.wire.failure
                 if core.is_closed:
                     return ConnectionLost("the connection was closed by the program")
-                if now >= deadline and core.is_cut_off:
-                    return self._fail_over(now)
                 if now >= deadline:
-                    return core.handshake_timeout_error(self._target.connect_timeout_s)
+                    return self._deadline_error(now)
                 if now >= poll_at:
                     poll_at = now + POLL_INTERVAL_S
                     self._follow_password_file()
                     self._flush()
                 if now >= heartbeat_at:
-                    heartbeat_at = now + core.heartbeat_s / 2
-                    if not self._has_sent:
-                        core.send_heartbeat()
-                        self._flush()
-                    self._has_sent = False
-                    silent_half_intervals = (
-                        0 if has_received or core.is_buffer_full else silent_half_intervals + 1
-                    )
-                    has_received = False
-                    if silent_half_intervals >= SILENT_HALF_INTERVALS_MAX:
-                        silent_s = silent_half_intervals * core.heartbeat_s / 2
-                        return ConnectionLost(f"the broker was silent for {silent_s:g} s")
+                    heartbeat_at = now + core.heartbeats.tick_s
+                    if (error := core.on_heartbeat_tick()) is not None:
+                        return error
+                    self._flush()
             if core.is_buffer_full:
                 self._interruptible_sleep.wait(FLUSH_DELAY_S)
 

@@ -6,6 +6,7 @@ import threading
 from contextlib import AbstractContextManager
 from typing import Final, TypeVar
 
+from leveret.amqp import HEARTBEAT
 from leveret.client.base_connection import OUTPUT_BYTES_MAX, BaseConnection
 from leveret.client.core.connection import ConnectionCore, State
 from leveret.client.core.outcome import Outcome
@@ -63,7 +64,6 @@ class ConnectionIO(BaseConnection):
         self._is_flush_scheduled = False
         self._is_batching = False
         """Whether flushing is deferred to the end of a `together` block."""
-        self._has_sent = False
         self._interruptible_sleep = threading.Event()
 
     def together(self) -> AbstractContextManager[None]:
@@ -101,7 +101,8 @@ class ConnectionIO(BaseConnection):
             return
         data = self._core.wire.take_output()
         if data:
-            self._has_sent = True
+            if data != HEARTBEAT:
+                self._core.heartbeats.has_sent = True
             try:
                 transport.send(data)
             except OSError as error:

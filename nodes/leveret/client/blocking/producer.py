@@ -81,13 +81,12 @@ class Producer(BaseProducer[Connection, Publisher]):
             NO_ROUTE
         """
         publisher = self._publisher
-        body = self._message_format.encode(value)
+        body, properties = self._message_format.encode(value, properties, headers)
         if self._rate_limiter.is_limited:
             now = time.monotonic()
             with self._rate_lock:
                 send_at = self._rate_limiter.reserve(now)
             time.sleep(max(send_at - now, 0))
-        properties = properties or self._message_format.properties(headers)
         with self._send_lock:
             self._sent += 1
             publisher.send(body, routing_key, properties=properties)

@@ -84,7 +84,7 @@ class ChannelCore:
         """Whether the broker has opened the channel since the last reconnect."""
         self.transaction = Transaction(is_enabled=transactional)
         self.settlements = Settlements(wire, number, self.transaction)
-        self.consumers = ChannelConsumers(self.settlements, self._send_call)
+        self.consumers = ChannelConsumers(self.settlements, topology, self._send_call)
         self.requests = PendingRequests()
         self.reply_consumer: ConsumerCore | None = None
         self.confirm_window = ConfirmWindow(wire, number, first_sequence=first)

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final
 
-from leveret.amqp import Delivery, Method, spec
-from leveret.amqp.blocked import is_cut_off
+from leveret.amqp import Delivery, Method, failover, spec
+from leveret.amqp.blocked import ALARM_RESERVE, has_reserve, is_cut_off
 from leveret.amqp.events import (
     Ack,
     ChannelFailed,
@@ -24,7 +24,7 @@ from leveret.amqp.events import (
     Event,
     MethodReceived,
 )
-from leveret.amqp.fields import Value
+from leveret.amqp.fields import Table, Value
 from leveret.amqp.frames import HEARTBEAT
 from leveret.amqp.states import ConnectionState
 from leveret.client.errors import (
@@ -40,6 +40,7 @@ from leveret.client.errors import (
 )
 
 from .channel import CHANNEL_CLOSE, CONTROL_CHANNEL, ChannelCore
+from .heartbeats import Heartbeats
 from .login import Login
 from .message import BaseMessage
 from .outcome import Outcome
@@ -83,10 +84,14 @@ class ConnectionCore:
         """The error that closed the connection for good, if any."""
         self.topology = Topology()
         self.channels: dict[int, ChannelCore] = {}
-        self.heartbeat_s = 0
+        self.heartbeats = Heartbeats(0, is_quick=False)
+        self.logged_in: Outcome[None] = Outcome()
+        """An outcome that succeeds when the current socket's handshake is complete."""
         self.server_properties: dict[str, Value] = {}
         self.blocked: str | None = None
         """The reason why the broker is blocking publishers, or None."""
+        self.is_on_reserve = False
+        """Whether the broker has an alarm, but lets this connection publish from a reserve."""
         self.unblock_waiters: list[Outcome[None]] = []
         self.ready: Outcome[None] = Outcome()
         """An outcome that succeeds when the connection becomes usable, and fails if it closes
@@ -110,6 +115,12 @@ class ConnectionCore:
         self._secret_updates: list[MethodCall] = []
         self._recovery: TopologyRecovery | None = None
         self._publisher_count = 0
+        self.failover_id = publisher
+        """With `login_count`, this lets the broker replace the client's earlier connection."""
+        self.login_count = 0
+        self._has_several_addresses = False
+        self._has_quick_heartbeats = False
+        self._awaits_first_byte = False
 
     @property
     def is_ready(self) -> bool:
@@ -145,21 +156,22 @@ class ConnectionCore:
 
     # The transport
 
-    def start_handshake(self, login: Login) -> None:
+    def start_handshake(self, login: Login, *, has_several_addresses: bool = False) -> None:
         """Start the AMQP handshake on a newly connected socket."""
         assert self.state is State.DOWN
         self._login = login
+        self._has_several_addresses = has_several_addresses
+        self.logged_in = Outcome()
+        self._awaits_first_byte = True
         self.was_ready = False
         self.state = State.SHAKING
         self.wire.start_protocol(self._message_type)
 
     def receive(self, data: bytes) -> None:
         """Process bytes from the transport. The caller must check `wire.failure` afterwards."""
-        if (
-            self.state is State.SHAKING
-            and self.wire.protocol.state is ConnectionState.GREETED
-            and data[:1] not in {b"", _METHOD_FRAME_TYPE}
-        ):
+        self.heartbeats.has_received = True
+        is_first, self._awaits_first_byte = self._awaits_first_byte, False
+        if is_first and data[:1] not in {b"", _METHOD_FRAME_TYPE}:
             hints = (what for begin, what in _OTHER_PROTOCOL_HINTS if data.startswith(begin))
             hint = next(hints, f"it answers {data[:20]!r}")
             self.wire.failure = ConnectionLost(f"the other side does not speak AMQP 0-9-1: {hint}")
@@ -208,6 +220,16 @@ class ConnectionCore:
         """Queue a heartbeat frame, if the connection is open."""
         if self.state in _OPEN_STATES:
             self.wire.write_frames(HEARTBEAT)
+
+    def on_heartbeat_tick(self) -> ConnectionLost | None:
+        """Queue a heartbeat if one is due. Return an error if the broker has gone silent."""
+        heartbeats = self.heartbeats
+        heartbeats.has_received |= self.is_buffer_full  # the client isn't reading
+        if heartbeats.tick():
+            self.send_heartbeat()
+        if heartbeats.is_broker_dead:
+            return ConnectionLost(f"the broker was silent for {heartbeats.silent_s:g} s")
+        return None
 
     def on_connection_lost(self, error: ClientError) -> None:
         """Handle a broken connection.
@@ -341,7 +363,7 @@ class ConnectionCore:
 
     def reset_after_fork(self, publisher: str) -> None:
         """Reset the connection in a forked child. Work in progress stays with the parent."""
-        self.publisher_id_prefix = publisher
+        self.publisher_id_prefix = self.failover_id = publisher
         error = ConnectionLost(
             "the process was forked: only the parent process continues this operation"
         )
@@ -423,12 +445,15 @@ class ConnectionCore:
             case spec.ConnectionStart():
                 self._on_start(method, login)
             case spec.ConnectionTune():
-                answer = login.build_tune_ok(method)
-                self.heartbeat_s = answer.heartbeat
+                answer = login.build_tune_ok(
+                    method, has_quick_heartbeats=self._has_quick_heartbeats
+                )
+                self.heartbeats = Heartbeats(answer.heartbeat, is_quick=self._has_quick_heartbeats)
                 self._send_handshake_reply(answer)
                 self.wire.payload_max = max((answer.frame_max or 1 << 30) - 8, 1)
                 self._send_handshake_reply(spec.ConnectionOpen(virtual_host=login.vhost))
             case spec.ConnectionOpenOk():
+                self.logged_in.succeed(None)
                 self._start_recovery()
             case spec.ConnectionSecure():
                 self.wire.failure = AuthenticationRefused(
@@ -439,7 +464,11 @@ class ConnectionCore:
                 self._on_connection_close(method, login)
             case spec.ConnectionCloseOk():
                 self.close_with_error(closed_by_program_error())
+            case spec.ConnectionBlocked() if has_reserve(method.reason):
+                self._unblock()
+                self.is_on_reserve = True
             case spec.ConnectionBlocked():
+                self.is_on_reserve = False
                 self.blocked = method.reason or "no reason given"
                 fields = {"reason": self.blocked}
                 log.warning(
@@ -460,8 +489,22 @@ class ConnectionCore:
         known = capabilities if isinstance(capabilities, dict) else {}
         removes_duplicates = known.get("publisher_deduplication") is True
         self.wire.broker_deduplicates = self.wire.is_robust and removes_duplicates
+        # Without another node to go to, waiting for this one is the quickest way back.
+        nodes = start.server_properties.get("cluster_addresses")
+        self._has_quick_heartbeats = (
+            known.get(failover.QUICK_HEARTBEATS) is True
+            and not login.is_heartbeat_chosen
+            and (self._has_several_addresses or (isinstance(nodes, list) and len(nodes) > 1))
+        )
+        self.login_count += 1
+        extensions: Table = {
+            failover.QUICK_HEARTBEATS: self._has_quick_heartbeats,
+            failover.CLIENT_ID: self.failover_id,
+            failover.LOGIN_COUNT: self.login_count,
+            ALARM_RESERVE: login.uses_alarm_reserve,
+        }
         try:
-            answer = login.build_start_ok(start)
+            answer = login.build_start_ok(start, extensions if removes_duplicates else None)
         except AuthenticationRefused as error:
             self.wire.failure = error
         else:
@@ -492,7 +535,7 @@ class ConnectionCore:
             channel.fail_call(call, error)
 
     def _unblock(self) -> None:
-        self.blocked = None
+        self.blocked, self.is_on_reserve = None, False
         waiting, self.unblock_waiters = self.unblock_waiters, []
         for outcome in waiting:
             outcome.succeed(None)

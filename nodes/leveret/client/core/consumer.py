@@ -9,12 +9,13 @@ from typing import Final
 
 from leveret.amqp import Delivery, spec
 from leveret.amqp.fields import Table, Value
-from leveret.client.errors import ClientError, ConsumerCancelled, is_transient
+from leveret.client.errors import ClientError, ConsumerCancelled, NotFound, is_transient
 
 from .message import STREAM_OFFSET, BaseMessage
 from .outcome import Outcome
 from .pending_calls import MethodCall
 from .settlements import DeliveryEpoch, Settlements
+from .topology import DECLARATION_REPLIES, Topology
 
 DEFAULT_PREFETCH: Final = 100
 """The default maximum number of unacknowledged messages per consumer."""
@@ -66,6 +67,8 @@ class ConsumerCore:
         self._next_offset: int | None = None
         """The offset after the last message received from a stream."""
         self.notify: Callable[[], None] | None = None
+        self.must_redeclare = False
+        """Whether the queue was missing when the consumer last tried to resume."""
         self.cancel_call: MethodCall | None = None
         """The basic.cancel call, or None if the consumer hasn't been cancelled."""
 
@@ -132,7 +135,9 @@ class ChannelConsumers:
     active: the consumers that haven't ended, by their encoded tags.
     """
 
-    def __init__(self, settlements: Settlements, send_call: Callable[[MethodCall], None]) -> None:
+    def __init__(
+        self, settlements: Settlements, topology: Topology, send_call: Callable[[MethodCall], None]
+    ) -> None:
         self.active: dict[bytes, ConsumerCore] = {}
         self.qos: spec.BasicQos | None = None
         """The channel-wide prefetch limit, if one is set."""
@@ -142,6 +147,7 @@ class ChannelConsumers:
         """New consumers that reuse the tag of a consumer whose cancel the broker hasn't confirmed
         yet."""
         self._settlements = settlements
+        self._topology = topology
         self._send_call = send_call
 
     def add(self, consumer: ConsumerCore) -> None:
@@ -175,6 +181,9 @@ class ChannelConsumers:
         self.active.clear()
 
     def _send_consume(self, consumer: ConsumerCore) -> None:
+        if consumer.must_redeclare:
+            for declaration in self._topology.queue_with_bindings(consumer.queue):
+                self._send_call(MethodCall(declaration, DECLARATION_REPLIES, is_internal=True))
         if not consumer.no_ack:
             # basic.qos applies to the consumers that are started after it.
             qos = spec.BasicQos(prefetch_count=consumer.prefetch)
@@ -192,11 +201,22 @@ class ChannelConsumers:
         )
 
         def on_done(call: MethodCall) -> None:
+            # The end of the old connection's consumer may delete an auto-delete queue just after
+            # the client has redeclared it.
+            known = self._topology.queue_declaration(consumer.queue)
+            consumer.must_redeclare = (
+                isinstance(call.error, NotFound)
+                and not consumer.must_redeclare
+                and known is not None
+                and known.auto_delete
+                and bool(known.queue)
+            )
             if call.error is None:
                 consumer.started.succeed(None)
             elif isinstance(call.error, ClientError):
                 is_wanted = self.active.pop(consumer.encoded_tag, None) is consumer
-                if is_wanted and consumer.has_started and is_transient(call.error):
+                may_retry = consumer.must_redeclare or is_transient(call.error)
+                if is_wanted and consumer.has_started and may_retry:
                     # `restart_all` will retry this consumer. Put it last, because the broker may
                     # make it wait.
                     self.active[consumer.encoded_tag] = consumer

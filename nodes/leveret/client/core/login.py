@@ -37,6 +37,8 @@ class Login:
 
     mechanisms: the SASL mechanisms, in order of preference. EXTERNAL uses the TLS certificate.
     identity: the identity to request with EXTERNAL, by default the certificate's subject.
+    is_heartbeat_chosen: the program has set `heartbeat_s`, so quick heartbeats stay off.
+    fallback_heartbeat_s: replaces a `heartbeat_s` that isn't chosen, without quick heartbeats.
     """
 
     user: str
@@ -45,13 +47,18 @@ class Login:
     mechanisms: tuple[str, ...] = ("PLAIN",)
     identity: str = ""
     heartbeat_s: int = 60
+    is_heartbeat_chosen: bool = False
+    fallback_heartbeat_s: int = 0
+    uses_alarm_reserve: bool = False
     frame_max: int = 131_072
     channel_max: int = 0
     connection_name: str = ""
     product: str = "leveret.client"
 
-    def build_start_ok(self, start: spec.ConnectionStart) -> spec.ConnectionStartOk:
-        """Return the reply to connection.start.
+    def build_start_ok(
+        self, start: spec.ConnectionStart, extensions: Table | None = None
+    ) -> spec.ConnectionStartOk:
+        """Return the reply to connection.start, with `extensions` among the client properties.
 
         Raises:
             AuthenticationRefused: the broker offers none of our mechanisms.
@@ -74,6 +81,7 @@ class Login:
             "product": self.product,
             "platform": "Python",
             "capabilities": CAPABILITIES,
+            **(extensions or {}),
         }
         if self.connection_name:
             properties["connection_name"] = self.connection_name
@@ -118,12 +126,17 @@ class Login:
             text += " The user 'guest' can log in only from the broker's machine; use another user."
         return text
 
-    def build_tune_ok(self, tune: spec.ConnectionTune) -> spec.ConnectionTuneOk:
+    def build_tune_ok(
+        self, tune: spec.ConnectionTune, *, has_quick_heartbeats: bool = False
+    ) -> spec.ConnectionTuneOk:
         """Return the reply to connection.tune, with limits that both sides accept."""
+        heartbeat_s = self.heartbeat_s
+        if not (has_quick_heartbeats or self.is_heartbeat_chosen):
+            heartbeat_s = self.fallback_heartbeat_s or heartbeat_s
         return spec.ConnectionTuneOk(
             channel_max=_lower_limit(self.channel_max, tune.channel_max),
             frame_max=_lower_limit(self.frame_max, tune.frame_max),
-            heartbeat=_lower_limit(self.heartbeat_s, tune.heartbeat) if self.heartbeat_s else 0,
+            heartbeat=_lower_limit(heartbeat_s, tune.heartbeat) if heartbeat_s else 0,
         )
 
 

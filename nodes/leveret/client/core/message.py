@@ -58,6 +58,12 @@ class BaseMessage(Delivery):
         return self.headers.get("x-stream-end") is True and not self.properties.correlation_id
 
     @property
+    def is_tombstone(self) -> bool:
+        """Whether this message of a stream says that its key has been deleted."""
+        value = self.headers.get("x-stream-delete")
+        return value is True or (isinstance(value, str) and value.lower() == "true")
+
+    @property
     def is_settled(self) -> bool:
         """Whether the message was acknowledged or rejected, or was delivered with `no_ack`."""
         return self._epoch is None

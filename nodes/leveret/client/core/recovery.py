@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from leveret.amqp import spec
 from leveret.client.errors import ConnectionLost, NotFound, ResourceLocked
+
+from .topology import DECLARATION_REPLIES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -24,13 +26,6 @@ if TYPE_CHECKING:
     from .wire import Wire
 
 log = logging.getLogger("leveret.client")
-
-_DECLARATION_REPLIES: Final = (
-    spec.ExchangeDeclareOk,
-    spec.QueueDeclareOk,
-    spec.QueueBindOk,
-    spec.ExchangeBindOk,
-)
 
 
 class TopologyRecovery:
@@ -97,7 +92,7 @@ class TopologyRecovery:
                 on_done()
 
         for name, method in declarations:
-            call = self.channel.call(method, _DECLARATION_REPLIES)
+            call = self.channel.call(method, DECLARATION_REPLIES)
             call.on_done = partial(on_reply, name=name)
 
     def _record_new_name(self, name: str, call: MethodCall) -> None:
@@ -129,7 +124,7 @@ class TopologyRecovery:
                 channel.consumers.fail_cancelled(consumer, f"\n{call.error}")
                 return
             calls = [
-                self.channel.call(method, _DECLARATION_REPLIES)
+                self.channel.call(method, DECLARATION_REPLIES)
                 for method in self._topology.queue_with_bindings(consumer.queue)
             ]
             calls[0].on_done = on_declared

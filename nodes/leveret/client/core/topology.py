@@ -9,10 +9,16 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from leveret.amqp import Method, spec
 
+DECLARATION_REPLIES: Final = (
+    spec.ExchangeDeclareOk,
+    spec.QueueDeclareOk,
+    spec.QueueBindOk,
+    spec.ExchangeBindOk,
+)
 _BindingKey: TypeAlias = "tuple[str, ...]"
 
 

@@ -75,8 +75,7 @@ def all_routes() -> tuple[Route, ...]:
 
 def make_app(context: NodeContext, operations: OperationTable, nursery: trio.Nursery) -> ASGIApp:
     """Return a node's ASGI application. Its background tasks run in `nursery`."""
-    # These operations import `leveret.tasks`, so a node loads them only when it starts the HTTP
-    # server.
+    # Only the HTTP server offers these operations, so a node loads them when it starts that.
     register_operations(operations, context, operations_in(__package__).values())
     logins, history = Authenticator(context), ClusterHistory(operations)
     app_state = {ClusterHistory: history, TaskWatches: TaskWatches(nursery)}
@@ -112,7 +111,7 @@ def make_app(context: NodeContext, operations: OperationTable, nursery: trio.Nur
                 "/api/events", event_stream.events_endpoint(watched, logins), methods=["GET"]
             ),
             *paths,
-            *_websocket_routes(context),
+            *_websocket_routes(context, "management"),
             routing.Mount("/", StaticFiles(directory=PAGE_FOLDER, html=True)),
         ],
         redirect_slashes=False,
@@ -122,15 +121,16 @@ def make_app(context: NodeContext, operations: OperationTable, nursery: trio.Nur
     return GZipMiddleware(_with_error_handling(router), compresslevel=GZIP_LEVEL)
 
 
-def make_websocket_app(context: NodeContext) -> ASGIApp:
-    """Return an ASGI application that serves only MQTT and STOMP over WebSocket."""
-    return _with_error_handling(routing.Router(_websocket_routes(context), redirect_slashes=False))
+def make_websocket_app(context: NodeContext, section: str) -> ASGIApp:
+    """Return the ASGI application for the WebSocket ports of a section of the settings."""
+    routes = _websocket_routes(context, section)
+    return _with_error_handling(routing.Router(routes, redirect_slashes=False))
 
 
-def _websocket_routes(context: NodeContext) -> list[routing.BaseRoute]:
-    if context.mqtt is None and context.stomp is None:
+def _websocket_routes(context: NodeContext, section: str) -> list[routing.BaseRoute]:
+    if not (protocols := context.config.websocket_protocols(section)):
         return []
-    endpoint = websockets.websocket_endpoint(context)
+    endpoint = websockets.websocket_endpoint(context, protocols)
     return [routing.WebSocketRoute(websockets.WEBSOCKET_PATH, endpoint)]
 
 

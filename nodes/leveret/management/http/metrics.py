@@ -237,7 +237,11 @@ QUEUE_FAMILIES: Final[
     },
     "queue_consumer_count": {"queue_consumers": ("Consumers", lambda report: report.consumers)},
     "queue_metrics": {
-        "queue_messages_bytes": ("Bytes of messages", lambda report: report.message_bytes)
+        "queue_messages_bytes": ("Bytes of messages", lambda report: report.message_bytes),
+        "queue_duplicates_dropped": (
+            "Repeated messages that the queue has dropped",
+            lambda report: report.duplicates_dropped,
+        ),
     },
 }
 """The metric families of `/metrics/detailed`, which cover the queues that a node leads."""
@@ -373,7 +377,7 @@ def _node_metrics(call: ApiCall, node: NodeDetails) -> Iterator[Metric]:
             CounterMetricFamily, metric_name, description, [(protocol, value)], PROTOCOL_LABEL
         )
     # These counters exist only locally; they aren't part of the node's status.
-    description = "Steps that held up the event loop for over 100 ms"
+    description = "Turns that held up the event loop for over 100 ms"
     yield _build_family(
         CounterMetricFamily, "leveret_event_loop_stalls", description, [((), counters.stalls)]
     )

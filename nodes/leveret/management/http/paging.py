@@ -11,7 +11,7 @@ from starlette.responses import Response
 from leveret.actors import paced
 from leveret.broker.patterns import Pattern
 from leveret.management.operations.http_call import HttpError, bad_request
-from leveret.management.operations.rows import PAGE_SIZE, ROWS_PER_STEP, JsonObject, Rows
+from leveret.management.operations.rows import PAGE_SIZE, JsonObject, Rows
 from leveret.management.operations.table import encode_json
 
 from .responses import json_response
@@ -34,7 +34,9 @@ async def list_response(query: Mapping[str, str], listing: Rows[Any]) -> Respons
     columns = _parse_columns(query)
     rows, total = await _filter_by_name(query, listing), len(listing.rows)
     is_reversed, field = query.get("sort_reverse") == "true", query.get("sort")
-    if field and not listing.is_sorted:
+    if field and (getter := listing.cheap_fields.get(field)):
+        rows = sorted(rows, key=lambda one: _sort_key(getter(one)), reverse=is_reversed)
+    elif field and not listing.is_sorted:
         rows = [row async for part in _render_in_chunks(listing, rows) for row in part]
         path = _field_path(field)
         rows.sort(key=lambda one: _sort_key(_nested_field(one, path)), reverse=is_reversed)
@@ -44,18 +46,19 @@ async def list_response(query: Mapping[str, str], listing: Rows[Any]) -> Respons
     if "page" in query:
         page = _select_page(query, rows, total=total)
         items = await listing.render(page["items"])
-        return json_response(page | {"items": [_pick_columns(row, columns) for row in items]})
+        shown = [_pick_columns(row, columns) for row in items]
+        return json_response(page | {"item_count": len(shown), "items": shown})
     written = [
         encode_json([_pick_columns(row, columns) for row in part])[1:-1]
         async for part in _render_in_chunks(listing, rows)
     ]
-    return Response(b"[" + b",".join(written) + b"]", media_type="application/json")
+    return Response(b"[" + b",".join(filter(None, written)) + b"]", media_type="application/json")
 
 
 async def _render_in_chunks(listing: Rows[R], rows: Sequence[R]) -> AsyncIterator[list[JsonObject]]:
-    """Yield rendered rows in chunks (at least one), letting other tasks run in between."""
-    for start in range(0, len(rows) or 1, ROWS_PER_STEP):
-        yield await listing.render(rows[start : start + ROWS_PER_STEP])
+    """Yield rendered rows, a page at a time (at least one), letting other tasks run in between."""
+    for start in range(0, len(rows) or 1, PAGE_SIZE_MAX):
+        yield await listing.render(rows[start : start + PAGE_SIZE_MAX])
         await trio.lowlevel.checkpoint()
 
 

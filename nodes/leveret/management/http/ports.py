@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import socket
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from typing import Final, NamedTuple
 
@@ -34,8 +34,8 @@ class ManagementSockets(NamedTuple):
     plain: Sequence[socket.socket]
     tls: Sequence[socket.socket]
     metrics: Sequence[socket.socket]
-    websockets: Sequence[socket.socket]
-    tls_websockets: Sequence[socket.socket]
+    websockets: Mapping[str, tuple[Sequence[socket.socket], Sequence[socket.socket]]]
+    """The sockets without and with TLS, by their section of the settings."""
 
     @property
     def urls(self) -> list[str]:
@@ -65,8 +65,13 @@ async def bind_management_ports(config: NodeConfig, exit_stack: ExitStack) -> Ma
         await listen("management.listen", management.listen),
         await listen("management.tls_listen", management.tls_listen),
         await listen("management.metrics_listen", management.metrics_listen),
-        await listen("management.websocket_listen", management.websocket_listen),
-        await listen("management.websocket_tls_listen", management.websocket_tls_listen),
+        {
+            name: (
+                await listen(f"{name}.websocket_listen", section.websocket_listen),
+                await listen(f"{name}.websocket_tls_listen", section.websocket_tls_listen),
+            )
+            for name, section in config.websocket_sections.items()
+        },
     )
 
 

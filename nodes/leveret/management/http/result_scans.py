@@ -23,16 +23,17 @@ from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.broker.stream_keys import PREFIX_ARGUMENT
 from leveret.management.operations.direct_channel import DirectChannel
-from leveret.tasks import states
-from leveret.tasks.endpoint.result_cache import (
+from leveret.task_protocol import states
+from leveret.task_protocol.events import State, Task, Worker
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import (
     RUNTIME_HEADER,
+    STATE_HEADER,
     TASK_NAME_HEADER,
     TIMESTAMP_HEADER,
     WORKER_HEADER,
     TaskMeta,
 )
-from leveret.tasks.endpoint.result_queue import RESULT_STREAM, STATE_HEADER
-from leveret.tasks.events import State, Task, Worker
 
 TASKS_SHOWN_MAX: Final = 100
 SCAN_TIME_S: Final = 1.5

@@ -6,6 +6,7 @@ import socket
 import ssl
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
 
 import trio
 from starlette.types import ASGIApp
@@ -46,18 +47,19 @@ async def serve_ports(
     async with trio.open_nursery() as nursery:
 
         def start(
-            app: ASGIApp, plain: Sequence[socket.socket], tls: Sequence[socket.socket]
+            app: ASGIApp, kind: str, plain: Sequence[socket.socket], tls: Sequence[socket.socket]
         ) -> None:
             for one in plain:
                 nursery.start_soon(_accept_connections, app, one, limiter, None, proxies)
             for one in tls:
                 assert context.certificates is not None, "TLS ports have certificates"
-                get_context = context.certificates.https_context
+                get_context = partial(context.certificates.context, kind)
                 nursery.start_soon(_accept_connections, app, one, limiter, get_context, proxies)
 
         if ports.urls:
-            start(make_app(context, operations, nursery), ports.plain, ports.tls)
-        start(make_websocket_app(context), ports.websockets, ports.tls_websockets)
+            start(make_app(context, operations, nursery), "https", ports.plain, ports.tls)
+        for section, sockets in ports.websockets.items():
+            start(make_websocket_app(context, section), "websocket", *sockets)
         for one in ports.metrics:
             nursery.start_soon(
                 _accept_connections,

@@ -53,7 +53,6 @@ T = TypeVar("T")
 
 SESSION_COOKIE: Final = "leveret_session"
 CSRF_TOKEN_HEADER: Final = "x-csrf-token"  # noqa: S105 - a header's name
-SESSION_LIFETIME_S: Final = 12 * 3600
 BASIC_AUTH_CHALLENGE: Final = {"www-authenticate": 'Basic realm="RabbitMQ Management"'}
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 
@@ -153,6 +152,7 @@ class Authenticator:
         secret = context.endpoints.token or context.random_bytes(32)
         self._signing_key = hmac.digest(secret, b"leveret management sessions", "sha256")
         self._limiter = _LoginLimiter()
+        self.lifetime_s = context.config.management.session_lifetime_s
         self._outside_cookie = self.sealed_cookie("leveret_outside", OutsideSession)
         backends = (link.authenticator for link in context.access.chain)
         flows = (getattr(backend, "code_flow", None) for backend in backends)
@@ -254,13 +254,15 @@ class Authenticator:
         """Return a session for a user who has just logged in."""
         user = self._context.catalog.model.user(principal.user)
         assert user is not None, "it has logged in"
-        spread_s = int.from_bytes(self._context.random_bytes(4)) % EXPIRY_JITTER_S
-        cookie = self._signed_cookie(user, self.now_s() + SESSION_LIFETIME_S - spread_s)
+        spread_s = int.from_bytes(self._context.random_bytes(4)) % min(
+            EXPIRY_JITTER_S, self.lifetime_s // 4
+        )
+        cookie = self._signed_cookie(user, self.now_s() + self.lifetime_s - spread_s)
         return Session(cookie, self._csrf_token_for(cookie))
 
     def new_outside_session(self, name: str, secret: bytes) -> OutsideSession:
         """Return a session for `open_outside_session`."""
-        until_s = self.now_s() + SESSION_LIFETIME_S
+        until_s = self.now_s() + self.lifetime_s
         return OutsideSession(self._context.random_bytes(16).hex(), until_s, name, secret)
 
     def read_outside_session(self, request: Request) -> OutsideSession | None:
@@ -406,7 +408,7 @@ async def _handle_login(authenticator: Authenticator, request: Request) -> Respo
     response.set_cookie(
         SESSION_COOKIE,
         session.cookie,
-        max_age=SESSION_LIFETIME_S,
+        max_age=authenticator.lifetime_s,
         path="/",
         secure=request.url.scheme == "https",
         httponly=True,

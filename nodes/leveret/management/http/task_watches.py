@@ -25,17 +25,16 @@ from leveret.management.operations.http_call import ApiCall, HttpError
 from leveret.management.operations.queues.listing import list_queues
 from leveret.management.operations.queues.messages import BODY_BYTES_MAX, MessageInfo, peek
 from leveret.management.operations.table import OperationError
-from leveret.tasks import states
-from leveret.tasks.control import REPLY_EXCHANGE, REQUEST_EXCHANGE
-from leveret.tasks.endpoint.result_queue import RESULT_STREAM
-from leveret.tasks.events import (
+from leveret.task_protocol import states
+from leveret.task_protocol.events import (
     EXCHANGE,
     MONITOR_QUEUE_OPTIONS,
     State,
     monitor_queue_name,
     parse_events,
 )
-from leveret.tasks.protocol.ids import new_id
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.names import REPLY_EXCHANGE, REQUEST_EXCHANGE, RESULT_STREAM
 
 from .result_scans import (
     ResultScan,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from datetime import UTC, datetime
 from heapq import nlargest
 from operator import attrgetter
 from typing import Any, Final, TypeVar
@@ -34,16 +33,17 @@ from leveret.management.operations.publishing import publish, publish_as_caller
 from leveret.management.operations.queues.listing import list_queues
 from leveret.management.operations.rows import JsonObject, pick_fields
 from leveret.management.operations.table import OperationError, current_principal
-from leveret.tasks import states
-from leveret.tasks.calls.planner import CHORD_QUEUE_PREFIX
-from leveret.tasks.control import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
-from leveret.tasks.endpoint.result_cache import TaskMeta, state_message
-from leveret.tasks.endpoint.result_queue import RESULT_STREAM
-from leveret.tasks.events import EXCHANGE, Task, Worker
-from leveret.tasks.exceptions import TaskRevokedError
-from leveret.tasks.execution.runner import exception_to_dict
-from leveret.tasks.protocol.ids import new_id
-from leveret.tasks.protocol.message import Request, encode
+from leveret.task_protocol import states
+from leveret.task_protocol.calls import call_message
+from leveret.task_protocol.events import EXCHANGE, Task, Worker
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.names import (
+    CHORD_QUEUE_PREFIX,
+    RESULT_STREAM,
+    REVOCATION_STREAM,
+    REVOCATION_STREAM_ARGUMENTS,
+)
+from leveret.task_protocol.results import revoked_message
 
 from .result_scans import TASKS_SHOWN_MAX, TaskFilter, TaskTotals
 from .task_watches import TaskWatches, broadcast_command
@@ -139,22 +139,21 @@ async def call_task(
     client from rounding large numbers.
     """
     keeps_results = call.context.catalog.model.queue(vhost, RESULT_STREAM) is not None
-    request = Request(
-        task=task,
-        id=new_id(),
-        args=await _decode_if_text(args, list[Any]),
-        kwargs=await _decode_if_text(kwargs, dict[str, Any]),
+    task_id = new_id()
+    properties, body = call_message(
+        task,
+        task_id,
+        await _decode_if_text(args, list[Any]),
+        await _decode_if_text(kwargs, dict[str, Any]),
         origin=f"{call.principal.user} by HTTP",
         reply_to=RESULT_STREAM if keeps_results else None,
-        ignore_result=not keeps_results,
     )
-    properties, body = encode(request, now=datetime.now(UTC))
     outcome = await publish_as_caller(call, "", queue, properties, body)
     if outcome == "unroutable":
         raise bad_request(f"there is no queue {queue!r}")
     if outcome == "refused":
         raise publish_refused_error("", queue)
-    return {"id": request.id}
+    return {"id": task_id}
 
 
 async def _decode_if_text(value: T | str, kind: type[T]) -> T:
@@ -182,9 +181,7 @@ async def revoke_task(
         await channel.send("", REVOCATION_STREAM, Properties(), id.encode())
         if context.catalog.model.queue(vhost, RESULT_STREAM) is not None:
             # Store the result, so that callers learn of it now rather than when the task is due.
-            meta = TaskMeta(id, states.REVOKED, exception_to_dict(TaskRevokedError("revoked")))
-            result = state_message(meta, RESULT_STREAM, id, "json")
-            await channel.send("", RESULT_STREAM, result.properties, result.body)
+            await channel.send("", RESULT_STREAM, *revoked_message(id))
         arguments = {"task_id": [id], "terminate": terminate, "signal": "SIGTERM"}
         await broadcast_command(channel, "revoke", arguments, timeout_s=COMMAND_EXPIRY_S)
 

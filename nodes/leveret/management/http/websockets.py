@@ -6,7 +6,7 @@ Spec: MQTT 5.0, 6.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 
 import trio
@@ -100,8 +100,10 @@ class StompWebSocketStream(WebSocketStream):
         return super()._payload(message) if text is None else text.encode()
 
 
-def websocket_endpoint(context: NodeContext) -> Callable[[WebSocket], Awaitable[None]]:
-    """Return the WebSocket handler, which serves MQTT or STOMP as the client requests."""
+def websocket_endpoint(
+    context: NodeContext, protocols: Collection[str]
+) -> Callable[[WebSocket], Awaitable[None]]:
+    """Return the WebSocket handler, which serves the one of `protocols` that a client requests."""
 
     async def serve(websocket: WebSocket) -> None:
         scope, http_connection = websocket.scope, http_connection_of(websocket)
@@ -123,14 +125,14 @@ def websocket_endpoint(context: NodeContext) -> Callable[[WebSocket], Awaitable[
         first: Message | None = None
         if chosen is not None:
             is_stomp = chosen in STOMP_SUBPROTOCOLS
-            if (context.stomp if is_stomp else context.mqtt) is None:
+            if ("stomp" if is_stomp else "mqtt") not in protocols:
                 await websocket.close()
                 return
             await websocket.accept(subprotocol=chosen)
         else:
             await websocket.accept()
-            is_stomp = context.mqtt is None
-            if context.mqtt is not None and context.stomp is not None:
+            is_stomp = "mqtt" not in protocols
+            if len(protocols) > 1:
                 # Detect the protocol from the start of the first message.
                 with trio.move_on_after(context.config.amqp.handshake_timeout_s):
                     first = await websocket.receive()

@@ -19,7 +19,7 @@ from leveret.broker.access import AccessError, ResourceRefused
 from leveret.broker.access import AccessRight as Permission
 from leveret.broker.channels.operations.names import locked_queue_error
 from leveret.broker.stream_arguments import is_stream, not_supported_error
-from leveret.histories.records import history_queue_name
+from leveret.task_protocol.histories.records import history_queue_name
 
 from .catalog_access import vhost_not_found
 from .context import NodeContext
@@ -278,7 +278,11 @@ class ConnectionAccess(VhostAccess):
     def filter_reply(self, context: NodeContext, principal: Principal, reply: object) -> object:
         if has_tag(principal, "monitoring"):
             return reply
-        return _filter_rows(reply, lambda one: is_own_name(context, principal, one.connection.user))
+
+        def is_own(row: Any) -> bool:  # noqa: ANN401 - a `ClientInfo` or a `ClientKey`
+            return is_own_name(context, principal, getattr(row, "connection", row).user)
+
+        return _filter_rows(reply, is_own)
 
 
 def _filter_rows(reply: object, is_visible: Callable[[Any], bool]) -> object:

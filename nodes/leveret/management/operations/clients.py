@@ -6,14 +6,16 @@ node restarts.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from operator import attrgetter, itemgetter
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 import msgspec
 import trio
 
-from leveret.actors import ActorStopped
+from leveret.actors import ActorStopped, burst_gate
 from leveret.amqp.json_tables import table_to_json
 from leveret.broker.connections.descriptions import (
     ConnectionDescription,
@@ -22,7 +24,15 @@ from leveret.broker.connections.descriptions import (
 )
 from leveret.transport import NodeId
 
-from .access_rules import ConnectionAccess, Tag, check_tag, is_own_name
+from .access_rules import ConnectionAccess, Tag, check_tag, has_tag, is_own_name
+from .client_positions import (
+    RPC_TIMEOUT_S,
+    ClientList,
+    ClientRowId,
+    RowCount,
+    count_client_rows,
+    find_client_rows,
+)
 from .cluster.lookup import find_member
 from .cluster_wide import call_all_nodes
 from .http_call import ApiCall, HttpError, ignore_not_found, not_found
@@ -40,10 +50,12 @@ if TYPE_CHECKING:
     from .context import NodeContext
     from .rates import RateTracker
 
+R = TypeVar("R")
+
 DESCRIBE_TIMEOUT_S: Final = 1.0
 """The timeout for a connection to describe its channels. If it expires, the client isn't reading,
 and the connection is listed without channels."""
-RPC_TIMEOUT_S: Final = 4.0
+
 CLOSE_TIMEOUT_S: Final = 4.0
 DEFAULT_CLOSE_REASON: Final = "Closed via management plugin"
 """RabbitMQ's close reason for requests without an `x-reason` header."""
@@ -126,6 +138,22 @@ class ClientInfo(msgspec.Struct, frozen=True, kw_only=True):
     links: list[LinkDescription] = []
 
 
+class ClientKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What it takes to filter, sort and page connections. It is far cheaper than `ClientInfo`."""
+
+    pid: str
+    name: str
+    user: str
+    vhost: str
+    protocol: str
+    user_provided_name: str
+    peer_host: str
+    recv_oct: int
+    send_oct: int
+    consumer_tags: dict[int, tuple[str, ...]]
+    """For the number of each channel, the tags of its consumers."""
+
+
 class ClosedCount(msgspec.Struct, frozen=True, kw_only=True):
     """The number of connections that were asked to close."""
 
@@ -162,6 +190,68 @@ async def list_clients(
         rows=[client for node in sorted(replies) for client in replies[node]],
         silent=silent,
     )
+
+
+@operation(access=ConnectionAccess())
+async def index_clients(context: NodeContext, vhost: str | None = None) -> list[ClientKey]:
+    """Return the keys of all connections, or of those to a virtual host."""
+
+    async def fallback(node: NodeId) -> list[ClientKey]:
+        clients = await context.rpc.call(node, list_local_clients, timeout_s=RPC_TIMEOUT_S)
+        return await map_cooperatively(clients, _key_of)
+
+    replies, _ = await call_all_nodes(
+        context, index_local_clients, timeout_s=RPC_TIMEOUT_S, fallback=fallback
+    )
+    return [key for node in sorted(replies) for key in replies[node] if vhost in {None, key.vhost}]
+
+
+@operation(name="node index_clients")
+async def index_local_clients(context: NodeContext) -> list[ClientKey]:
+    """Return the keys of this node's clients, without waking their actors."""
+    node = context.identity.name
+
+    def key_of(client: ConnectedClient) -> ClientKey:
+        session = client.session
+        return ClientKey(
+            f"{node}.{session.number}",
+            session.name,
+            session.user,
+            session.vhost,
+            session.protocol,
+            session.client_name,
+            client.peer[0],
+            client.flow.received_bytes,
+            session.sent_bytes,
+            {number: tuple(channel.consumers) for number, channel in client.channels.items()},
+        )
+
+    return await map_cooperatively(context.listener.clients(), key_of)
+
+
+def _key_of(client: ClientInfo) -> ClientKey:
+    tags: dict[str, list[str]] = {channel.pid: [] for channel in client.channels}
+    for consumer in client.consumers:
+        tags[consumer.channel_pid].append(consumer.consumer_tag)
+    return ClientKey(
+        **pick_fields(client.connection, *ClientKey.__struct_fields__[:-1]),
+        consumer_tags={channel.number: tuple(tags[channel.pid]) for channel in client.channels},
+    )
+
+
+@operation(access=ConnectionAccess())
+async def describe_clients(context: NodeContext, pids: list[str]) -> list[ClientInfo]:
+    """Return those of these connections that are still open."""
+    wanted = set(pids)
+
+    async def fallback(node: NodeId) -> list[ClientInfo]:
+        clients = await context.rpc.call(node, list_local_clients, timeout_s=RPC_TIMEOUT_S)
+        return [one for one in clients if one.connection.pid in wanted]
+
+    replies, _ = await call_all_nodes(
+        context, list_local_clients, timeout_s=RPC_TIMEOUT_S, fallback=fallback, pids=sorted(wanted)
+    )
+    return [client for node in sorted(replies) for client in replies[node]]
 
 
 @list_clients.command(columns_argument(ConnectionInfo))
@@ -228,15 +318,20 @@ def list_consumers(target: CommandTarget, vhost: str, columns: tuple[str, ...]) 
 
 
 @operation(name="node list_clients")
-async def list_local_clients(context: NodeContext, uid: int | None = None) -> list[ClientInfo]:
-    """Return this node's clients, or those that consume from a queue."""
-    rate_tracker = context.client_rates
-    clients = context.listener.clients()
-    numbers = {client.session.number for client in clients}
-    rate_tracker.prune(lambda key: key[0] in numbers)
+async def list_local_clients(
+    context: NodeContext, uid: int | None = None, pids: list[str] | None = None
+) -> list[ClientInfo]:
+    """Return this node's clients, or those that consume from a queue, or those with these IDs."""
+    rate_tracker, listener = context.client_rates, context.listener
+    rate_tracker.prune_if_grown(lambda key: listener.client(key[0]) is not None)
+    clients = listener.clients() if pids is None else []
     if uid is not None:
         consuming = {id(one.connection) for one in context.directory.consumers(uid)}
         clients = [client for client in clients if id(client.ref) in consuming]
+    if pids is not None:
+        parts = [pid.rpartition(".") for pid in pids]
+        own = [n for node, _, n in parts if node == context.identity.name and is_whole_number(n)]
+        clients = [client for number in own if (client := listener.client(int(number)))]
     described: dict[int, ConnectionDescription] = {}
 
     async def describe(client: ConnectedClient) -> None:
@@ -249,6 +344,7 @@ async def list_local_clients(context: NodeContext, uid: int | None = None) -> li
 
     async with trio.open_nursery() as nursery:
         for client in clients:
+            await burst_gate().wait()
             nursery.start_soon(describe, client)
     return await map_cooperatively(
         clients,
@@ -388,11 +484,10 @@ async def close_local_connection(
     context: NodeContext, number: int, reason: str, user: str | None = None
 ) -> ClosedCount:
     """End a connection of this node."""
-    for client in context.listener.clients():
-        session = client.session
-        if session.number == number and user in {None, session.user}:
-            client.close(reason)
-            return ClosedCount(connections=1)
+    client = context.listener.client(number)
+    if client is not None and user in {None, client.session.user}:
+        client.close(reason)
+        return ClosedCount(connections=1)
     raise _connection_not_found(f"{context.identity.name}.{number}")
 
 
@@ -452,7 +547,7 @@ async def close_all_local_connections(
     return ClosedCount(connections=len(chosen))
 
 
-@list_clients.route(
+@index_clients.route(
     "GET /api/connections",
     "GET /api/vhosts/{vhost}/connections",
     "GET /api/connections/username/{user}",
@@ -460,26 +555,24 @@ async def close_all_local_connections(
 async def show_connections(call: ApiCall, vhost: str | None = None) -> object:
     """List client connections, from all nodes of the cluster."""
     _require_tag_for_other_user(call, "monitoring")
-    rows = await _list_clients(call, vhost=vhost)
-    return Rows(rows, _connection_json, lambda one: one.connection.name)
+    page = await _page_by_position(call, "connections")
+    return page or _ConnectionRows(call, await _list_clients(call, vhost=vhost))
 
 
-@list_clients.route("GET /api/stream/connections", "GET /api/stream/connections/{vhost}")
+@index_clients.route("GET /api/stream/connections", "GET /api/stream/connections/{vhost}")
 async def show_stream_connections(call: ApiCall, vhost: str | None = None) -> object:
     """List the connections that use the stream protocol."""
-    found = await show_connections(call, vhost)
-    assert isinstance(found, Rows)
-    found.rows = [one for one in found.rows if one.connection.protocol == "stream"]
-    return found
+    keys = await _list_clients(call, vhost=vhost)
+    return _ConnectionRows(call, [key for key in keys if key.protocol == "stream"])
 
 
-@list_clients.route("GET /api/connections/{name}", "GET /api/stream/connections/{vhost}/{name}")
+@index_clients.route("GET /api/connections/{name}", "GET /api/stream/connections/{vhost}/{name}")
 async def show_connection(call: ApiCall, name: str) -> JsonObject:
     """Show a connection."""
     return _connection_json(await _find_client(call, name))
 
 
-@list_clients.route("GET /api/connections/{name}/sessions")
+@index_clients.route("GET /api/connections/{name}/sessions")
 async def show_sessions(call: ApiCall, name: str) -> object:
     """List the links of an AMQP 1.0 connection, grouped by session."""
     sessions: dict[int, dict[str, Any]] = {}
@@ -505,26 +598,29 @@ async def close_connections(call: ApiCall, name: str | None = None) -> None:
     """
     _require_tag_for_other_user(call, "administrator")
     reason = call.request.headers.get("x-reason") or DEFAULT_CLOSE_REASON
-    for client in [await _find_client(call, name)] if name else await _list_clients(call):
-        pid, user = client.connection.pid, client.connection.user
+    for client in [await _find_key(call, name)] if name else await _list_clients(call):
+        pid, user = client.pid, client.user
         with ignore_not_found():
             await call.invoke(close_connection, pid=pid, reason=reason, user=user)
 
 
-@list_clients.route(
+@index_clients.route(
     "GET /api/channels", "GET /api/vhosts/{vhost}/channels", "GET /api/connections/{name}/channels"
 )
 async def show_channels(call: ApiCall, vhost: str | None = None, name: str | None = None) -> object:
     """List the channels of client connections."""
-    clients = [await _find_client(call, name)] if name else await _list_clients(call, vhost=vhost)
-    rows = [(client, channel) for client in clients for channel in client.channels]
-    return Rows(rows, _channel_json, _channel_name)
+    if page := await _page_by_position(call, "channels"):
+        return page
+    keys = [await _find_key(call, name)] if name else await _list_clients(call, vhost=vhost)
+    return _ChannelRows(call, [(key, number) for key in keys for number in key.consumer_tags])
 
 
-@list_clients.route("GET /api/channels/{name}")
+@index_clients.route("GET /api/channels/{name}")
 async def show_channel(call: ApiCall, name: str) -> JsonObject:
     """Show a channel with its consumers."""
-    for client in await _list_clients(call):
+    connection = name.rpartition(" (")[0]
+    pids = [key.pid for key in await _list_clients(call) if key.name == connection]
+    for client in await call.invoke(describe_clients, pids=pids):
         for channel in client.channels:
             if _channel_name((client, channel)) == name:
                 own = [one for one in client.consumers if one.channel_pid == channel.pid]
@@ -533,12 +629,18 @@ async def show_channel(call: ApiCall, name: str) -> JsonObject:
     raise _not_found_or_forbidden(call)
 
 
-@list_clients.route("GET /api/consumers", "GET /api/consumers/{vhost}")
+@index_clients.route("GET /api/consumers", "GET /api/consumers/{vhost}")
 async def show_consumers(call: ApiCall) -> object:
     """List consumers."""
-    clients = await _list_clients(call)
-    rows = [(client, consumer) for client in clients for consumer in client.consumers]
-    return Rows(rows, _consumer_json, lambda row: row[1].consumer_tag)
+    if page := await _page_by_position(call, "consumers"):
+        return page
+    rows = [
+        (key, number, tag)
+        for key in await _list_clients(call)
+        for number, tags in key.consumer_tags.items()
+        for tag in tags
+    ]
+    return _ConsumerRows(call, rows)
 
 
 async def consumers_of(call: ApiCall, vhost: str, queue: str) -> list[JsonObject]:
@@ -552,7 +654,103 @@ async def consumers_of(call: ApiCall, vhost: str, queue: str) -> list[JsonObject
     ]
 
 
-async def _list_clients(call: ApiCall, *, vhost: str | None = None) -> list[ClientInfo]:
+async def _describe_rows(
+    call: ApiCall, kind: ClientList, rows: Sequence[ClientRowId]
+) -> list[JsonObject]:
+    """Return the JSON of those rows that still exist, in order."""
+    clients = await call.invoke(describe_clients, pids=[row.pid for row in rows])
+    if kind == "connections":
+        by_pid = {client.connection.pid: client for client in clients}
+        return [_connection_json(by_pid[row.pid]) for row in rows if row.pid in by_pid]
+    keys = [(f"{row.pid}.{row.channel}", row.consumer_tag) for row in rows]
+    if kind == "channels":
+        channels = {(one.pid, ""): (client, one) for client in clients for one in client.channels}
+        return [_channel_json(channels[key]) for key in keys if key in channels]
+    consumers = {
+        (one.channel_pid, one.consumer_tag): (client, one)
+        for client in clients
+        for one in client.consumers
+    }
+    return [_consumer_json(consumers[key]) for key in keys if key in consumers]
+
+
+class _RowsByPosition(Rows[int]):
+    """A list of which only the length is known, until a page is rendered."""
+
+    def __init__(self, call: ApiCall, kind: ClientList, counts: list[RowCount]) -> None:
+        super().__init__(range(sum(count.rows for count in counts)))
+        self._call, self._counts = call, counts
+        self._kind: ClientList = kind
+
+    async def render(self, rows: Sequence[int]) -> list[JsonObject]:
+        start, stop = min(rows, default=0), max(rows, default=-1) + 1
+        found = await self._call.invoke(
+            find_client_rows, kind=self._kind, counts=self._counts, start=start, stop=stop
+        )
+        is_reversed = bool(rows) and rows[0] > start
+        return await _describe_rows(self._call, self._kind, found[::-1] if is_reversed else found)
+
+
+async def _page_by_position(call: ApiCall, kind: ClientList) -> _RowsByPosition | None:
+    """Return the list for a request that wants a page of all rows in their own order."""
+    query = call.query
+    is_plain = "page" in query and not (call.path_params or query.get("name") or query.get("sort"))
+    if not is_plain or not has_tag(call.principal, "monitoring"):
+        return None
+    counts = await call.invoke(count_client_rows, kind=kind)
+    return None if counts is None else _RowsByPosition(call, kind, counts)
+
+
+class _ClientRows(Rows[R]):
+    """Rows that start from the connections' keys. Only those in the response are described."""
+
+    def __init__(self, call: ApiCall, rows: Sequence[R], name_of: Callable[[R], str]) -> None:
+        super().__init__(rows, name_of=name_of)
+        self._call = call
+
+
+class _ConnectionRows(_ClientRows[ClientKey]):
+    cheap_fields: Mapping[str, Callable[[ClientKey], object]] = {
+        **{name: attrgetter(name) for name in ClientKey.__struct_fields__[1:-1]},
+        "node": lambda key: key.pid.rpartition(".")[0],
+        "channels": lambda key: len(key.consumer_tags),
+    }
+
+    def __init__(self, call: ApiCall, rows: Sequence[ClientKey]) -> None:
+        super().__init__(call, rows, attrgetter("name"))
+
+    async def render(self, rows: Sequence[ClientKey]) -> list[JsonObject]:
+        return await _describe_rows(
+            self._call, "connections", [ClientRowId(key.pid) for key in rows]
+        )
+
+
+class _ChannelRows(_ClientRows[tuple[ClientKey, int]]):
+    cheap_fields: Mapping[str, Callable[[tuple[ClientKey, int]], object]] = {
+        "name": lambda row: f"{row[0].name} ({row[1]})",
+        "number": itemgetter(1),
+        "user": lambda row: row[0].user,
+        "consumer_count": lambda row: len(row[0].consumer_tags[row[1]]),
+    }
+
+    def __init__(self, call: ApiCall, rows: Sequence[tuple[ClientKey, int]]) -> None:
+        super().__init__(call, rows, lambda row: f"{row[0].name} ({row[1]})")
+
+    async def render(self, rows: Sequence[tuple[ClientKey, int]]) -> list[JsonObject]:
+        ids = [ClientRowId(key.pid, number) for key, number in rows]
+        return await _describe_rows(self._call, "channels", ids)
+
+
+class _ConsumerRows(_ClientRows[tuple[ClientKey, int, str]]):
+    def __init__(self, call: ApiCall, rows: Sequence[tuple[ClientKey, int, str]]) -> None:
+        super().__init__(call, rows, itemgetter(2))
+
+    async def render(self, rows: Sequence[tuple[ClientKey, int, str]]) -> list[JsonObject]:
+        ids = [ClientRowId(key.pid, number, tag) for key, number, tag in rows]
+        return await _describe_rows(self._call, "consumers", ids)
+
+
+async def _list_clients(call: ApiCall, *, vhost: str | None = None) -> list[ClientKey]:
     """Return the connections, filtered by the virtual host or user in the path.
 
     vhost: if given, the caller must have permissions in this virtual host.
@@ -565,8 +763,8 @@ async def _list_clients(call: ApiCall, *, vhost: str | None = None) -> list[Clie
         raise not_found()
     return [
         client
-        for client in (await call.invoke(list_clients, vhost=vhost)).rows
-        if path_vhost in {None, client.connection.vhost} and user in {None, client.connection.user}
+        for client in await call.invoke(index_clients, vhost=vhost)
+        if path_vhost in {None, client.vhost} and user in {None, client.user}
     ]
 
 
@@ -586,11 +784,16 @@ def _not_found_or_forbidden(call: ApiCall) -> HttpError:
     return not_found()
 
 
+async def _find_key(call: ApiCall, name: str) -> ClientKey:
+    for key in await _list_clients(call):
+        if name in {key.name, key.name.replace(" ", "+")}:  # rabbit-hole encodes a space as +
+            return key
+    raise _not_found_or_forbidden(call)
+
+
 async def _find_client(call: ApiCall, name: str) -> ClientInfo:
-    for client in await _list_clients(call):
-        known = client.connection.name
-        if name in {known, known.replace(" ", "+")}:  # rabbit-hole encodes a space as +
-            return client
+    for client in await call.invoke(describe_clients, pids=[(await _find_key(call, name)).pid]):
+        return client
     raise _not_found_or_forbidden(call)
 
 

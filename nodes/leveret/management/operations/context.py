@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from leveret.node.definitions.global_parameters import cluster_display_name
+from leveret.broker.global_parameters import cluster_display_name
 
 if TYPE_CHECKING:
     from leveret.broker.access import AccessControl, ThreadRunner

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import msgspec
 
+from leveret.broker.global_parameters import storage_vhost
 from leveret.node.definitions.export import export_catalog, export_vhost
 from leveret.node.definitions.files import decode_definitions, split_into_batches
-from leveret.node.definitions.global_parameters import storage_vhost
 from leveret.node.definitions.merge import already_exists
 from leveret.node.definitions.schema import (
     Definitions,

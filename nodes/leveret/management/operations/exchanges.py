@@ -8,15 +8,19 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from operator import attrgetter
 from typing import Any, Final, cast
 from urllib.parse import quote, quote_plus, unquote, unquote_plus
 
 import msgspec
 
+from leveret.actors import paced
+from leveret.amqp.fields import encode_table
 from leveret.broker.arguments import decode_arguments
-from leveret.catalog.model import Binding, DestinationKind, Queue
+from leveret.catalog.model import Binding, CatalogModel, DestinationKind, Exchange, Queue
 from leveret.node.definitions.json_tables import arguments_as_json
+from leveret.transport import NodeId
 
 from .access_rules import MANAGEMENT, VHOST_CONTENTS_ACCESS
 from .catalog_access import ChangeOutcome, read_catalog_requiring
@@ -25,9 +29,18 @@ from .context import NodeContext
 from .direct_channel import direct_channel
 from .http_call import EMPTY_TABLE, ApiCall, HttpReply, not_found
 from .operation import VhostFilter, operation
-from .queues.counts import entities_in_vhosts
+from .queues.counts import entities_in_vhosts, select_queues
 from .queues.listing import RPC_TIMEOUT_S, full_name, get_queue_info, policy_name
-from .rows import JsonObject, Rows, find_row, map_cooperatively, pick_fields
+from .rows import (
+    JsonObject,
+    Rows,
+    VhostRows,
+    find_row,
+    join_vhosts,
+    map_cooperatively,
+    pick_fields,
+    rows_by_vhost,
+)
 
 SUBJECT: Final = "Queues, exchanges and clients"
 DEFAULT_EXCHANGE: Final = "amq.default"
@@ -35,6 +48,8 @@ DEFAULT_EXCHANGE: Final = "amq.default"
 EMPTY_PROPERTIES_KEY: Final = "~"
 """The `properties_key` of a binding that has no routing key and no arguments."""
 BINDINGS_PATH: Final = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}"
+ExchangeKey = tuple[str, str]
+"""An exchange's virtual host and name."""
 BindingFields = tuple[str, str, str, str, dict[str, Any]]
 """The source, the kind and name of the destination, the routing key, and the arguments."""
 
@@ -84,18 +99,27 @@ class BindingInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 @operation(name="node count_exchanges")
 async def count_local_exchanges(
-    context: NodeContext, vhost: str | None = None
+    context: NodeContext, vhost: str | None = None, keys: list[ExchangeKey] | None = None
 ) -> list[ExchangeTraffic]:
-    """Return this node's traffic counts for each exchange."""
+    """Return this node's traffic counts for each exchange, or only for those in `keys`."""
     flows = context.exchange_rates
     routing_states = context.directory.routing_states
     flows.prune(routing_states.__contains__)
     replies = []
-    for key, routing_state in routing_states.items():
-        if routing_state.publish_in and vhost in {None, key[0]}:
+    for exchange in _select_exchanges(context.catalog.model, vhost, keys):
+        routing_state = routing_states.get(key := full_name(exchange))
+        if routing_state is not None and routing_state.publish_in:
             counts = routing_state.publish_in, routing_state.publish_out, routing_state.unroutable
             replies.append(ExchangeTraffic(*key, *counts, *flows.sample(key, *counts)))
     return replies
+
+
+def _select_exchanges(
+    model: CatalogModel, vhost: str | None, keys: Sequence[ExchangeKey] | None
+) -> list[Exchange]:
+    if keys is None:
+        return entities_in_vhosts(model, vhost, model.exchanges)
+    return [exchange for key in keys if (exchange := model.exchange(*key)) is not None]
 
 
 def _sum_by_exchange(traffic: Iterable[ExchangeTraffic]) -> dict[tuple[str, str], ExchangeTraffic]:
@@ -113,7 +137,11 @@ def _sum_by_exchange(traffic: Iterable[ExchangeTraffic]) -> dict[tuple[str, str]
 
 @operation(access=VHOST_CONTENTS_ACCESS, columns=("name", "type"), selectable_columns=True)
 async def list_exchanges(
-    context: NodeContext, vhost: VhostFilter = None, *, counts: bool = False
+    context: NodeContext,
+    vhost: VhostFilter = None,
+    *,
+    counts: bool = False,
+    keys: list[ExchangeKey] | None = None,
 ) -> list[ExchangeInfo]:
     """List exchanges.
 
@@ -126,8 +154,19 @@ async def list_exchanges(
     model = await read_catalog_requiring(context, vhost=vhost)
     flows: dict[tuple[str, str], ExchangeTraffic] = {}
     if counts:
+
+        async def fallback(node: NodeId) -> list[ExchangeTraffic]:
+            return await context.rpc.call(
+                node, count_local_exchanges, timeout_s=RPC_TIMEOUT_S, vhost=vhost
+            )
+
         replies, _ = await call_all_nodes(
-            context, count_local_exchanges, timeout_s=RPC_TIMEOUT_S, vhost=vhost
+            context,
+            count_local_exchanges,
+            timeout_s=RPC_TIMEOUT_S,
+            fallback=fallback,
+            vhost=vhost,
+            keys=keys,
         )
         flows = _sum_by_exchange(flow for of_node in replies.values() for flow in of_node)
     return [
@@ -142,14 +181,41 @@ async def list_exchanges(
             vhost=exchange.vhost,
             flow=flows.get(full_name(exchange)),
         )
-        for exchange in sorted(entities_in_vhosts(model, vhost, model.exchanges), key=full_name)
+        async for exchange in paced(sorted(_select_exchanges(model, vhost, keys), key=full_name))
     ]
 
 
-@list_exchanges.route("GET /api/exchanges", "GET /api/exchanges/{vhost}", counts=True)
-async def show_exchanges(_: ApiCall, reply: list[ExchangeInfo]) -> object:
+@operation(access=VHOST_CONTENTS_ACCESS)
+async def sorted_exchanges(
+    context: NodeContext, vhost: str | None = None
+) -> list[VhostRows[Exchange]]:
+    """Return the exchanges as the catalog stores them, by virtual host and name."""
+    model = await read_catalog_requiring(context, vhost=vhost)
+    return await rows_by_vhost(model, vhost, model.sorted_exchanges)
+
+
+class _ExchangeRows(Rows[Exchange]):
+    """A list of exchanges. Only those in the response are described."""
+
+    cheap_fields: Mapping[str, Callable[[Exchange], object]] = {
+        name: attrgetter(name) for name in ("name", "vhost", "type")
+    }
+
+    def __init__(self, call: ApiCall, rows: Sequence[Exchange]) -> None:
+        super().__init__(rows)
+        self._call = call
+
+    async def render(self, rows: Sequence[Exchange]) -> list[JsonObject]:
+        keys, vhost = list(map(full_name, rows)), self._call.path_params.get("vhost")
+        infos = await self._call.invoke(list_exchanges, vhost=vhost, counts=True, keys=keys)
+        found = {(one.vhost, one.name): one for one in infos}
+        return [_exchange_json(found[key]) for key in keys if key in found]
+
+
+@list_exchanges.route("GET /api/exchanges", "GET /api/exchanges/{vhost}")
+async def show_exchanges(call: ApiCall, vhost: str | None = None) -> object:
     """List exchanges."""
-    return Rows(reply, _exchange_json)
+    return _ExchangeRows(call, join_vhosts(await call.invoke(sorted_exchanges, vhost=vhost)))
 
 
 @list_exchanges.route("GET /api/exchanges/{vhost}/{exchange}")
@@ -202,8 +268,9 @@ async def find_exchange(call: ApiCall, vhost: str, exchange: str) -> ExchangeInf
     Raises:
         HttpError: the exchange doesn't exist.
     """
-    rows = await call.invoke(list_exchanges, vhost=vhost, counts=True)
-    return find_row(rows, exchange_name_from_path(exchange))
+    name = exchange_name_from_path(exchange)
+    rows = await call.invoke(list_exchanges, vhost=vhost, counts=True, keys=[(vhost, name)])
+    return find_row(rows, name)
 
 
 def exchange_name_from_path(exchange: str) -> str:
@@ -241,29 +308,44 @@ async def list_bindings(context: NodeContext, vhost: VhostFilter = None) -> list
       leveret ctl list_bindings
       leveret ctl list_bindings -q source_name routing_key destination_name
     """
+    return await map_cooperatively(
+        join_vhosts(await select_bindings(context, vhost)), _binding_info
+    )
+
+
+@operation(access=VHOST_CONTENTS_ACCESS)
+async def select_bindings(
+    context: NodeContext,
+    vhost: str | None = None,
+    source: str | None = None,
+    destination: tuple[DestinationKind, str] | None = None,
+) -> list[VhostRows[Binding | Queue]]:
+    """Return bindings as the catalog stores them. A queue stands for its default binding."""
     model = await read_catalog_requiring(context, vhost=vhost)
-    queues = sorted(entities_in_vhosts(model, vhost, model.queues), key=full_name)
-    made = [one for one in model.bindings() if vhost in {None, one.vhost}]
-    made.sort(key=lambda one: (one.source, one.destination, one.routing_key))
-    return await map_cooperatively(queues, _default_binding) + await map_cooperatively(
-        made, _binding_info
-    )
+
+    def selected(where: str) -> list[Binding | Queue]:
+        queues: Sequence[Queue] = ()
+        if destination is not None:
+            kind, name = destination
+            queues = select_queues(model, where, [name] if kind == "queue" and not source else [])
+            made = [
+                one for one in model.bindings_to(where, kind, name) if source in {None, one.source}
+            ]
+        elif source:
+            made = list(model.bindings_from(where, source))
+        else:
+            return [
+                *model.sorted_queues(where),
+                *(() if source == "" else model.sorted_bindings(where)),
+            ]
+        return [*queues, *sorted(made, key=attrgetter("source", "destination", "routing_key"))]
+
+    return await rows_by_vhost(model, vhost, selected)
 
 
-def _default_binding(queue: Queue) -> BindingInfo:
-    """Return a queue's implicit binding to the default exchange."""
-    return BindingInfo(
-        source_name="",
-        source_kind="exchange",
-        destination_name=queue.name,
-        destination_kind="queue",
-        routing_key=queue.name,
-        arguments={},
-        vhost=queue.vhost,
-    )
-
-
-def _binding_info(binding: Binding) -> BindingInfo:
+def _binding_info(binding: Binding | Queue) -> BindingInfo:
+    if isinstance(binding, Queue):
+        binding = Binding(binding.vhost, "", "queue", binding.name, binding.name, encode_table({}))
     return BindingInfo(
         source_name=binding.source,
         source_kind="exchange",
@@ -275,34 +357,34 @@ def _binding_info(binding: Binding) -> BindingInfo:
     )
 
 
-@list_bindings.route("GET /api/bindings", "GET /api/bindings/{vhost}")
+@select_bindings.route("GET /api/bindings", "GET /api/bindings/{vhost}")
 async def show_bindings(call: ApiCall, vhost: str | None = None) -> object:
     """List bindings, including those of the default exchange."""
     return await _matching_bindings(call, vhost)
 
 
-@list_bindings.route("GET /api/exchanges/{vhost}/{exchange}/bindings/source")
+@select_bindings.route("GET /api/exchanges/{vhost}/{exchange}/bindings/source")
 async def show_bindings_from(call: ApiCall, vhost: str, exchange: str) -> object:
     """List the bindings that lead from an exchange to queues and other exchanges."""
     name = (await find_exchange(call, vhost, exchange)).name
     return await _matching_bindings(call, vhost, source_name=name)
 
 
-@list_bindings.route("GET /api/exchanges/{vhost}/{exchange}/bindings/destination")
+@select_bindings.route("GET /api/exchanges/{vhost}/{exchange}/bindings/destination")
 async def show_bindings_to_exchange(call: ApiCall, vhost: str, exchange: str) -> object:
     """List the bindings that lead to an exchange."""
     name = (await find_exchange(call, vhost, exchange)).name
     return await _matching_bindings(call, vhost, destination_kind="exchange", destination_name=name)
 
 
-@list_bindings.route("GET /api/queues/{vhost}/{queue}/bindings")
+@select_bindings.route("GET /api/queues/{vhost}/{queue}/bindings")
 async def show_bindings_to_queue(call: ApiCall, vhost: str, queue: str) -> object:
     """List the bindings of a queue."""
     await get_queue_info(call, vhost, queue)
     return await _matching_bindings(call, vhost, destination_kind="queue", destination_name=queue)
 
 
-@list_bindings.route(f"GET {BINDINGS_PATH}")
+@select_bindings.route(f"GET {BINDINGS_PATH}")
 async def show_bindings_between(call: ApiCall, vhost: str) -> object:
     """List the bindings that route messages from the exchange SOURCE to DESTINATION.
 
@@ -331,7 +413,7 @@ async def add_binding(
     return HttpReply(201, headers={"location": f"{quote(destination, safe='')}/{key}"})
 
 
-@list_bindings.route(f"GET {BINDINGS_PATH}/{{key}}")
+@select_bindings.route(f"GET {BINDINGS_PATH}/{{key}}")
 async def show_binding(call: ApiCall, vhost: str, key: str) -> JsonObject:
     """Show a binding. KEY is the binding's `properties_key`."""
     return _binding_json(await _find_binding(call, vhost, key))
@@ -362,19 +444,25 @@ async def remove_binding(call: ApiCall, vhost: str, key: str) -> None:
 
 
 async def _matching_bindings(
-    call: ApiCall, vhost: str | None, **field_values: str
-) -> Rows[BindingInfo]:
-    """Return the bindings whose fields have the given values."""
-    rows = await call.invoke(list_bindings, vhost=vhost)
-    own = [
-        one for one in rows if all(getattr(one, end) == field_values[end] for end in field_values)
-    ]
-    return Rows(own, _binding_json)
+    call: ApiCall,
+    vhost: str | None,
+    source_name: str | None = None,
+    destination_kind: str = "",
+    destination_name: str = "",
+) -> Rows[Binding | Queue]:
+    """Return the bindings with the given ends. Only those in the response are converted."""
+    kind = cast("DestinationKind", destination_kind)
+    destination = (kind, destination_name) if destination_kind else None
+    rows = await call.invoke(
+        select_bindings, vhost=vhost, source=source_name, destination=destination
+    )
+    return Rows(join_vhosts(rows), lambda one: _binding_json(_binding_info(one)), lambda _: "")
 
 
 async def _find_binding(call: ApiCall, vhost: str, properties_key: str) -> BindingInfo:
     found = await _matching_bindings(call, vhost, **_binding_ends_from_path(call))
-    keys = {_properties_key(one.routing_key, one.arguments): one for one in found.rows}
+    infos = await map_cooperatively(found.rows, _binding_info)
+    keys = {_properties_key(one.routing_key, one.arguments): one for one in infos}
     if properties_key in keys:
         return keys[properties_key]
     for key, one in keys.items():

@@ -6,8 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
-from leveret.catalog.commands import ClearParameter
-from leveret.node.definitions.global_parameters import (
+from leveret.broker.global_parameters import (
     CLUSTER_NAME,
     CLUSTER_SPECIFIC_NAMES,
     COMPONENT,
@@ -16,6 +15,8 @@ from leveret.node.definitions.global_parameters import (
     make_set_parameter_command,
     storage_vhost,
 )
+from leveret.catalog.commands import ClearParameter, SetParameter
+from leveret.links import MOVE_PLAN
 
 from .access_rules import ADMINISTRATOR, MANAGEMENT, POLICYMAKER
 from .catalog_access import ChangeOutcome, change_catalog, read_catalog
@@ -35,17 +36,12 @@ class GlobalParameterInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def move_global_parameters(context: NodeContext, vhost: str) -> None:
-    """Move global parameters out of a virtual host that is about to be deleted."""
+    """Move global parameters and a move's plan out of a virtual host that will be deleted."""
     model = context.catalog.model
     home = storage_vhost(model, exclude=vhost)
-    for name, parameter in global_parameters(model).items():
-        if home and parameter.vhost == vhost:
-            await change_catalog(
-                context,
-                msgspec.structs.replace(
-                    make_set_parameter_command(model, name, None), vhost=home, value=parameter.value
-                ),
-            )
+    for one in list(model.parameters()):
+        if home and one.vhost == vhost and one.component in {COMPONENT, MOVE_PLAN}:
+            await change_catalog(context, SetParameter(home, one.component, one.name, one.value))
 
 
 @operation(access=POLICYMAKER)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import click
 import msgspec
 
+from leveret.broker.holds import HOLD_REASON
 from leveret.broker.outside_users import settle
 from leveret.broker.routing.exchange_types import FEDERATION_FORMAT
 from leveret.catalog.commands import ClearParameter
@@ -24,6 +25,7 @@ from .access_rules import VhostAccess, check_tag
 from .catalog_access import ChangeOutcome, change_catalog, read_catalog_requiring
 from .cluster_wide import call_all_nodes
 from .context import NodeContext
+from .holds import release_hold
 from .http_call import ApiCall
 from .operation import CommandTarget, Option, VhostArgument, VhostFilter, operation
 from .replies import ClusterListing
@@ -99,6 +101,7 @@ async def set_link_parameter(
     if component == SHOVEL and old is None and model.parameter(vhost, SHOVEL_PROGRESS, name):
         await change_catalog(context, ClearParameter(vhost, SHOVEL_PROGRESS, name))
     done = await change_catalog(context, command)
+    await release_hold(context, vhost, component, name)
     assert done.outcome in ("created", "exists", "changed")
     return ChangeOutcome(outcome=done.outcome)
 
@@ -182,6 +185,7 @@ def _link_info(link: PlannedLink, running: RunningLink | None, *, is_supported: 
 
     key, definition = link.key, link.definition
     problem = link.problem or ("" if is_supported else "links need all nodes to be upgraded")
+    problem = problem or (HOLD_REASON if link.is_held else "")
     status = LinkStatus(state="terminated" if problem else "starting", reason=problem)
     status = status if running is None or problem else running.status
     ends: dict[str, str | None]

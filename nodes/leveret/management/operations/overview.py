@@ -22,7 +22,7 @@ import trio
 from leveret.transport import NodeId
 
 from .access_rules import MONITORING, has_tag
-from .clients import list_clients
+from .clients import index_clients
 from .cluster.node import listener_addresses_of, status
 from .cluster_wide import call_all_nodes
 from .context import NodeContext
@@ -369,7 +369,7 @@ async def _user_totals(call: ApiCall) -> JsonObject:
     """
     queues = [one for one in (await call.invoke(list_queues)).rows if one.system is None]
     traffic = await call.invoke(list_traffic)
-    clients = (await call.invoke(list_clients)).rows
+    clients = await call.invoke(index_clients)
     ready = sum(queue.messages_ready or 0 for queue in queues)
     unacknowledged = sum(queue.messages_unacknowledged or 0 for queue in queues)
     growing = sum((queue.arriving or 0.0) - (queue.leaving or 0.0) for queue in queues)
@@ -380,9 +380,9 @@ async def _user_totals(call: ApiCall) -> JsonObject:
         ),
         "queue_totals": _queue_totals(ready, unacknowledged, growing, 0.0),
         "object_totals": {
-            "channels": sum(len(client.channels) for client in clients),
+            "channels": sum(len(client.consumer_tags) for client in clients),
             "connections": len(clients),
-            "consumers": sum(len(client.consumers) for client in clients),
+            "consumers": sum(len(tags) for one in clients for tags in one.consumer_tags.values()),
             "exchanges": len(exchanges),
             "queues": len(queues),
         },

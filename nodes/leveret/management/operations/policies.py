@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from itertools import chain, islice
+from operator import attrgetter
 from typing import Annotated, Any, Final, cast, get_args
 
 import msgspec
 
+from leveret.actors.pacing import paced
 from leveret.broker.patterns import Pattern
 from leveret.broker.policies.validation import (
     PolicyRefused,
@@ -60,18 +61,21 @@ class PolicyPreview(msgspec.Struct, frozen=True, kw_only=True):
     names: list[str]
 
 
-def _check_pattern_cost(model: CatalogModel, vhost: str, pattern_text: str) -> None:
+async def _check_pattern_cost(model: CatalogModel, vhost: str, pattern_text: str) -> None:
     """Refuse a policy's pattern if it is too slow to match against the existing names.
 
     Raises:
         OperationError: matching times out for too many names.
     """
     pattern = Pattern(pattern_text)
-    names = chain(
-        (queue.name for queue in model.queues(vhost)),
-        (exchange.name for exchange in model.exchanges(vhost)),
-    )
-    hard = list(islice(filter(pattern.exceeds_step_limit, names), SLOW_MATCHES_MAX))
+    hard = []
+    async for name in paced(
+        map(attrgetter("name"), [*model.queues(vhost), *model.exchanges(vhost)])
+    ):
+        if pattern.exceeds_step_limit(name):
+            hard.append(name)
+            if len(hard) == SLOW_MATCHES_MAX:
+                break
     if len(hard) == SLOW_MATCHES_MAX:
         raise OperationError(
             "refused",
@@ -95,7 +99,7 @@ def _make_set_policy_command(
     return SetPolicy(vhost, is_operator, name, pattern, kind, priority, definition.encode())
 
 
-def _validate_policy(context: NodeContext, command: SetPolicy) -> SetPolicy:
+async def _validate_policy(context: NodeContext, command: SetPolicy) -> SetPolicy:
     """Validate a `SetPolicy` command, and normalize its definition for storage.
 
     Raises:
@@ -113,7 +117,7 @@ def _validate_policy(context: NodeContext, command: SetPolicy) -> SetPolicy:
         raise OperationError(
             "refused", str(error).rstrip("\n"), remedy="nothing was changed"
         ) from None
-    _check_pattern_cost(context.catalog.model, command.vhost, command.pattern)
+    await _check_pattern_cost(context.catalog.model, command.vhost, command.pattern)
     return msgspec.structs.replace(command, definition=encode_definition(definition))
 
 
@@ -134,7 +138,7 @@ async def preview_policy(
     given = _make_set_policy_command(
         vhost, name, pattern, definition, apply_to, priority, is_operator=is_operator
     )
-    wanted = _validate_policy(context, given)
+    wanted = await _validate_policy(context, given)
     policy = Policy(**{field: getattr(wanted, field) for field in Policy.__struct_fields__})
     effective_policy = context.directory.policies.preview_policy(policy)
 
@@ -184,7 +188,7 @@ async def set_policy(
     wanted = _make_set_policy_command(
         vhost, name, pattern, definition, apply_to, priority, is_operator=is_operator
     )
-    done = await change_catalog(context, _validate_policy(context, wanted))
+    done = await change_catalog(context, await _validate_policy(context, wanted))
     assert done.outcome in ("created", "exists", "changed")
     return ChangeOutcome(outcome=done.outcome)
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from leveret.broker.holds import HOLD_REASON, is_held
 from leveret.catalog.commands import ClearParameter
 from leveret.catalog.model import NO_LIMIT, CatalogModel, Parameter
 from leveret.node.definitions.policies import make_processor_command
@@ -18,6 +19,7 @@ from .access_rules import VhostAccess
 from .catalog_access import ChangeOutcome, change_catalog, read_catalog_requiring
 from .cluster_wide import call_all_nodes
 from .context import NodeContext
+from .holds import release_hold
 from .operation import CommandTarget, VhostArgument, VhostFilter, operation
 from .replies import ClusterListing
 from .table import OperationError
@@ -78,6 +80,7 @@ async def set_processor(
         raise OperationError("refused", str(error), remedy="nothing was changed") from None
     _check_web_host(context, command.value)
     done = await change_catalog(context, command)
+    await release_hold(context, vhost, command.component, name)
     assert done.outcome in ("created", "exists", "changed")
     return ChangeOutcome(outcome=done.outcome)
 
@@ -216,6 +219,8 @@ def _processor_info(
                 state += f"; the virtual host has reached its queue limit ({vhost.queues_max})"
         elif (reason := source_queue_problem(queue)) is not None:
             state = f"waits: {reason}"
+        elif is_held(model, parameter):
+            state = f"waits: {HOLD_REASON}"
     seen = ProcessorInfo(
         vhost=parameter.vhost,
         name=parameter.name,

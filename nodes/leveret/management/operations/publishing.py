@@ -13,12 +13,13 @@ from leveret.amqp import Properties
 from leveret.amqp.definitions import PROPERTIES
 from leveret.amqp.delivery import Record
 from leveret.amqp.json_tables import table_to_json
+from leveret.broker.channels.in_process import PublishOutcome
 from leveret.broker.channels.transaction import AckOutcome
 from leveret.broker.queues.protocol import GetOk
 
 from .access_rules import MANAGEMENT
 from .context import NodeContext
-from .direct_channel import PublishOutcome, check_vhost_access, direct_channel
+from .direct_channel import check_vhost_access, direct_channel
 from .exchanges import exchange_name_from_path
 from .http_call import BODY_BYTES_MAX, ApiCall, bad_request
 from .operation import operation
@@ -53,7 +54,7 @@ async def publish(
 ) -> PublishOutcome:
     """Publish a message, and wait for its confirm. `header` contains the encoded properties."""
     async with direct_channel(context, vhost) as channel:
-        return await channel.publish(exchange, routing_key, header, body, mandatory=True)
+        return await channel.publish_content(exchange, routing_key, header, body, mandatory=True)
 
 
 async def publish_as_caller(

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
+from leveret.actors import paced
 from leveret.broker.clients.counters import DeliveryCounts
-from leveret.histories.records import is_history_queue
+from leveret.task_protocol.histories.records import is_history_queue
 
 from .rates import HISTORY_INTERVAL_MS, HISTORY_SLOTS_MAX
-from .rows import ROWS_PER_STEP
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -90,9 +90,7 @@ class QueueStatsHistory:
         uids.update(self._histories)
         for shard in directory.logs.shards.values():
             uids |= shard.queue_uids - directory.system_queues.keys()
-        for index, uid in enumerate(uids):
-            if index % ROWS_PER_STEP == ROWS_PER_STEP - 1:
-                await trio.lowlevel.checkpoint()
+        async for uid in paced(uids):
             queue = directory.catalog.model.queue_by_uid(uid)
             if queue is None or (
                 uid not in directory.queue_actors and is_history_queue(queue.name)
@@ -127,6 +125,10 @@ class QueueStatsHistory:
         """Return the uids of the queues that local clients have used, or that changed recently."""
         changed = {uid for uid, history in self._histories.items() if len(history) > 1}
         return changed | self._counters.queues.keys()
+
+    def is_active(self, uid: int) -> bool:
+        """Return whether `active_queues` includes a queue."""
+        return uid in self._counters.queues or len(self._histories.get(uid, ())) > 1
 
     def idle_stats(self, queue: Queue) -> tuple[int, float]:
         """Return when a queue last changed, and how idle it has been.

@@ -161,6 +161,7 @@ class RateTracker:
 
     def __init__(self) -> None:
         self._samples: dict[Hashable, tuple[_CounterSample, _CounterSample]] = {}
+        self._pruned_count = 0
 
     def sample(self, key: Hashable, *counts: int) -> tuple[float, ...]:
         """Record the current counts for `key`, and return their rates per second."""
@@ -183,3 +184,9 @@ class RateTracker:
         """Drop the samples of all keys for which `exists` returns False."""
         for key in [key for key in self._samples if not exists(key)]:
             del self._samples[key]
+        self._pruned_count = len(self._samples)
+
+    def prune_if_grown(self, exists: Callable[[Any], bool]) -> None:
+        """Like `prune`, but only once the number of keys has doubled."""
+        if len(self._samples) > 2 * self._pruned_count:
+            self.prune(exists)

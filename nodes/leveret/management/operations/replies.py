@@ -99,6 +99,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     cluster: str
     version: str
+    rabbitmq_version: str = ""
+    """The version that the node reports to RabbitMQ's clients and tools."""
     is_compiled: bool = False
     """Whether the C extension is in use."""
     pid: int

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Generic, TypeVar
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import msgspec
-import trio
+
+from leveret.actors import paced
 
 from .table import OperationError
+
+if TYPE_CHECKING:
+    from leveret.catalog.model import CatalogModel
 
 R = TypeVar("R")
 S = TypeVar("S")
@@ -18,20 +23,38 @@ JsonObject = dict[str, Any]
 
 PAGE_SIZE: Final = 100
 
-ROWS_PER_STEP: Final = 500
-
 
 async def map_cooperatively(rows: Iterable[R], convert: Callable[[R], S]) -> list[S]:
-    """Return `convert(row)` for each row, regularly yielding to the event loop.
+    """Return `convert(row)` for each row, in time slices.
 
     Other tasks run in between, so `rows` must tolerate being changed during iteration.
     """
-    converted: list[S] = []
-    for row in rows:
-        converted.append(convert(row))
-        if not len(converted) % ROWS_PER_STEP:
-            await trio.lowlevel.checkpoint()
-    return converted
+    return [convert(row) async for row in paced(rows)]
+
+
+class VhostRows(msgspec.Struct, Generic[R], frozen=True):
+    """The rows of one virtual host. An access rule keeps or drops them without looking at each."""
+
+    vhost: str
+    rows: list[R]
+
+
+async def rows_by_vhost(
+    model: CatalogModel, vhost: str | None, rows_of: Callable[[str], list[R]]
+) -> list[VhostRows[R]]:
+    """Return the rows of `vhost`, or of all virtual hosts in order of name if it is None."""
+    names = sorted(one.name for one in model.vhosts()) if vhost is None else [vhost]
+    return [VhostRows(name, rows_of(name)) async for name in paced(names) if model.vhost(name)]
+
+
+def join_vhosts(parts: Sequence[VhostRows[R]], *, by_name: bool = False) -> list[R]:
+    """Return the rows of all parts. by_name: merge parts that are each in order of name."""
+    rows: list[R] = []
+    for part in parts:
+        rows += part.rows
+    if by_name and sum(bool(part.rows) for part in parts) > 1:
+        rows.sort(key=attrgetter("name"))
+    return rows
 
 
 def name_of(row: Any) -> str:  # noqa: ANN401 - any row type
@@ -55,6 +78,8 @@ class Rows(Generic[R]):
 
     is_sorted = False
     """Whether the rows are already in the requested order."""
+    cheap_fields: Mapping[str, Callable[[Any], object]] = {}
+    """The fields by which rows can be sorted without being rendered, with their getters."""
 
     def __init__(
         self,

@@ -9,14 +9,15 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 import trio
 
-from leveret.actors import ActorStopped
+from leveret.actors import ActorStopped, burst_gate
 from leveret.protocols.stream.descriptions import DescribeStreams, PublisherInfo, SubscriptionInfo
 from leveret.protocols.stream.frames import RequestRefused, ResponseCode
 from leveret.protocols.stream.topology import PARTITIONS_MAX, StreamTopology
 
 from .access_rules import ADMINISTRATOR, AmqpQueueAccess, ConnectionAccess
 from .catalog_access import ChangeOutcome, read_catalog_requiring
-from .clients import DESCRIBE_TIMEOUT_S, RPC_TIMEOUT_S
+from .client_positions import RPC_TIMEOUT_S
+from .clients import DESCRIBE_TIMEOUT_S
 from .cluster_wide import call_all_nodes
 from .context import NodeContext
 from .http_call import ApiCall
@@ -184,6 +185,7 @@ async def list_local_stream_clients(context: NodeContext) -> StreamClients:
     async with trio.open_nursery() as nursery:
         for client in context.listener.clients():
             if client.session.protocol == "stream":
+                await burst_gate().wait()
                 nursery.start_soon(describe, client)
     found.publishers.sort(key=lambda one: one.connection_pid)
     found.consumers.sort(key=lambda one: one.connection_pid)

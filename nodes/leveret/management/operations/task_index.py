@@ -18,7 +18,7 @@ from leveret.amqp.editing import HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.stream_arguments import is_stream
-from leveret.histories.records import QUEUE_PREFIX
+from leveret.task_protocol.histories.records import QUEUE_PREFIX
 
 if TYPE_CHECKING:
     from leveret.broker.directory import ActorDirectory

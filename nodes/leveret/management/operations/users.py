@@ -13,8 +13,8 @@ from msgspec.structs import asdict
 
 from leveret.broker.access import AccessError, LoginRefused, validate_permission_pattern
 from leveret.catalog.commands import ClearPermission, DeleteUser, PutUser, SetPermission
-from leveret.catalog.model import PasswordHash, Permission
-from leveret.node.definitions.export import export_users
+from leveret.catalog.model import PasswordHash, Permission, User
+from leveret.node.definitions.export import export_users, user_json
 from leveret.node.definitions.schema import ImportContext, UserDefinition
 
 from .access_rules import ADMINISTRATOR
@@ -255,7 +255,19 @@ async def list_users(context: NodeContext) -> list[UserInfo]:
     )
 
 
-@operation(access=ADMINISTRATOR, http=("GET /api/users", "GET /api/users/{user}"))
+@operation(access=ADMINISTRATOR)
+async def sorted_users(context: NodeContext) -> list[User]:
+    """Return the users as the catalog stores them, by name."""
+    return (await read_catalog(context)).sorted_users()
+
+
+@sorted_users.route("GET /api/users")
+async def show_users(_: ApiCall, reply: list[User]) -> object:
+    """List users with their tags and limits, and the hashes of their passwords."""
+    return Rows(reply, user_json)
+
+
+@operation(access=ADMINISTRATOR, http="GET /api/users/{user}")
 async def describe_users(context: NodeContext) -> list[dict[str, object]]:
     """List users with their tags and limits, and the hashes of their passwords."""
     return export_users(await read_catalog(context))
@@ -314,10 +326,21 @@ async def delete_permission(call: ApiCall, vhost: str, user: str) -> None:
     await call.invoke(clear_permissions, user=user, vhost=vhost)
 
 
+@operation(access=ADMINISTRATOR)
+async def sorted_permissions(context: NodeContext) -> list[Permission]:
+    """Return the permissions as the catalog stores them, by user and virtual host."""
+    return (await read_catalog(context)).sorted_permissions()
+
+
+@sorted_permissions.route("GET /api/permissions")
+async def show_permissions(_: ApiCall, reply: list[Permission]) -> object:
+    """List the users' permissions."""
+    return Rows(reply, asdict)
+
+
 @operation(
     access=ADMINISTRATOR,
     http=(
-        "GET /api/permissions",
         "GET /api/vhosts/{vhost}/permissions",
         "GET /api/permissions/{vhost}/{user}",
     ),

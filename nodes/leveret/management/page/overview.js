@@ -117,7 +117,7 @@ function findNodeProblems(nodes) {
   for (const node of nodes) {
     if (!node.running) problems.push([node.name, withNames`Node ${node.name} does not answer. Start it again. The cluster works as long as more than half of its nodes run.`]);
     if (node.mem_alarm) problems.push([`${node.name} memory`, withNames`${node.name} is short of memory, so publishers have to wait until consumers catch up.`]);
-    if (node.disk_free_alarm) problems.push([`${node.name} disk`, withNames`${node.name} is short of disk space, so publishers have to wait until some is free again.`]);
+    if (node.disk_free_alarm) problems.push([`${node.name} disk`, withNames`${node.name} is short of disk space, so publishers may have to wait until some is free again.`]);
     if (node.disk_slow) problems.push([`${node.name} slow`, withNames`The disk of ${node.name} hangs or is very slow. Nodes with faster disks lead its queues until it recovers.`]);
     for (const [other, via] of Object.entries(node.relayed)) {
       if (node.name < other) problems.push([`${node.name} ${other}`, withNames`${node.name} reaches ${other} only through ${via}. Check the network between the two.`]);

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable
 
 import trio
 
 from leveret.broker.outside_users import AuthBackend, ChainLink
 from leveret.node.configuration.sections import NodeConfig
-
-if TYPE_CHECKING:
-    from .oauth2 import OAuth2Backend
 
 
 class AuthChain:
@@ -23,15 +19,17 @@ class AuthChain:
         cache_key: a random key, new at each start, for the digests of cached passwords.
         """
         backends: dict[str, AuthBackend | None] = {"internal": None}
-        self._oauth2: OAuth2Backend | None = None
+        self._background_work: list[Callable[[], Awaitable[None]]] = []
         if config.auth.uses("oauth2"):
-            from . import oauth2  # noqa: PLC0415
+            from .oauth2 import OAuth2Backend  # noqa: PLC0415
 
-            backends["oauth2"] = self._oauth2 = oauth2.OAuth2Backend(config.oauth2, now_ms)
+            backends["oauth2"] = oauth2 = OAuth2Backend(config.oauth2, now_ms)
+            self._background_work.append(oauth2.provider.run)
         if config.auth.uses("http"):
             from .http_backend import HttpBackend  # noqa: PLC0415
 
-            backends["http"] = HttpBackend(config.auth_http, config.auth, cache_key)
+            backends["http"] = http = HttpBackend(config.auth_http, config.auth, cache_key)
+            self._background_work.append(http.client.reuse_connections)
         if config.auth.uses("ldap"):
             from .ldap import LdapBackend  # noqa: PLC0415
 
@@ -43,5 +41,5 @@ class AuthChain:
 
     def start(self, nursery: trio.Nursery) -> None:
         """Start the background work of the back ends."""
-        if self._oauth2 is not None:
-            nursery.start_soon(self._oauth2.provider.run)
+        for work in self._background_work:
+            nursery.start_soon(work)

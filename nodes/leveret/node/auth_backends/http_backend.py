@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
+from typing import Final
 
 from leveret.broker.access import LoginRefused
 from leveret.broker.outside_users import Grant, LoginAttempt, Question
@@ -12,16 +14,19 @@ from leveret.node.configuration.auth_sections import AuthSection, HttpBackendSec
 from .remote import ProviderError, RemoteBackend
 from .web import WebClient, with_query
 
+_ALLOW_WITH_TAGS: Final = re.compile(r"allow( +\w[\w.,:/@-]*)*")
+
 
 class HttpBackend(RemoteBackend):
     """The back end `http`."""
 
     name = "http"
+    concurrent_requests_max = 100
 
     def __init__(self, settings: HttpBackendSection, auth: AuthSection, cache_key: bytes) -> None:
         super().__init__(settings, auth, cache_key)
         self._settings = settings
-        self._client = WebClient(settings)
+        self.client = WebClient(settings)
 
     def _login_context(self, attempt: LoginAttempt) -> Hashable:
         return attempt.address, attempt.vhost, attempt.client_id
@@ -33,9 +38,12 @@ class HttpBackend(RemoteBackend):
             "vhost": attempt.vhost,
             "client_id": attempt.client_id,
         }
-        tags = await self._request(self._settings.user_url, fields)
-        if tags is None:
+        answer = await self._request(self._settings.user_url, fields)
+        if answer is None:
             raise LoginRefused(f"user '{attempt.name}' - denied by the HTTP service")
+        if not _ALLOW_WITH_TAGS.fullmatch(answer):
+            raise ProviderError("the HTTP service's answer is neither `deny` nor `allow` with tags")
+        tags = answer.split()[1:]
         rules = _HttpRules(self, attempt.name, " ".join(tags), attempt.address, attempt.client_id)
         return Grant(attempt.name, tuple(tags), rules)
 
@@ -57,23 +65,22 @@ class HttpBackend(RemoteBackend):
             fields |= {"variable_map.username": user.name, "variable_map.vhost": question.vhost}
         if not url:
             raise ProviderError(f"auth_http has no URL for checks of the kind '{question.kind}'")
-        return await self._request(url, {**fields, id_field: client_id}) is not None
+        answer = await self._request(url, {**fields, id_field: client_id})
+        if answer not in {"allow", None}:
+            raise ProviderError("the HTTP service's answer is neither `allow` nor `deny`")
+        return answer == "allow"
 
-    async def _request(self, url: str, given: Mapping[str, str | bytes | None]) -> list[str] | None:
-        """Return the words after `allow`, or None for `deny`."""
+    async def _request(self, url: str, given: Mapping[str, str | bytes | None]) -> str | None:
+        """Return the answer in lower case, or None for `deny`."""
         fields = {name: value for name, value in given.items() if value is not None}
         if self._settings.method == "post":
-            response = await self._client.request(url, fields)
+            response = await self.client.request(url, fields)
         else:
-            response = await self._client.request(with_query(url, fields))
+            response = await self.client.request(with_query(url, fields))
         if response.status not in {200, 201}:
             raise ProviderError(f"the HTTP service answered with status {response.status}")
-        match response.body.decode("utf-8-sig", "replace").lower().split():
-            case ["allow", *tags]:
-                return tags
-            case ["deny", *_]:
-                return None
-        raise ProviderError("the HTTP service's answer begins with neither `allow` nor `deny`")
+        answer = response.body.decode("utf-8-sig", "replace").lower().strip()
+        return None if answer.split()[:1] == ["deny"] else answer
 
 
 @dataclass(frozen=True)

@@ -3,19 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from typing import Final
 
 from leveret.broker.access import LoginRefused
 from leveret.broker.outside_users import Grant, LoginAttempt, Question
 from leveret.node.auth_rules.ldap_names import fill_pattern, name_variables, normalize_dn
-from leveret.node.auth_rules.ldap_queries import Scope, decide, parse_query, parse_tag_queries
+from leveret.node.auth_rules.ldap_queries import (
+    QueryFailed,
+    Scope,
+    Undecided,
+    decide,
+    parse_query,
+    parse_tag_queries,
+)
 from leveret.node.auth_rules.scopes import ScopeRules
 from leveret.node.configuration.auth_sections import AuthSection, LdapSection
 from leveret.node.configuration.text_files import read_secret
 
 from .ldap_connection import LdapConnection, connect
 from .remote import ProviderError, RemoteBackend
+
+_Account = tuple[str, str]
+"""A name and a password for a bind."""
+_ANONYMOUS: Final = "", ""
 
 
 class LdapBackend(RemoteBackend):
@@ -35,7 +47,8 @@ class LdapBackend(RemoteBackend):
             "topic": parse_query(settings.topic_access_query),
         }
         path = settings.bind_password_file
-        self._bind_password = settings.bind_password or (read_secret(path) if path else "")
+        password = settings.bind_password or (read_secret(path) if path else "")
+        self._search_account = (settings.bind_dn, password) if settings.bind_dn else _ANONYMOUS
 
     @asynccontextmanager
     async def _connect(self) -> AsyncIterator[LdapConnection]:
@@ -62,29 +75,42 @@ class LdapBackend(RemoteBackend):
             if not password or "\0" in password or password.encode() != attempt.password:
                 raise _invalid_credentials(name)
         async with self._connect() as connection:
-            user_dn = await self._identify(connection, name, password)
+            user_dn, own_account = await self._identify(connection, name, password)
+            account = self._query_account(name, own_account)
+            await _bind(connection, account)
             if self._settings.has_queries:
-                return await self._grant_by_queries(connection, name, user_dn, password)
+                rules = _QueryRules(self, name, user_dn, account)
+                return Grant(name, await self._query_tags(connection, rules), rules)
             groups = await self._groups_of(connection, name, user_dn)
         scopes = [*self._settings.user_scopes]
         for group, granted in self._settings.group_scopes:
             scopes += granted.split() if normalize_dn(group) in groups else ()
-        rules = ScopeRules(scopes, {"username": name})
-        return Grant(name, rules.tags, rules)
+        scope_rules = ScopeRules(scopes, {"username": name})
+        return Grant(name, scope_rules.tags, scope_rules)
 
-    async def _grant_by_queries(
-        self, connection: LdapConnection, name: str, user_dn: str, password: str | None
-    ) -> Grant:
+    def _query_account(self, name: str, own_account: _Account | None) -> _Account:
+        """Return the account that reads a user's groups. A login by certificate has no own one."""
+        settings = self._settings
+        match settings.query_as.lower():
+            case "user" if own_account is None:
+                raise LoginRefused(f"user '{name}' - ldap.query_as needs the user's password")
+            case "user" | "" as who if own_account and (who or settings.searches_as_user):
+                return own_account
+            case "":
+                return self._search_account
+            case "anonymous":
+                return _ANONYMOUS
+        return settings.query_as, settings.query_password
+
+    async def _query_tags(self, connection: LdapConnection, user: _QueryRules) -> tuple[str, ...]:
         async def get_connection() -> LdapConnection:
             return connection
 
-        credentials = None
-        if password is not None and self._settings.searches_as_user:
-            credentials = self._own_bind_name(name), password
-        rules = _QueryRules(self, name, user_dn, credentials)
-        scope = self._scope(get_connection, rules, {})
-        tags = [tag for tag, query in self._tag_queries if await decide(query, scope)]
-        return Grant(name, tuple(tags), rules)
+        scope = self._scope(get_connection, user, {})
+        try:
+            return tuple([tag for tag, query in self._tag_queries if await decide(query, scope)])
+        except QueryFailed:
+            raise ProviderError("a `not` in ldap.tag_queries has got no answer") from None
 
     async def run_query(self, user: _QueryRules, question: Question) -> bool:
         """Return whether the query for a kind of question allows it."""
@@ -93,24 +119,21 @@ class LdapBackend(RemoteBackend):
             variables |= {"resource": question.kind, "name": question.name}
             variables |= {"permission": question.right, "routing_key": question.routing_key}
         if question.client_id is not None:
-            variables["client_id"] = question.client_id
+            variables["client_id"] = variables["variable_map.client_id"] = question.client_id
         opened: list[LdapConnection] = []
 
         async def get_connection() -> LdapConnection:
             if not opened:
                 opened.append(await stack.enter_async_context(self._connect()))
-                if user.credentials is None:
-                    await self._bind_for_searches(opened[0])
-                elif not await opened[0].bind(*user.credentials):
-                    raise ProviderError(f"the password of user '{user.name}' is no longer valid")
+                await _bind(opened[0], user.account)
             return opened[0]
 
         query = self._other_queries.get(question.kind, self._resource_query)
         try:
             async with AsyncExitStack() as stack:
                 return await decide(query, self._scope(get_connection, user, variables))
-        except UnicodeEncodeError:
-            return False  # A name that isn't valid UTF-8 can't be sent to the server.
+        except (QueryFailed, UnicodeEncodeError):  # LDAP can't carry a name that isn't UTF-8.
+            return False
 
     def _scope(
         self,
@@ -118,43 +141,37 @@ class LdapBackend(RemoteBackend):
         user: _QueryRules,
         variables: dict[str, str],
     ) -> Scope:
-        variables = variables | name_variables(user.name) | {"user_dn": user.user_dn}
+        # An empty `${ad_domain}` could make a pattern match everything.
+        names = name_variables(user.name) if "\\" in user.name else {"username": user.name}
+        variables = variables | names | {"user_dn": user.user_dn}
         base = self._settings.nested_groups_base or self._settings.user_base
         return Scope(get_connection, variables, base)
 
-    def _own_bind_name(self, name: str) -> str:
-        return fill_pattern(
-            self._settings.user_bind_pattern or self._settings.user_dn_pattern, name
-        )
-
-    async def _identify(self, connection: LdapConnection, name: str, password: str | None) -> str:
-        """Return the user's DN, and leave the connection bound for searches."""
-        settings = self._settings
+    async def _identify(
+        self, connection: LdapConnection, name: str, password: str | None
+    ) -> tuple[str, _Account | None]:
+        """Check the password, if there is one. Return the user's DN and account."""
+        settings, account = self._settings, None
         user_dn = fill_pattern(settings.user_dn_pattern, name)
         is_searched_first = bool(settings.user_attribute) and not settings.searches_as_user
-        if is_searched_first or password is None:
-            await self._bind_for_searches(connection)
-        if is_searched_first:
-            user_dn = await self._find_user(connection, name)
-        if password is not None:
-            bind_name = user_dn if is_searched_first else self._own_bind_name(name)
-            if not await connection.bind(bind_name, password):
+        try:
+            if is_searched_first:
+                await _bind(connection, self._search_account)
+                user_dn = await self._find_user(connection, name)
+            if password is None:
+                await _bind(connection, self._query_account(name, None))
+            else:
+                pattern = settings.user_bind_pattern or settings.user_dn_pattern
+                account = user_dn if is_searched_first else fill_pattern(pattern, name), password
+                if not await connection.bind(*account):
+                    raise _invalid_credentials(name)
+            if settings.user_attribute and not is_searched_first:
+                user_dn = await self._find_user(connection, name)
+            if password is None and not await connection.read(user_dn, "objectClass"):
                 raise _invalid_credentials(name)
-            if not settings.searches_as_user:
-                await self._bind_for_searches(connection)
-        if settings.user_attribute and not is_searched_first:
-            user_dn = await self._find_user(connection, name)
-        if password is None and not await connection.read(user_dn, "objectClass"):
-            raise _invalid_credentials(name)
-        return user_dn
-
-    async def _bind_for_searches(self, connection: LdapConnection) -> None:
-        """Bind as the service account. Without one, the connection is anonymous."""
-        bind_dn = self._settings.bind_dn
-        if bind_dn and not await connection.bind(bind_dn, self._bind_password):
-            raise ProviderError("the server refuses ldap.bind_dn with ldap.bind_password")
-        if self._settings.search_anonymously and not await connection.bind("", ""):
-            raise ProviderError("the server refuses an anonymous bind; set ldap.bind_dn")
+        except Undecided:
+            raise _invalid_credentials(name) from None
+        return user_dn, account
 
     async def _find_user(self, connection: LdapConnection, name: str) -> str:
         settings = self._settings
@@ -174,12 +191,15 @@ class LdapBackend(RemoteBackend):
         member = name if attribute.lower() == "memberuid" else user_dn
         groups = set()
         if settings.nested_groups_base and settings.group_scopes:
-            groups = await connection.nested_groups(settings.nested_groups_base, attribute, member)
+            with suppress(Undecided):
+                base = settings.nested_groups_base
+                groups = await connection.nested_groups(base, attribute, member)
         for group, _ in settings.group_scopes:
-            if normalize_dn(group) not in groups and await connection.has_value(
-                group, attribute, member
-            ):
-                groups.add(normalize_dn(group))
+            with suppress(Undecided):  # A missing group gives no scopes.
+                if normalize_dn(group) not in groups and await connection.has_value(
+                    group, attribute, member
+                ):
+                    groups.add(normalize_dn(group))
         return groups
 
 
@@ -187,13 +207,13 @@ class LdapBackend(RemoteBackend):
 class _QueryRules:
     """A user whose permissions RabbitMQ's queries decide.
 
-    credentials: the user's own name and password, if there is no service account.
+    account: the account that runs the queries.
     """
 
     backend: LdapBackend
     name: str
     user_dn: str
-    credentials: tuple[str, str] | None = field(repr=False)
+    account: _Account = field(repr=False)
     asks_server = True
 
     def known_answer(self, question: Question) -> bool | None:
@@ -203,6 +223,11 @@ class _QueryRules:
         return await self.backend.check_permission(
             (self, question), lambda: self.backend.run_query(self, question)
         )
+
+
+async def _bind(connection: LdapConnection, account: _Account) -> None:
+    if account != connection.account and not await connection.bind(*account):
+        raise ProviderError(f"the server refuses the account {account[0] or 'anonymous'!r}")
 
 
 def _invalid_credentials(name: str) -> LoginRefused:

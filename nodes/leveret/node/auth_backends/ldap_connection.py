@@ -17,6 +17,7 @@ import trio
 from sansldap import LDAPResultCode, SearchResultEntry, SearchScope
 
 from leveret.node.auth_rules.ldap_names import normalize_dn
+from leveret.node.auth_rules.ldap_queries import Undecided
 
 from .remote import ProviderError, ProviderUnreachable
 
@@ -67,10 +68,15 @@ async def connect(
 
 
 class LdapConnection:
-    """Sends one request at a time. Every failure raises `ProviderError`."""
+    """Sends one request at a time. Every failure raises `ProviderError`.
+
+    A search raises `Undecided` if its entry or base is missing, which may mean that it is hidden.
+    """
 
     def __init__(self, url: str) -> None:
         self.url = url
+        self.account = "", ""
+        """The name and password of the last successful bind."""
         self._protocol = sansldap.LDAPClient()
         self._stream: trio.abc.Stream | None = None
 
@@ -105,6 +111,7 @@ class LdapConnection:
         if result.result_code in _WRONG_CREDENTIALS:
             return False
         self._check_success("a bind", result)
+        self.account = name, password
         return True
 
     async def find(
@@ -130,7 +137,7 @@ class LdapConnection:
         return groups
 
     async def has_value(self, entry: str, attribute: str, value: str) -> bool:
-        """Return whether an entry exists, and one of its attributes has a value."""
+        """Return whether an entry's attribute has a value."""
         return bool(await self._search(entry, SearchScope.BASE, _equals(attribute, value)))
 
     async def read(self, entry: str, attribute: str) -> list[str]:
@@ -149,8 +156,9 @@ class LdapConnection:
     ) -> list[SearchResultEntry]:
         self._protocol.search_request(base, scope, filter=condition, attributes=[attribute])
         result, entries = await self._exchange()
-        if result.result_code not in _NOTHING_FOUND:
-            self._check_success("a search", result)
+        if result.result_code in _NOTHING_FOUND:
+            raise Undecided
+        self._check_success("a search", result)
         return entries
 
     async def _exchange(self) -> tuple[sansldap.LDAPResult, list[SearchResultEntry]]:

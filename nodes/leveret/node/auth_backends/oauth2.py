@@ -131,13 +131,11 @@ class OAuth2Backend:
             prefix = f"{settings.resource_server_id}."
         for path in ("scope", _KEYCLOAK_SCOPES, *settings.scope_claims):
             for value in _values_at(claims, path):
-                if isinstance(value, dict):  # scopes by resource server, which need no prefix
-                    own = _values_at(value, settings.resource_server_id)
-                    words = [word for one in own if isinstance(one, str) for word in one.split()]
-                    given = [prefix + word.removeprefix(prefix) for word in words]
-                else:
-                    given = value.split() if isinstance(value, str) else []
-                for word in given:
+                words = _words(value)
+                if isinstance(value, dict) and path != "scope":  # scopes by resource server
+                    server = settings.resource_server_id
+                    words = [f"{server}.{word}" for word in _words(value.get(server))]
+                for word in words:
                     for scope in (word, *self._aliases.get(word, "").split()):
                         if scope.startswith(prefix):
                             yield scope.removeprefix(prefix)
@@ -150,14 +148,21 @@ class OAuth2Backend:
         return name
 
 
+def _words(value: object) -> list[str]:
+    """Return the scopes or roles in a claim. An entry of a list is one, even if it has spaces."""
+    if isinstance(value, str):
+        return value.split(" ")
+    return [one for one in value if isinstance(one, str)] if isinstance(value, list) else []
+
+
 def _values_at(value: object, path: str) -> Iterator[object]:
     """Yield the values at a path such as `realm_access.roles`. Names may contain dots, too."""
-    if isinstance(value, list):
+    if not path:
+        yield value
+    elif isinstance(value, list):
         for one in value:
             if not isinstance(one, list):
                 yield from _values_at(one, path)
-    elif not path:
-        yield value
     elif isinstance(value, dict):
         for name, one in value.items():
             if f"{path}.".startswith(f"{name}."):

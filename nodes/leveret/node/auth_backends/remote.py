@@ -23,7 +23,6 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 CONCURRENT_REQUESTS_MAX: Final = 16
-"""The limit for logins, and separately the limit for permission checks."""
 CACHED_ANSWERS_MAX: Final = 10_000
 """The size of each cache. The oldest entry is evicted first."""
 FAILURES_UNTIL_DOWN: Final = 3
@@ -82,6 +81,8 @@ class RemoteBackend:
     """The base class of back ends that ask a server at each login."""
 
     name: str
+    concurrent_requests_max = CONCURRENT_REQUESTS_MAX
+    """The limit for logins, and separately the limit for permission checks."""
 
     def __init__(self, settings: ProviderSection, auth: AuthSection, cache_key: bytes) -> None:
         self._timeout_s = settings.timeout_s
@@ -90,8 +91,8 @@ class RemoteBackend:
         """A refusal is stored as its reason."""
         self._permissions = _Cache[bool](auth.cache_ttl_s)
         self._failed_logins = FailedLogins()
-        self._login_limiter = PriorityLimiter(CONCURRENT_REQUESTS_MAX)
-        self._permission_limiter = trio.Semaphore(CONCURRENT_REQUESTS_MAX)
+        self._login_limiter = PriorityLimiter(self.concurrent_requests_max)
+        self._permission_limiter = trio.Semaphore(self.concurrent_requests_max)
         self._failures_in_a_row = 0
         self._running_requests = 0
         self._last_warning_s = -float("inf")

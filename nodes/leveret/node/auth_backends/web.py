@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import base64
+import math
+from collections import defaultdict, deque
 from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple
 from urllib.parse import quote_plus, urlencode, urlsplit
 
@@ -15,6 +19,9 @@ from leveret.node.configuration.auth_sections import ProviderSection
 from .remote import ProviderError, ProviderUnreachable
 
 RESPONSE_BYTES_MAX: Final = 256 * 1024
+IDLE_S: Final = 4.0
+"""Unused connections are closed after at most this time, before a firewall can forget them."""
+_CLOSED_BY_SERVER: Final = http.ConnectionNotAvailable, http.NetworkError, http.RemoteProtocolError
 
 
 class WebResponse(NamedTuple):
@@ -41,14 +48,34 @@ def basic_credentials(client_id: str, secret: str) -> str:
 
 
 class WebClient:
-    """Sends requests with a back end's TLS settings and timeout.
-
-    Each request has its own connection, so none can go stale while it is idle.
-    """
+    """Sends requests with a back end's TLS settings and timeout."""
 
     def __init__(self, settings: ProviderSection) -> None:
         self._tls = settings.make_tls_context()
         self._timeout_s = settings.timeout_s
+        self._is_reusing = False
+        # The library's own pool looks at every connection for each request.
+        self._idle: dict[str, deque[tuple[float, http.AsyncHTTPConnection]]] = defaultdict(deque)
+        """The unused connections by origin, each with the time of its last use, oldest first."""
+
+    async def reuse_connections(self) -> None:
+        """Keep connections open between requests, until cancelled.
+
+        A request may then be sent twice, because the server may just have closed its connection.
+        """
+        self._is_reusing = True
+        try:
+            while True:
+                await trio.sleep(IDLE_S / 2)
+                await self._close_idle(trio.current_time() - IDLE_S / 2)
+        finally:
+            self._is_reusing = False
+            await self._close_idle(math.inf)
+
+    async def _close_idle(self, used_before_s: float) -> None:
+        for idle in list(self._idle.values()):
+            while idle and idle[0][0] < used_before_s:
+                await _close(idle.popleft()[1])
 
     async def request(
         self, url: str, form: Mapping[str, str | bytes] | None = None, *, authorization: str = ""
@@ -64,19 +91,20 @@ class WebClient:
         if authorization:
             headers["authorization"] = authorization
         method, content = ("GET", None) if form is None else ("POST", encode_form(form).encode())
-        host, body = urlsplit(url).netloc, bytearray()  # The query may contain a password.
-        pool = http.AsyncConnectionPool(ssl_context=self._tls, network_backend=http.TrioBackend())
+        host = urlsplit(url).netloc  # The query may contain a password.
         try:
+            origin = http.URL(url).origin
+            send = partial(self._send, method, url, headers, content, str(origin))
             with trio.fail_after(self._timeout_s):
-                async with (
-                    pool,
-                    pool.stream(method, url, headers=headers, content=content) as reply,
-                ):
-                    async for chunk in reply.aiter_stream():
-                        body += chunk
-                        if len(body) > RESPONSE_BYTES_MAX:
-                            # Leaving the loop would abandon the library's generators.
-                            await pool.aclose()
+                if idle := self._idle[str(origin)]:
+                    with suppress(*_CLOSED_BY_SERVER):
+                        return await send(idle.pop()[1])
+                backend = http.TrioBackend()
+                return await send(
+                    http.AsyncHTTPConnection(origin, self._tls, network_backend=backend)
+                )
+        except ProviderError:
+            raise
         except trio.TooSlowError:
             problem = f"{host} did not answer within {self._timeout_s:g} s"
             raise ProviderUnreachable(problem) from None
@@ -84,9 +112,42 @@ class WebClient:
             reason = str(error) or str(error.__context__ and error.__context__.__cause__)
             raise ProviderUnreachable(f"cannot connect to {host}: {reason}") from None
         except Exception as error:  # noqa: BLE001 - a server's failure must not stop the node
+            raise ProviderError(
+                f"the request to {host} failed with {type(error).__name__}"
+            ) from None
+
+    async def _send(
+        self,
+        method: str,
+        url: str,
+        headers: dict[bytes | str, bytes | str],
+        content: bytes | None,
+        origin: str,
+        connection: http.AsyncHTTPConnection,
+    ) -> WebResponse:
+        body, is_reusable = bytearray(), False
+        try:
+            async with connection.stream(method, url, headers=headers, content=content) as reply:
+                async for chunk in reply.aiter_stream():
+                    body += chunk
+                    if len(body) > RESPONSE_BYTES_MAX:
+                        # Leaving the loop would abandon the library's generators.
+                        await connection.aclose()
+            is_reusable = self._is_reusing and connection.is_available()
+        except (http.NetworkError, http.ProtocolError):
             if len(body) <= RESPONSE_BYTES_MAX:
-                problem = f"the request to {host} failed with {type(error).__name__}"
-                raise ProviderError(problem) from None
+                raise
+        finally:
+            if is_reusable:
+                self._idle[origin].append((trio.current_time(), connection))
+            else:
+                await _close(connection)
         if len(body) > RESPONSE_BYTES_MAX:
-            raise ProviderError(f"{host} sent more than {RESPONSE_BYTES_MAX} bytes")
+            raise ProviderError(f"{origin} sent more than {RESPONSE_BYTES_MAX} bytes")
         return WebResponse(reply.status, bytes(body))
+
+
+async def _close(connection: http.AsyncHTTPConnection) -> None:
+    with trio.move_on_after(1) as scope:
+        scope.shield = True
+        await connection.aclose()

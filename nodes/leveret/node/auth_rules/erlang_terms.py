@@ -19,6 +19,12 @@ class Atom(str):
     __slots__ = ()
 
 
+class Binary(str):
+    """A string in `<<` and `>>`, which never equals a plain one in Erlang."""
+
+    __slots__ = ()
+
+
 def parse_term(text: str) -> object:
     """Return a term as tuples, lists, strings and atoms. A map becomes a flat list.
 
@@ -40,7 +46,8 @@ def format_term(term: object) -> str:
     quote = "'" if isinstance(term, Atom) else '"'
     if quote == "'" and re.fullmatch(r"(?!(not|and|or)$)[a-z]\w*", str(term)):
         return str(term)
-    return quote + re.sub(rf"([\\{quote}])", r"\\\1", str(term)) + quote
+    quoted = quote + re.sub(rf"([\\{quote}])", r"\\\1", str(term)) + quote
+    return f"<<{quoted}>>" if isinstance(term, Binary) else quoted
 
 
 def _parse(token: str, tokens: Iterator[str], depth: int) -> object:
@@ -50,7 +57,7 @@ def _parse(token: str, tokens: Iterator[str], depth: int) -> object:
             if inner not in {",", "=>", "/"}:
                 items.append(_parse(inner, tokens, depth + 1))
         if token == "<<":  # noqa: S105 - a token of the syntax
-            return "".join(one for one in items if type(one) is str)
+            return Binary("".join(str(one) for one in items if type(one) in {str, Binary}))
         return tuple(items) if token == "{" else items  # noqa: S105
     if len(token) > 1 and token[0] in "\"'":
         text = re.sub(r"\\(.)", r"\1", token[1:-1])

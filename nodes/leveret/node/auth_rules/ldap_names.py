@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final
 
-_VARIABLE: Final = re.compile(r"\$\{(\w+)\}")
+_VARIABLE: Final = re.compile(r"\$\{([\w.]+)\}")
 _SPECIAL: Final = re.compile(r'[\\,+"<>;=\0]|^[ #]| \Z')
 _SEPARATOR_OR_ESCAPE: Final = re.compile(rb"\s*([,=+])\s*|\\([0-9a-fA-F]{2})|\\(.)")
 

@@ -47,7 +47,11 @@ _Value = Callable[[Scope], Awaitable[list[str]]]
 
 
 class Undecided(Exception):
-    """The query has no answer, which refuses even inside a `not`."""
+    """The query has no answer. That refuses, unless another part of an `or` allows."""
+
+
+class QueryFailed(Exception):
+    """A `not` has got no answer. As in RabbitMQ, that refuses whatever the other parts say."""
 
 
 def parse_query(text: str) -> Query:
@@ -72,7 +76,11 @@ def parse_tag_queries(text: str) -> list[tuple[str, Query]]:
 
 
 async def decide(query: Query, scope: Scope) -> bool:
-    """Return whether a query allows something."""
+    """Return whether a query allows something.
+
+    Raises:
+        QueryFailed: see there.
+    """
     try:
         return await query(scope)
     except Undecided:
@@ -120,6 +128,8 @@ def _compile_value(term: object, escape: Callable[[str], str] = str) -> _Value:
         case str(text) | ("string", str(text)):
 
             async def constant(scope: Scope) -> list[str]:
+                if "${ad_" in text and "ad_user" not in scope.variables:
+                    raise Undecided  # The user's name has no domain.
                 return [fill(text, scope.variables, escape)]
 
             return constant
@@ -154,7 +164,10 @@ def _all_or_any(queries: list[Query], *, wanted: bool) -> Query:
 
 def _negated(query: Query) -> Query:
     async def run(scope: Scope) -> bool:
-        return not await query(scope)
+        try:
+            return not await query(scope)
+        except Undecided:
+            raise QueryFailed from None
 
     return run
 
@@ -162,7 +175,9 @@ def _negated(query: Query) -> Query:
 def _first_case(cases: list[tuple[str, str, Query]]) -> Query:
     async def run(scope: Scope) -> bool:
         for variable, value, query in cases:
-            if scope.variables.get(variable) == value:
+            if variable not in scope.variables:
+                break
+            if scope.variables[variable] == value:
                 return await query(scope)
         raise Undecided
 
@@ -190,7 +205,10 @@ def _in_nested_group(dn: str, attribute: str, *, is_one_level: bool = False) -> 
         groups = await connection.nested_groups(
             scope.groups_base, attribute, user_dn, is_one_level=is_one_level
         )
-        return normalize_dn(scope.dn(dn)) in groups
+        if normalize_dn(scope.dn(dn)) in groups:
+            return True
+        await connection.read(scope.dn(dn), "objectClass")  # A hidden group may have the user.
+        return False
 
     return run
 
@@ -198,7 +216,11 @@ def _in_nested_group(dn: str, attribute: str, *, is_one_level: bool = False) -> 
 def _compare(left: _Value, right: _Value, holds: Callable[[str, str], bool]) -> Query:
     async def run(scope: Scope) -> bool:
         lefts, rights = await left(scope), await right(scope)
-        return any(holds(one, other) for one in lefts for other in rights)
+        has_pair = any(holds(one, other) for one in lefts for other in rights)
+        are_equal = lefts == rights and holds is str.__eq__
+        if has_pair and len(lefts) > 1 and len(rights) > 1 and not are_equal:
+            raise Undecided  # RabbitMQ says no, but a `not` around this is meant to keep users out.
+        return has_pair
 
     return run
 

@@ -77,6 +77,8 @@ def _check_ldap(config: NodeConfig, report: Report) -> None:
         report("ldap.user_attribute", "a search also needs ldap.user_base")
     if settings.bind_dn and not (settings.bind_password or settings.bind_password_file):
         report("ldap.bind_dn", "this account needs ldap.bind_password or ldap.bind_password_file")
+    if settings.query_as.lower() not in {"", "user", "anonymous"} and not settings.query_password:
+        report("ldap.query_as", "write user or anonymous, or set ldap.query_password")
     if settings.bind_dn and settings.search_anonymously:
         report("ldap.search_anonymously", "remove this setting, or ldap.bind_dn")
     if settings.bind_password_file is not None:

@@ -13,7 +13,19 @@ from urllib.parse import urlsplit
 from leveret.transport.listener import is_loopback
 
 from .settings import ValueType
-from .units import BOOLEAN, FILE, NAMES, PASSWORD, SECONDS, TEXT, URL
+from .tls_limits import DEPTH_MAX, limit_context
+from .units import (
+    BOOLEAN,
+    FILE,
+    INTEGER,
+    NAMES,
+    PASSWORD,
+    SECONDS,
+    TEXT,
+    TEXT_OR_NONE,
+    TLS_VERSIONS,
+    URL,
+)
 
 BACKEND_NAMES: Final = ("internal", "oauth2", "http", "ldap")
 ALGORITHM_NAMES: Final = (
@@ -112,7 +124,6 @@ SCOPES: Final = ValueType("list of scopes", _parse_words, " ".join)
 ALGORITHMS: Final = ValueType("list of algorithms", _parse_algorithms, ",".join)
 HTTPS_URL: Final = ValueType("URL", _parse_protected_url, str)
 LDAP_URLS: Final = ValueType("list of URLs", _parse_servers, ",".join)
-TEXT_OR_NONE: Final[ValueType[str | None]] = ValueType("text", TEXT.parse, lambda text: text or "")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -125,6 +136,11 @@ class AuthSection:
         " `http` and `ldap`. The first one that accepts the user also gives the permissions. With"
         " a pair such as `ldap+internal`, the first checks the password, and the second gives the"
         " permissions.",
+    )
+    strict_pairs: bool = BOOLEAN(
+        False,
+        "If true, the second back end of a pair must accept the password, too, unless it is"
+        " `internal`. As the second, `http` then gives no tags. RabbitMQ's pairs work like this.",
     )
     cache_ttl_s: float = SECONDS(
         15.0,
@@ -162,10 +178,17 @@ class ProviderSection:
         None, "This PEM file holds a client certificate, if the server asks for one."
     )
     tls_key: Path | None = FILE(None, "This PEM file holds the client certificate's key.")
+    tls_versions: tuple[str, ...] = TLS_VERSIONS(
+        ("1.2", "1.3"), "The node uses these versions of TLS with the server."
+    )
+    tls_depth: int = INTEGER(
+        DEPTH_MAX, "This is like `amqp.tls_depth`, for the server.", bounds=(0, DEPTH_MAX)
+    )
 
     def make_tls_context(self) -> ssl.SSLContext:
         """Return the TLS context for connections to the server."""
         context = ssl.create_default_context(cafile=self.tls_ca)
+        limit_context(context, self.tls_versions, self.tls_depth)
         if not self.tls_verify:
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         if self.tls_certificate is not None:
@@ -283,6 +306,13 @@ class LdapSection(ProviderSection):
     search_anonymously: bool = BOOLEAN(
         False, "The node searches without an account, and not as the user who logs in."
     )
+    query_as: str = TEXT(
+        "",
+        "The node reads groups and runs queries as the `user` who logs in, as `anonymous`, or as"
+        " the account with this DN. With `user`, a login needs a password.",
+        default_text="whoever searches",
+    )
+    query_password: str = PASSWORD("", "This is the password of `query_as`.", secret=True)
     user_scopes: tuple[str, ...] = SCOPES(
         (), "Every user of the directory gets these scopes, such as `read:shop/*`."
     )

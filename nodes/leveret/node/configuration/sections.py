@@ -18,6 +18,7 @@ from leveret.transport.identity import Address
 
 from .auth_sections import AuthSection, HttpBackendSection, LdapSection, OAuth2Section
 from .settings import Setting, settings_of
+from .tls_limits import DEPTH_MAX
 from .units import (
     ADDRESS,
     ADDRESS_OR_NONE,
@@ -49,6 +50,7 @@ from .units import (
     SECONDS,
     SIZE,
     TEXT,
+    TEXT_OR_NONE,
     TLS_VERSIONS,
     TOKEN,
     URL,
@@ -169,6 +171,17 @@ class NodeSection:
         default_text="`guest`; none if you set `default_password`, or if `loopback_users` lets"
         " `guest` in from anywhere",
     )
+    anonymous_password: str = PASSWORD(
+        "",
+        "If you set this, anonymous clients log in with this password, through `auth.backends`. So"
+        " they are refused once the user has another password.",
+        secret=True,
+    )
+    waive: tuple[str, ...] = NAMES(
+        (),
+        "A node that reads RabbitMQ's files doesn't start if they restrict access in a way that"
+        " Leveret can't enforce. To start without such a setting, list its name here.",
+    )
     password_hash: str = TEXT(
         "scrypt",
         "This setting chooses how new passwords are hashed. `scrypt` is much safer if somebody"
@@ -252,8 +265,13 @@ class AmqpSection:
         " Lists in the file `tls_ca` count, too. If you give any list, give a current one for"
         " every authority in a client's chain, or the node refuses that client.",
     )
+    tls_depth: int = INTEGER(
+        DEPTH_MAX,
+        "A client's certificate chain may have this many intermediate authorities.",
+        bounds=(0, DEPTH_MAX),
+    )
     tls_versions: tuple[str, ...] = TLS_VERSIONS(
-        ("1.2", "1.3"), "Clients can use these versions of TLS. This also applies to HTTPS."
+        ("1.2", "1.3"), "Clients can use these versions of TLS."
     )
     tls_ciphers: str = CIPHERS(
         "",
@@ -263,9 +281,9 @@ class AmqpSection:
     )
     login_mechanisms: tuple[str, ...] = MECHANISMS(
         ("PLAIN", "AMQPLAIN", "EXTERNAL", "ANONYMOUS"),
-        "Clients of all protocols can log in with these mechanisms. For MQTT and STOMP, a password"
-        " counts as `PLAIN`, and a certificate as `EXTERNAL`. The management page and the HTTP"
-        " API always use passwords. RabbitMQ calls this setting `auth_mechanisms`.",
+        "Clients can log in with these mechanisms. MQTT and STOMP can have their own lists. The"
+        " management page and the HTTP API always use passwords. RabbitMQ calls this setting"
+        " `auth_mechanisms`.",
     )
     tls_login_from: str = TEXT(
         "distinguished_name",
@@ -360,7 +378,35 @@ class AmqpSection:
 
 
 @dataclass(frozen=True, kw_only=True)
-class MqttSection:
+class WebProtocolSection:
+    """The settings that MQTT and STOMP have in common."""
+
+    websocket_listen: tuple[Address, ...] = ADDRESSES(
+        (),
+        "Here, the node serves only this protocol, over WebSocket at `/ws`. RabbitMQ uses port"
+        " 15675 for MQTT, and 15674 for STOMP.",
+    )
+    websocket_tls_listen: tuple[Address, ...] = ADDRESSES(
+        (), "This is like `websocket_listen`, but with the certificate for HTTPS."
+    )
+    login_mechanisms: tuple[str, ...] = MECHANISMS(
+        (),
+        "Clients can log in with a password (`PLAIN`), a certificate (`EXTERNAL`) or neither"
+        " (`ANONYMOUS`).",
+        default_text="`amqp.login_mechanisms`",
+    )
+    anonymous_user: str | None = TEXT_OR_NONE(
+        None,
+        "This is the anonymous user for this protocol only. If it is empty, there is none.",
+        default_text="`node.anonymous_user`, with its password",
+    )
+    anonymous_password: str = PASSWORD(
+        "", "This is like `node.anonymous_password`, for this `anonymous_user`.", secret=True
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class MqttSection(WebProtocolSection):
     """These settings are for MQTT. If you set no address, the node opens no MQTT port."""
 
     listen: tuple[Address, ...] = ADDRESSES(
@@ -385,6 +431,15 @@ class MqttSection:
         "MQTT clients use this virtual host if their user name doesn't contain one.",
         default_text="`node.default_vhost`",
     )
+    uses_vhost_mappings: bool = BOOLEAN(
+        False,
+        "If true, the global parameters `mqtt_port_to_vhost_mapping` and `mqtt_default_vhosts`"
+        " choose a client's virtual host, as in RabbitMQ. If false, the node refuses the clients"
+        " for which they choose another one.",
+    )
+    needs_user_name: bool = BOOLEAN(
+        False, "If true, a client with a token must send some user name, too, as in RabbitMQ."
+    )
     session_expiry_max_s: int = WHOLE_SECONDS(
         86400,
         "The node keeps an MQTT session for this long after the client disconnects. An MQTT 5"
@@ -396,7 +451,7 @@ class MqttSection:
 
 
 @dataclass(frozen=True, kw_only=True)
-class StompSection:
+class StompSection(WebProtocolSection):
     """These settings are for STOMP. If you set no address, the node opens no STOMP port."""
 
     listen: tuple[Address, ...] = ADDRESSES(
@@ -410,6 +465,11 @@ class StompSection:
     websocket: bool = BOOLEAN(
         False,
         "If true, the node also accepts STOMP over WebSocket, at `/ws` on the management ports.",
+    )
+    vhost: str = TEXT(
+        "",
+        "STOMP clients use this virtual host if they send no header `host`.",
+        default_text="`node.default_vhost`",
     )
 
 
@@ -498,10 +558,27 @@ class ManagementSection:
     tls_key_password: str = PASSWORD(
         "", "This is the pass phrase of `management.tls_key`, if it has one.", secret=True
     )
+    tls_verify: str = TEXT(
+        "none",
+        "This setting says whether clients at `tls_listen` need a certificate, and a login.",
+        choices=("none", "optional", "required"),
+    )
+    tls_ca: Path | None = FILE(
+        None,
+        "This PEM file holds the authorities for `tls_verify`, and their revocation lists, if any.",
+        default_text="`amqp.tls_ca`, with `amqp.tls_crl`",
+    )
+    tls_depth: int = INTEGER(
+        DEPTH_MAX, "This is like `amqp.tls_depth`, for `tls_verify`.", bounds=(0, DEPTH_MAX)
+    )
+    tls_versions: tuple[str, ...] = TLS_VERSIONS(
+        (), "HTTPS and WebSocket use these versions of TLS.", default_text="`amqp.tls_versions`"
+    )
+    tls_ciphers: str = CIPHERS(
+        "", "HTTPS and WebSocket use these ciphers with TLS 1.2.", default_text="`amqp.tls_ciphers`"
+    )
     websocket_listen: tuple[Address, ...] = ADDRESSES(
-        (),
-        "Here, the node serves only `/ws`, for `mqtt.websocket` and `stomp.websocket`. RabbitMQ"
-        " uses port 15675 for MQTT, and 15674 for STOMP.",
+        (), "Here, the node serves only `/ws`, for `mqtt.websocket` and `stomp.websocket`."
     )
     websocket_tls_listen: tuple[Address, ...] = ADDRESSES(
         (), "This is like `websocket_listen`, but with the certificate for HTTPS."
@@ -510,6 +587,9 @@ class ManagementSection:
         (),
         "Here, the node serves only metrics, without a login. RabbitMQ uses port 15692 for metrics."
         " You can also get the metrics at the addresses in `listen`, but only with a login.",
+    )
+    session_lifetime_s: int = WHOLE_SECONDS(
+        12 * 3600, "A login on the management page lasts this long.", bounds=(60, 12 * 3600)
     )
     password_login: bool = BOOLEAN(
         True,
@@ -579,7 +659,8 @@ class StorageSection:
         50_000_000,
         "This much disk space must stay free.",
         bounds=(0, None),
-        at_limit="If less is free, publishers on all nodes are blocked. Consumers keep running.",
+        at_limit="If less is free, publishers are blocked, unless a majority of the replicas has"
+        " room. Consumers keep running.",
     )
     disk_free_limit_relative: float = NUMBER(
         0.0,
@@ -820,6 +901,17 @@ class NodeConfig:
     """The source of each non-default value, by full setting name (such as `amqp.listen`)."""
     notices: tuple[str, ...] = field(default=(), compare=False, repr=False)
     """What the operator must know about the RabbitMQ settings that were read."""
+
+    @property
+    def websocket_sections(self) -> dict[str, ManagementSection | WebProtocolSection]:
+        """The sections that can have ports for WebSocket, by name."""
+        return {"management": self.management, "mqtt": self.mqtt, "stomp": self.stomp}
+
+    def websocket_protocols(self, section: str) -> list[str]:
+        """Return the protocols that are served over WebSocket at a section's ports."""
+        if section != "management":
+            return [section]
+        return [name for name in ("mqtt", "stomp") if self.value(f"{name}.websocket")]
 
     def origin(self, name: str) -> str:
         """Describe the source of the setting `name`, such as a file or a flag."""

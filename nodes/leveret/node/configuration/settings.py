@@ -44,7 +44,9 @@ class ValueType(Generic[T]):
         default.
         """
         kind = cast("ValueType[object]", self)
-        setting = Setting(kind, default, description, at_limit, *bounds, choices, default_text)
+        setting = Setting(
+            kind, default, description, at_limit, *bounds, choices, default_text, secret
+        )
         field: T = dataclasses.field(
             default=default, repr=not secret, metadata={_METADATA_KEY: setting}
         )
@@ -57,6 +59,7 @@ class Setting:
 
     at_limit: what happens when the limit is reached; empty if the setting isn't a limit.
     default_text: the default in words, where it depends on other values.
+    secret: messages must never show the value.
     """
 
     value_type: ValueType[object]
@@ -67,6 +70,7 @@ class Setting:
     maximum: float | None
     choices: tuple[str, ...]
     default_text: str
+    secret: bool
 
     def parse(self, raw: object) -> object:
         """Parse and validate a raw value.

@@ -21,8 +21,8 @@ from leveret.transport.identity import Address
 from leveret.transport.security import others_may_read
 
 from .rabbitmq.container import read_container_settings
-from .rabbitmq.conversion import RABBITMQ_DEFAULT
 from .rabbitmq.files import FOLDER_VARIABLE, RabbitmqFileError
+from .rabbitmq.translation import NOT_ENFORCED, RABBITMQ_DEFAULT, Conversion
 from .sections import (
     SECTIONS,
     SETTINGS,
@@ -41,6 +41,21 @@ MOVE_BYTES_PER_S_MIN = 64 * 1024
 user forgot the unit."""
 _SERVICE_VARIABLE = re.compile(r".*_(SERVICE_(HOST|PORT(_\w+)?)|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)")
 _SERVICE_URL = re.compile(r"(tcp|udp|sctp)://.*")
+_REFINEMENTS = {
+    "node.anonymous_user": (
+        "node.anonymous_password",
+        "mqtt.anonymous_user",
+        "stomp.anonymous_user",
+    ),
+    "mqtt.anonymous_user": ("mqtt.anonymous_password",),
+    "stomp.anonymous_user": ("stomp.anonymous_password",),
+    "amqp.login_mechanisms": ("mqtt.login_mechanisms", "stomp.login_mechanisms"),
+    "management.websocket_listen": ("mqtt.websocket_listen", "stomp.websocket_listen"),
+    "management.websocket_tls_listen": ("mqtt.websocket_tls_listen", "stomp.websocket_tls_listen"),
+    "amqp.tls_versions": ("management.tls_versions",),
+    "amqp.tls_ciphers": ("management.tls_ciphers",),
+}
+"""If the operator overrides a setting, converted values of these others must not undercut it."""
 
 S = TypeVar("S")
 
@@ -97,11 +112,12 @@ def load_config(
         ConfigError: lists all problems.
     """
     builder = _ConfigBuilder(folder)
-    _read_rabbitmq_settings(builder, environment)
+    conversion = _read_rabbitmq_settings(builder, environment)
     _read_file(builder, _choose_file(folder, environment, file))
     _read_environment(builder, environment)
     for flag in flags:
         builder.set_value(flag.name, flag.raw, f"flag {flag.flag}", folder)
+    _reconcile_rabbitmq_settings(builder, conversion)
     _read_password(builder)
     _fill_derived_defaults(builder)
     _check_files(builder)
@@ -133,9 +149,7 @@ class _ConfigBuilder:
         try:
             value = setting.parse(raw)
         except ValueError as error:
-            shown = (
-                "…" if name.endswith((".token", "_password", "_secret")) else _truncated_repr(raw)
-            )
+            shown = "…" if setting.secret else _truncated_repr(raw)
             self.problems.append(ConfigProblem(f"{name} = {shown}", origin, str(error)))
             return
         if isinstance(value, Path):
@@ -162,17 +176,52 @@ class _ConfigBuilder:
         return section_class(**{key: self.get(f"{section}.{key}") for key in keys})
 
 
-def _read_rabbitmq_settings(builder: _ConfigBuilder, environment: Mapping[str, str]) -> None:
+def _read_rabbitmq_settings(builder: _ConfigBuilder, environment: Mapping[str, str]) -> Conversion:
     if not environment.get(FOLDER_VARIABLE):
-        return
+        return Conversion()
     try:
         conversion = read_container_settings(environment)
     except RabbitmqFileError as error:
         builder.problems.append(ConfigProblem(error.subject, error.origin, error.advice))
-        return
+        return Conversion()
     for name, (raw, origin) in conversion.settings.items():
         builder.set_value(name, raw, origin, builder.folder)
+    return conversion
+
+
+def _reconcile_rabbitmq_settings(builder: _ConfigBuilder, conversion: Conversion) -> None:
+    """Apply what Leveret's own settings say about RabbitMQ's."""
+    waived = builder.get("node.waive")
+    assert isinstance(waived, tuple)
+    conversion.waive(waived)
     builder.notices += conversion.notices
+    for key, origin in conversion.unenforced.items():
+        advice = (
+            f"{NOT_ENFORCED}; to start without it, add {key} to {environment_name('node.waive')}"
+        )
+        builder.problems.append(ConfigProblem(key, origin, advice))
+    converted = {
+        name for name, (_, origin) in conversion.settings.items() if builder.origin(name) == origin
+    }
+    overridden = {
+        name
+        for general, refinements in _REFINEMENTS.items()
+        if general in builder.values and general not in converted
+        for name in refinements
+    }
+    for protocol in ("mqtt", "stomp"):
+        switch = f"{protocol}.websocket"
+        ports = converted & {f"{switch}_listen", f"{switch}_tls_listen"}
+        if builder.values.get(switch) is False:
+            overridden |= ports
+        elif ports and switch not in builder.values and _has_shared_websocket_port(builder):
+            builder.set_value(switch, True, builder.origin(min(ports)), builder.folder)
+    for name in converted & overridden:
+        del builder.values[name], builder.origins[name]
+
+
+def _has_shared_websocket_port(builder: _ConfigBuilder) -> bool:
+    return any(builder.get(f"management.websocket_{kind}") for kind in ("listen", "tls_listen"))
 
 
 def _choose_file(
@@ -378,6 +427,7 @@ def _find_conflicts(config: NodeConfig) -> list[ConfigProblem]:
     _check_identity(config, report)
     _check_processes(config, report)
     _check_tls(config, report)
+    _check_https(config, report)
     _check_consensus_timing(config, report)
     if config.auth.backends != NodeConfig().auth.backends:
         from .auth_checks import check_outside_logins  # noqa: PLC0415 - slow, and rarely needed
@@ -470,27 +520,40 @@ def _check_tls(config: NodeConfig, report: Callable[[str, str], None]) -> None:
             )
     if not (amqp.listen or amqp.tls_listen):
         report("amqp.listen", "clients need a port; give an address here or in amqp.tls_listen")
+    if amqp.tls_crl is not None and amqp.tls_verify == config.management.tls_verify == "none":
+        report("amqp.tls_crl", "clients show no certificates, so set amqp.tls_verify, too")
     for_clients = [f"{section}.tls_listen" for section in ("amqp", "mqtt", "stomp", "stream")]
-    management = config.management
-    if (management.tls_certificate is None) != (management.tls_key is None):
-        report("management.tls_key", "set both management.tls_certificate and its key, or neither")
-    https = ["management.tls_listen", "management.websocket_tls_listen"]
-    for_https = [] if management.tls_certificate else https
+    websockets = [f"{section}.websocket_tls_listen" for section in config.websocket_sections]
+    for_https = [] if config.management.tls_certificate else ["management.tls_listen", *websockets]
     for listen_setting in (*for_clients, *for_https):
         for name in ("amqp.tls_certificate", "amqp.tls_key"):
             if config.value(listen_setting) and config.value(name) is None:
                 report(name, f"{listen_setting} needs a certificate and its key")
-    if config.mqtt.websocket or config.stomp.websocket:
-        for_clients += https
-    else:
-        for name in ("management.websocket_listen", "management.websocket_tls_listen"):
-            if config.value(name):
-                report(name, "no protocol uses this port; set mqtt.websocket or stomp.websocket")
-    if amqp.tls_crl is not None and amqp.tls_verify == "none":
-        report("amqp.tls_crl", "clients show no certificates, so set amqp.tls_verify, too")
+    for_clients += websockets
+    if config.websocket_protocols("management"):
+        for_clients.append("management.tls_listen")
     if any(map(config.value, for_clients)) and amqp.tls_verify != "none" and amqp.tls_ca is None:
         report(
             "amqp.tls_ca", f"this file is needed to verify clients (tls_verify = {amqp.tls_verify})"
+        )
+
+
+def _check_https(config: NodeConfig, report: Callable[[str, str], None]) -> None:
+    management = config.management
+    if (management.tls_certificate is None) != (management.tls_key is None):
+        report("management.tls_key", "set both management.tls_certificate and its key, or neither")
+    if management.tls_verify != "none" and not (management.tls_ca or config.amqp.tls_ca):
+        report("management.tls_ca", "this file is needed for management.tls_verify")
+    if not config.websocket_protocols("management"):
+        for name in ("management.websocket_listen", "management.websocket_tls_listen"):
+            if config.value(name):
+                report(name, "no protocol uses this port; set mqtt.websocket or stomp.websocket")
+    elif management.tls_verify != "none":
+        # A certificate that is meant for the HTTP API must not log in to MQTT or STOMP.
+        report(
+            "management.tls_verify",
+            "MQTT and STOMP can't share this port; turn their setting websocket off, and set their "
+            "websocket_tls_listen",
         )
 
 

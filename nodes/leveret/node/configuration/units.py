@@ -427,6 +427,7 @@ ADDRESS_OR_NONE: ValueType[Address | None] = ValueType(
 )
 ADDRESSES = ValueType("list of host:port", _parse_addresses, _format_list)
 HOSTS = ValueType("list of hosts or networks", _parse_hosts, _format_list)
+TEXT_OR_NONE: ValueType[str | None] = ValueType("text", _parse_text, lambda text: text or "")
 MECHANISMS = ValueType("list of mechanisms", _parse_mechanisms, _format_list)
 TLS_VERSIONS = ValueType("list of versions", _parse_tls_versions, _format_list)
 CIPHERS = ValueType("text", _parse_ciphers, str)

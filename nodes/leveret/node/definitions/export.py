@@ -14,11 +14,11 @@ from msgspec.structs import asdict
 
 from leveret.actors import paced
 from leveret.broker.announcements.event_exchange import EVENT_EXCHANGE
+from leveret.broker.global_parameters import export_global_parameters
 from leveret.broker.passwords import export_password_hash
 from leveret.broker.policies.system_queues import is_listing_exchange
 from leveret.catalog.model import PREDECLARED_NAMES, Binding, CatalogModel, User, VirtualHost
 
-from .global_parameters import export_global_parameters
 from .json_tables import export_table
 from .limits import limits_of_user, limits_of_vhost
 from .policies import export_policies
@@ -122,7 +122,7 @@ async def _sort_bindings(bindings: list[Binding]) -> Iterator[Binding]:
 
 def export_users(model: CatalogModel) -> list[dict[str, object]]:
     """Return all users, sorted by name."""
-    return [_user_json(user) for user in sorted(model.users(), key=lambda user: user.name)]
+    return [user_json(user) for user in model.sorted_users()]
 
 
 async def export_vhost(
@@ -163,7 +163,8 @@ def _vhost_json(vhost: VirtualHost) -> dict[str, object]:
     }
 
 
-def _user_json(user: User) -> dict[str, object]:
+def user_json(user: User) -> dict[str, object]:
+    """Return a user as it appears in definitions."""
     algorithm, encoded = ("rabbit_password_hashing_sha256", "")
     if user.password is not None:
         algorithm, encoded = export_password_hash(user.password)

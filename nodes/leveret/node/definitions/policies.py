@@ -12,6 +12,8 @@ from typing import Any, Final, cast
 
 import msgspec
 
+from leveret.broker.global_parameters import COMPONENT as GLOBAL
+from leveret.broker.holds import HOLD_PREFIX
 from leveret.broker.policies.validation import (
     PolicyRefused,
     check_policy,
@@ -20,11 +22,10 @@ from leveret.broker.policies.validation import (
 )
 from leveret.broker.vhost_ids import VHOST_ID
 from leveret.catalog.commands import SetParameter, SetPolicy, UpdateVirtualHost
-from leveret.catalog.model import ApplyTo, CatalogModel, Policy
-from leveret.links import LINK_COMPONENTS, SHOVEL, SHOVEL_PROGRESS
+from leveret.catalog.model import ApplyTo, CatalogModel, Parameter, Policy
+from leveret.links import LINK_COMPONENTS, MOVE_PLAN, SHOVEL, SHOVEL_PROGRESS
 from leveret.processors import PARAMETER_COMPONENT as PROCESSOR
 
-from .global_parameters import COMPONENT as GLOBAL
 from .limits import with_limits
 
 OPERATOR_POLICY: Final = "operator_policy"
@@ -164,6 +165,18 @@ def make_link_command(vhost: str, component: str, name: str, value: object) -> S
     return SetParameter(vhost, component, name, encode_parameter(component, name, value))
 
 
+def reaches_outside(parameter: Parameter) -> bool:
+    """Return whether a parameter makes the cluster connect to another broker or a web service."""
+    if parameter.component == PROCESSOR:
+        return "url" in msgspec.json.decode(parameter.value)
+    if parameter.component not in LINK_COMPONENTS:
+        return False
+    from leveret.links.definition import uris_in  # noqa: PLC0415 - see `leveret.links`
+    from leveret.links.uris import has_host  # noqa: PLC0415
+
+    return any(map(has_host, uris_in(msgspec.json.decode(parameter.value))))
+
+
 def export_policy(policy: Policy) -> dict[str, object]:
     """Return a policy's fields for export, without its name and virtual host."""
     return {
@@ -204,7 +217,8 @@ def export_policies(model: CatalogModel) -> dict[str, list[dict[str, object]]]:
                 "value": msgspec.json.decode(one.value),
             }
             for one in sorted(model.parameters(), key=lambda one: (one.vhost, one.name))
-            if one.component not in {GLOBAL, ENDED_SESSION, SHOVEL_PROGRESS, VHOST_ID}
+            if one.component not in {GLOBAL, ENDED_SESSION, SHOVEL_PROGRESS, VHOST_ID, MOVE_PLAN}
+            and not one.component.startswith(HOLD_PREFIX)
         ],
     }
 

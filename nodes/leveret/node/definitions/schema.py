@@ -35,6 +35,8 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Value, encode_table
 from leveret.broker.access import validate_permission_pattern
 from leveret.broker.arguments import QUEUE_TYPES, check_exchange_declaration, check_queue_arguments
+from leveret.broker.global_parameters import CLUSTER_SPECIFIC_NAMES, encode_parameter_value
+from leveret.broker.global_parameters import COMPONENT as GLOBAL
 from leveret.broker.passwords import hash_password, hasher_for, import_password_hash, is_known_hash
 from leveret.broker.policies.system_queues import (
     SCHEDULER_PREFIXES,
@@ -57,8 +59,6 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.model import PasswordHash
 
-from .global_parameters import CLUSTER_SPECIFIC_NAMES, encode_parameter_value
-from .global_parameters import COMPONENT as GLOBAL
 from .json_tables import import_table
 from .limits import to_catalog_limit, with_limits
 from .policies import ParameterDefinition, PolicyDefinition

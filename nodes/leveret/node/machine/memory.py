@@ -11,8 +11,11 @@ import gc
 import math
 import os
 import sys
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
+
+from .garbage import collect_everything
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -20,6 +23,8 @@ if TYPE_CHECKING:
     from leveret.node.configuration.units import Watermark
 
 _CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
+COLLECTION_INTERVAL_S: Final = 600.0
+"""The minimum time between two full garbage collections that memory alarms cause."""
 STATM_BYTES: Final = 256
 """The number of bytes to read from /proc/self/statm, which is enough for its seven numbers."""
 
@@ -59,6 +64,7 @@ class LinuxMemory:
     """Measures this process's memory through /proc and cgroups."""
 
     def __init__(self) -> None:
+        self._next_collection_s = 0.0
         self._page_bytes = os.sysconf("SC_PAGE_SIZE")
         # Keep the file open, because clients may later use up all descriptors.
         self._statm = os.open("/proc/self/statm", os.O_RDONLY | os.O_CLOEXEC)
@@ -79,7 +85,11 @@ class LinuxMemory:
 
     def trim(self) -> None:
         """Collect garbage, then make the allocator return its free pages to the system."""
-        gc.collect()
+        if (now_s := time.monotonic()) >= self._next_collection_s:  # noqa: TID251 - a real machine
+            self._next_collection_s = now_s + COLLECTION_INTERVAL_S
+            collect_everything()
+        else:
+            gc.collect()
         if self._malloc_trim is not None:
             self._malloc_trim(0)
 

@@ -1,7 +1,8 @@
-"""Logs each task step that blocks the event loop, and where in the code it was.
+"""Logs each turn of the event loop that takes too long, and where in the code it was.
 
-The event loop only records when a step starts and ends. A thread samples the loop's stack during
-long steps, and sleeps while the node is idle.
+A turn is all that runs between two looks at the sockets: one long step of a task, or thousands of
+short ones. The event loop only records when a turn starts and ends. A thread samples the loop's
+stack during long turns, and sleeps while the node is idle.
 """
 # ruff: noqa: TID251 - it measures the real machine, and runs only in a real node
 
@@ -11,6 +12,7 @@ import logging
 import sys
 import threading
 import time
+from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -31,52 +33,65 @@ class _StallDetector(trio.abc.Instrument):
     def __init__(self, on_stall: Callable[[], None]) -> None:
         self._on_stall = on_stall
         self._thread_id = threading.get_ident()
-        self._step_started_s = time.monotonic()
-        self._is_in_step = False
-        self._last_sample = (0.0, "")
-        """The start time of the last sampled step, and its stack."""
+        self._turn_started_s = time.monotonic()
+        self._is_in_turn = True
+        self._task_name = ""
+        self._step_count = 0
+        self._samples: list[tuple[float, str, str]] = []
+        """For each sample, the start of its turn, the running task, and its stack."""
         self._is_sampler_sleeping = False
         self._wake_sampler = threading.Event()
         self._is_stopped = False
 
-    def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        self._step_started_s, self._is_in_step = time.monotonic(), True
+    def after_io_wait(self, timeout: float) -> None:
+        self._turn_started_s, self._is_in_turn, self._step_count = time.monotonic(), True, 0
         if self._is_sampler_sleeping:
             self._is_sampler_sleeping = False
             self._wake_sampler.set()
 
-    def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        self._is_in_step = False
-        took_s = time.monotonic() - self._step_started_s
+    def before_task_step(self, task: trio.lowlevel.Task) -> None:
+        self._task_name = task.name
+        self._step_count += 1
+
+    def before_io_wait(self, timeout: float) -> None:
+        self._is_in_turn = False
+        took_s = time.monotonic() - self._turn_started_s
         if took_s > STALL_THRESHOLD_S:
-            self._on_stall()
-            started_s, location = self._last_sample
-            log.warning(
-                "one step held up the node's event loop, so all clients had to wait. If the "
-                "machine is not overloaded, please report this line",
-                extra={
-                    "duration_ms": round(took_s * 1000),
-                    "task": task.name,
-                    "place": location if started_s == self._step_started_s else "unknown",
-                },
-            )
+            self._report(took_s)
+        if self._samples:
+            self._samples = []
+
+    def _report(self, took_s: float) -> None:
+        self._on_stall()
+        places = Counter(one[1:] for one in self._samples if one[0] == self._turn_started_s)
+        task, place = max(places, key=places.__getitem__, default=(self._task_name, "unknown"))
+        log.warning(
+            "one turn held up the node's event loop, so all clients had to wait. If the "
+            "machine is not overloaded, please report this line",
+            extra={
+                "duration_ms": round(took_s * 1000),
+                "steps": self._step_count,
+                "task": task,
+                "place": place,
+            },
+        )
 
     def run_sampler(self) -> None:
         """Sample the event loop's stack until `stop` is called; runs in its own thread."""
         while not self._is_stopped:
-            started_s = self._step_started_s
+            started_s = self._turn_started_s
             time.sleep(POLL_INTERVAL_S)
-            if started_s != self._step_started_s:
+            if started_s != self._turn_started_s:
                 continue
-            if self._is_in_step:
-                frame = sys._current_frames().get(self._thread_id)  # noqa: SLF001 - documented
-                location = _describe_stack(frame)
-                if self._is_in_step:
-                    self._last_sample = started_s, location
+            if self._is_in_turn:
+                task = self._task_name
+                place = _describe_stack(sys._current_frames().get(self._thread_id))  # noqa: SLF001 - documented
+                if self._is_in_turn:
+                    self._samples.append((started_s, task, place))
             else:
                 self._wake_sampler.clear()
                 self._is_sampler_sleeping = True
-                if started_s == self._step_started_s and not self._is_stopped:
+                if started_s == self._turn_started_s and not self._is_stopped:
                     self._wake_sampler.wait()
 
     def stop(self) -> None:
@@ -97,7 +112,7 @@ def _describe_stack(frame: FrameType | None) -> str:
 
 
 async def watch_stalls(on_stall: Callable[[], None]) -> None:
-    """Log each step longer than `STALL_THRESHOLD_S` and call `on_stall`, until cancelled."""
+    """Log each turn longer than `STALL_THRESHOLD_S` and call `on_stall`, until cancelled."""
     detector = _StallDetector(on_stall)
     threading.Thread(target=detector.run_sampler, name="leveret stalls", daemon=True).start()
     trio.lowlevel.add_instrument(detector)

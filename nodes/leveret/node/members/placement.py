@@ -69,7 +69,6 @@ class ReplicaPlacer:
         """Keep the placement up to date, until cancelled."""
         while True:
             self._update_last_seen()
-            self._replicas.full_nodes = [NodeId(node) for node in self._low_disk_nodes()]
             self._register_location()
             self._bootstrap_groups()
             if self._replicas.groups[0].is_leader:

@@ -58,15 +58,19 @@ class QuorumMonitor:
         Call this several times per timeout period.
         """
         now_s = trio.current_time()
-        if self._is_reachable():
+        in_reach, silent = {self._node, *self._links.up_nodes}, self._links.silent_nodes
+        if (
+            silent
+            and self._last_reachable_s is not None
+            and not self._is_majority(in_reach - silent)
+        ):
+            self._last_reachable_s = float("-inf")  # the silence has lasted long enough already
+        elif self._group.leader in in_reach and self._is_majority(in_reach):
             self._last_reachable_s = now_s
         return (
             self._last_reachable_s is not None and now_s - self._last_reachable_s > self._timeout_s
         )
 
-    def _is_reachable(self) -> bool:
-        in_reach = {self._node, *self._links.up_nodes}
+    def _is_majority(self, nodes: Collection[int]) -> bool:
         voters = self._voters()
-        return self._group.leader in in_reach and 2 * sum(v in in_reach for v in voters) > len(
-            voters
-        )
+        return 2 * sum(voter in nodes for voter in voters) > len(voters)

@@ -43,6 +43,8 @@ class Amqp091Channel(Channel):
     connection: _MethodWriter
     _request_type: type[Method]
     """The class of the most recently started request. Errors name this request as their cause."""
+    is_close_requested = False
+    """Whether the client has sent channel.close."""
 
     @property
     def is_idle(self) -> bool:

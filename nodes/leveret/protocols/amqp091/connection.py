@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable
 from functools import partial
 from itertools import groupby
@@ -12,7 +13,8 @@ from typing import Any, Final
 import trio
 
 from leveret.actors import tell
-from leveret.amqp import ServerConnection, errors, spec
+from leveret.amqp import ServerConnection, errors, failover, spec
+from leveret.amqp.blocked import ALARM_RESERVE, NO_MAJORITY, RESERVE_LEFT, is_cut_off, text_of
 from leveret.amqp.delivery import DeliverEncoder, encode_ack, encode_return
 from leveret.amqp.events import Ack, ChannelFailed, ConnectionFailed, Event, MethodReceived, Publish
 from leveret.amqp.frames import HEARTBEAT
@@ -32,6 +34,13 @@ log = logging.getLogger(__name__)
 
 PENDING_SECRETS_MAX: Final = 16
 """The number of connection.update-secret methods that may wait for their replies."""
+QUICK_HEARTBEAT_PHASES: Final = 20
+"""How often per interval the node wakes up to send all quick heartbeats."""
+LIFECYCLE_PATTERN: Final = re.compile(
+    rb"\x01.{6}\0(?:[\x0a\x14\x28\x55]|\x32(?!.{5}amq\.leveret)|\x3c\0[\x0a\x14\x1e])", re.DOTALL
+)
+"""The methods of connection, channel, exchange, confirm and queue (but not a confirmed ack), and
+basic.qos, consume and cancel."""
 
 _destination_of: Final = attrgetter("channel", "route", "mandatory", "immediate")
 _channel_of: Final = attrgetter("channel")
@@ -43,6 +52,49 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
     heartbeat_frame = HEARTBEAT
     _protocol: ServerConnection
     _pending_secrets: tuple[bytes, ...] = ()
+
+    # Failover and alarms
+
+    async def start(self) -> None:
+        """Start the heartbeats, and replace the client's earlier connection."""
+        await super().start()
+        session = self.session
+        if session.client_properties.get(failover.QUICK_HEARTBEATS) is True:
+            self._send_heartbeats(
+                failover.QUICK_HEARTBEAT_INTERVAL_S, phases=QUICK_HEARTBEAT_PHASES
+            )
+        if session.failover_key:
+            reconnections = self.services.directory.reconnections
+            reconnections.add(session.failover_key, session.login_count, self._abort)
+
+    def on_stopped(self) -> None:
+        """Forget the client's failover key, too."""
+        self.services.directory.reconnections.remove(self.session.failover_key, self._abort)
+        super().on_stopped()
+
+    def _update_blocked(self) -> None:
+        """Let a worker use the alarm reserve, and tell even a consumer if this node is cut off."""
+        flow, alarm = self.flow, self._blocked_reason
+        flow.set_alarm(is_active=alarm is not None)
+        uses_reserve = self.session.client_properties.get(ALARM_RESERVE) is True
+        if not (uses_reserve or self.session.failover_key):
+            super()._update_blocked()
+            return
+        reserve = flow.reserve = (
+            flow.budget.alarm_reserve if alarm and uses_reserve and not is_cut_off(alarm) else None
+        )
+        flow.has_overdrawn &= reserve is not None and reserve.is_empty
+        blocks = self._is_blocked_by_alarm()
+        flow.set_blocked(blocked=blocks)
+        reason = alarm if blocks else None
+        if reserve is not None and reserve.is_empty:
+            reason = alarm
+            reserve.waiters[flow] = partial(tell, self.ref, CallInActor(self._update_blocked))
+        elif reserve is not None:
+            reason = text_of([str(alarm), RESERVE_LEFT])
+        elif reason is None and is_cut_off(alarm):
+            reason = NO_MAJORITY
+        self._notify_blocked(reason)
 
     # Input
 
@@ -64,13 +116,15 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
         match event:
             case MethodReceived(channel=0):
                 self._handle_connection_method(event.method)
+            case _ if self._is_closing:
+                pass  # It was parsed before this actor closed the connection.
             case MethodReceived(method=spec.ChannelOpen() as method):
                 self._on_channel_open(event.channel, method)
             case MethodReceived(method=spec.ChannelClose()):
                 self._close_channel(event.channel)
             case MethodReceived() if not isinstance(event.method, spec.ChannelCloseOk):
                 self._pass_to_channel(event.channel, Amqp091Channel.receive_method, event.method)
-            case ChannelFailed():
+            case ChannelFailed() if event.channel in self._channels:
                 self._write_failure(event.channel, event.error, event.reply)
             case ConnectionFailed():
                 self._write_failure(0, event.error, event.reply)
@@ -88,12 +142,16 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
 
     def _handle_connection_method(self, method: Method) -> None:
         match method:
+            case spec.ConnectionClose() if self._is_closing:
+                self._send_close_ok()
             case spec.ConnectionClose():
                 for channel in self._channels.values():
                     channel.flush()
                 self.start_background(self._close_when_idle())
             case spec.ConnectionCloseOk():
-                self._terminate()
+                self._hangs_up_after_send = True
+            case _ if self._is_closing:
+                pass
             case spec.ConnectionUpdateSecret() if self.session.outside_user is None:
                 self.write(0, spec.ConnectionUpdateSecretOk())
             case spec.ConnectionUpdateSecret():
@@ -184,6 +242,8 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
         """Close the channel or the connection, depending on the error's reply code."""
         if error.scope == "connection":
             self._fail(error)
+            if channel in self._channels:  # The client is already closing the connection.
+                self._end_channel(self._channels[channel])
             return
         self._channels[channel].publish_handler.write_confirms()
         close = spec.ChannelClose(
@@ -204,15 +264,22 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
         self._output_channels.add(channel)
         self.out.append(close_frame)
         if channel:
-            self._drop_channel(channel)
+            self._end_channel(self._channels[channel])
         else:
             self._close_after_reply()
+
+    def _end_channel(self, channel: Amqp091Channel) -> None:
+        """Drop a channel. If the client has sent a close, answer it, even if we sent one too."""
+        self._drop_channel(channel.number)
+        if channel.is_close_requested:
+            self.write(channel.number, spec.ChannelCloseOk())
 
     def _close_channel(self, channel_number: int) -> None:
         channel = self._channels.get(channel_number)
         if channel is None:  # The broker and the client sent channel.close at the same time.
             self.write(channel_number, spec.ChannelCloseOk())
         else:
+            channel.is_close_requested = True
             channel.flush()
             if channel.is_idle:
                 self._send_channel_close_ok(channel)
@@ -227,16 +294,16 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
     def _send_channel_close_ok(self, channel: Amqp091Channel) -> None:
         if self._channels.get(channel.number) is channel:
             channel.publish_handler.write_confirms()
-            self._drop_channel(channel.number)
-            self.write(channel.number, spec.ChannelCloseOk())
+            self._end_channel(channel)
 
     async def _close_when_idle(self) -> None:
         await self._finish_requests()
         tell(self.ref, CallInActor(self._send_close_ok))
 
     def _send_close_ok(self) -> None:
-        for channel in self._channels.values():
+        for channel in list(self._channels.values()):
             channel.publish_handler.write_confirms()
+            self._end_channel(channel)
         self._release_resources()
         self.write(0, spec.ConnectionCloseOk())
         # If both sides have sent connection.close, the client's close-ok is still to come.
@@ -248,4 +315,5 @@ AMQP: Final = ProtocolHandler(
     lambda size_max: ServerConnection(message_size_max=size_max),
     Handshake,
     Amqp091Connection,
+    lifecycle_pattern=LIFECYCLE_PATTERN,
 )

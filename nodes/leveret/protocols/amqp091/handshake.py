@@ -16,6 +16,7 @@ import trio
 
 from leveret.amqp import ConnectionFailed, Method, MethodReceived, ServerConnection, errors, spec
 from leveret.amqp.events import Event
+from leveret.amqp.failover import CLIENT_ID, LOGIN_COUNT, QUICK_HEARTBEATS
 from leveret.amqp.fields import Value
 from leveret.amqp.states import ConnectionState
 from leveret.broker.access import Account, LoginRefused, VirtualHostRefused
@@ -46,6 +47,7 @@ CAPABILITIES: Final[dict[str, Value]] = {
     "publisher_deduplication": True,
     "publisher_renumbering": True,
     "confirmed_acks": True,
+    QUICK_HEARTBEATS: True,
 }
 
 M = TypeVar("M", bound="Method")
@@ -96,6 +98,9 @@ class Handshake(LoginBase[ServerConnection]):
             frame_max=tune_ok.frame_max,
             protocol="AMQP 0-9-1",
         )
+        match properties.get(CLIENT_ID), properties.get(LOGIN_COUNT):
+            case str(client_id), int(login_count):
+                session.set_failover_id(client_id, int(login_count))
         return session, list(self._events)
 
     async def _send_start(self) -> None:
@@ -162,11 +167,14 @@ class Handshake(LoginBase[ServerConnection]):
         If we closed the socket first, the client might report that instead of our error.
         """
         with trio.move_on_after(CLOSE_OK_TIMEOUT_S), suppress(*DISCONNECT_ERRORS):
-            while self._protocol.state is not ConnectionState.CLOSED:
-                data = await self._stream.receive(LOGIN_READ_BYTES)
-                if not data:
+            self._protocol.receive_data(b"")  # The client may have sent ahead.
+            while (state := self._protocol.state) is not ConnectionState.CLOSED:
+                if state in {ConnectionState.BOTH_CLOSING, ConnectionState.CLIENT_CLOSING}:
+                    await self._send(spec.ConnectionCloseOk())  # The two closes have crossed.
+                elif data := await self._stream.receive(LOGIN_READ_BYTES):
+                    await self._decode(data)
+                else:
                     return
-                await self._decode(data)
 
     async def _send(self, method: Method) -> None:
         await self._stream.send_all(self._protocol.send_method(0, method))

@@ -95,6 +95,10 @@ FIRST_DELIVERY_DELAY_S: Final = 0.02
 """The delay before a new link gets its first messages. If they arrived together with the reply to
 `attach`, the Qpid Proton client would call the application's handler before returning the
 receiver object."""
+DELETION_NOTICE_DELAY_S: Final = 0.25
+"""The delay before a sender is detached because its queue was deleted. RabbitMQ's `detach` also
+follows the response to the deletion, so clients delete a queue and then close their senders. If the
+`detach` came first, Qpid Proton would raise an error in one of these calls."""
 LINK_MEMORY_FACTOR: Final = 4
 """The memory limit for a connection's links, as a multiple of `limits.in_flight_bytes`. It is
 enough for 16,384 ordinary links, the maximum number per connection."""
@@ -106,6 +110,13 @@ class _LinkReady:
 
     def __init__(self, link: OutgoingLink) -> None:
         self.link = link
+
+
+class _TargetDeleted(NamedTuple):
+    """An actor message saying that the queue of a sender was deleted."""
+
+    link: IncomingLink
+    failure: Amqp10Error
 
 
 class _LinkFailed:
@@ -137,10 +148,12 @@ class Amqp10Connection(OneChannelConnection[None]):
     ) -> None:
         super().__init__(context)
         self._codec = context.protocol
-        self._target_watcher = senders
+        self.target_watcher = senders
         self._sessions: dict[int, Amqp10Session] = {}
         self._link_bytes = 0
         """The estimated memory use of all links of this connection."""
+        self._links_with_unsent: set[OutgoingLink] = set()
+        """The links whose deliveries have had to wait for credit or the session's window."""
         self._sessions_to_resume: set[Amqp10Session] = set()
         self._outgoing_links: dict[str, OutgoingLink] = {}
         """The links on which the client receives, by consumer tag."""
@@ -165,6 +178,10 @@ class Amqp10Connection(OneChannelConnection[None]):
                     self.channel.delivery_handler.start_deliveries(
                         message.link.tag, via_mailbox=True
                     )
+            case _TargetDeleted():
+                # The running work may be the deletion. The delay starts after its response.
+                later = message if self._is_work_running else _LinkFailed(*message)
+                self.services.timers.send_after(DELETION_NOTICE_DELAY_S, self.ref, later)
             case _LinkFailed():
                 failed = message.link
                 if self._is_channel_open and failed.session.links.get(failed.handle) is failed:
@@ -292,11 +309,9 @@ class Amqp10Connection(OneChannelConnection[None]):
             self, ONLY_CHANNEL, channel.consumers, self._outgoing_links
         )
         if open_frame.idle_time_out:
-            self.start_background(self._send_heartbeats(open_frame.idle_time_out / 2000))
+            self._send_heartbeats(open_frame.idle_time_out / 2000)
         if self.session.heartbeat_s:
-            self.start_background(
-                self._monitor_heartbeats(self.session.heartbeat_s / CHECKS_PER_HEARTBEAT)
-            )
+            self._monitor_heartbeats(self.session.heartbeat_s / CHECKS_PER_HEARTBEAT)
 
     def _on_begin(self, channel: int, begin: Begin) -> None:
         if channel > self.session.channel_max:
@@ -309,7 +324,7 @@ class Amqp10Connection(OneChannelConnection[None]):
             )
             return
         session = self._sessions[channel] = Amqp10Session(channel, begin, self.frame_max)
-        session.is_blocked = self._has_sent_blocked
+        session.is_blocked = self._sent_blocked_reason is not None
         self.out.append(session.encode_begin())
 
     def _run_in_session(self, channel: int, handler: Callable[[Amqp10Session], None]) -> None:
@@ -443,7 +458,7 @@ class Amqp10Connection(OneChannelConnection[None]):
             incoming = session.links[attach.handle] = IncomingLink(
                 session, attach.handle, attach.name
             )
-            incoming.fail = lambda failure: tell(self.ref, _LinkFailed(incoming, failure))
+            incoming.fail = lambda failure: tell(self.ref, _TargetDeleted(incoming, failure))
             self.run_in_background(self._attach_incoming(incoming, attach), refuse)
 
     async def _attach_incoming(self, link: IncomingLink, attach: Attach) -> WorkCallback:
@@ -469,7 +484,6 @@ class Amqp10Connection(OneChannelConnection[None]):
             ),
         )
         self.out.append(session.encode_flow(link))
-        self._target_watcher.add(link)
 
     async def _attach_outgoing(self, link: OutgoingLink, attach: Attach) -> WorkCallback:
         await attach_outgoing(self.channel, link, attach)
@@ -540,13 +554,14 @@ class Amqp10Connection(OneChannelConnection[None]):
             self.start_background(delete_temporary_queue(self.channel, link.temporary_queue))
             link.temporary_queue = ""
         if isinstance(link, IncomingLink):
-            self._target_watcher.discard(link)
+            self.target_watcher.discard(link)
         elif isinstance(link, ResponseLink):
             link.session.discard_link(link)
         elif isinstance(link, OutgoingLink) and link.tag and self._is_channel_open:
             self._outgoing.release_link(link, outcome)
             if self._outgoing_links.get(link.tag) is link:
                 del self._outgoing_links[link.tag]
+        link.forget_connection()
 
     def _release_session(self, session: Amqp10Session) -> None:
         for link in session.links.values():
@@ -573,11 +588,21 @@ class Amqp10Connection(OneChannelConnection[None]):
         """Record deliveries for the next flush, or later if they are waiting for credit."""
         link = self._outgoing_links.get(message.consumer.tag or "")
         if link is not None and (link.buffered_deliveries or link.waiting_bytes):
+            self._links_with_unsent.add(link)
             self._start_slow_reader_monitor()
         if link is not None and link.buffered_deliveries:
             link.unreported_deliveries.append((message, count, size_bytes))
         else:
             super().record_deliveries(message, count, size_bytes)
+
+    def _forget_sent_leases(self) -> None:
+        self._links_with_unsent = {
+            link
+            for link in self._links_with_unsent
+            if not link.is_detached and (link.buffered_deliveries or link.waiting_bytes)
+        }
+        if not self._links_with_unsent:
+            super()._forget_sent_leases()
 
     def make_delivery_encoder(self, channel: int, tag: str) -> DeliveryEncoder:
         """Return the encoder for a link's deliveries."""
@@ -632,10 +657,17 @@ class Amqp10Connection(OneChannelConnection[None]):
         for session in self._sessions.values():
             for session_link in session.links.values():
                 if isinstance(session_link, IncomingLink):
-                    self._target_watcher.discard(session_link)
+                    self.target_watcher.discard(session_link)
         super()._release_resources()
+        for session in self._sessions.values():
+            session.forget_links()
         self._sessions.clear()
         self._outgoing_links.clear()
+
+    def on_stopped(self) -> None:
+        """Drop the handlers, too, which refer to this actor."""
+        del self._incoming, self._outgoing, self._management, self._on_work_error
+        super().on_stopped()
 
     def _log_error(self, failure: Amqp10Error) -> None:
         log.info(

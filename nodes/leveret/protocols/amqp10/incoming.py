@@ -90,6 +90,10 @@ class IncomingHandler:
                 return
         elif not link.has_key:
             route = Route(route.exchange, truncate_shortstr(converted.subject or ""))
+        if link.queue_uid and not link.is_watched:
+            self._host.target_watcher.add(
+                link, self._host.vhost, is_presettled=bool(transfer.settled)
+            )
         publish_handler, encoded_route = self._host.channel.publish_handler, encode_route(*route)
         record = encode_record(encoded_route, converted.header, converted.body)
         try:

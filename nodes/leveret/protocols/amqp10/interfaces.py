@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from .errors import Amqp10Error
     from .performatives import Composite
     from .session import Amqp10Session, Link
+    from .target_watcher import TargetQueueWatcher
 
 
 class ConnectionHost(Protocol):
@@ -31,6 +32,7 @@ class ConnectionHost(Protocol):
     permissions: ClientPermissions
     flow: FlowControl
     services: BrokerServices
+    target_watcher: TargetQueueWatcher
 
     @property
     def channel(self) -> Channel:

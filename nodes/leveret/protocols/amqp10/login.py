@@ -95,10 +95,8 @@ class Amqp10Login(LoginBase[Amqp10Codec]):
     async def _authenticate_response(self, mechanism: str, response: bytes) -> Account:
         if mechanism == "EXTERNAL" and self._certificate_user is not None:
             return await self._authenticate_without_name()
-        if mechanism == "ANONYMOUS" and self._server_info.anonymous_user:
-            return self._access.log_in_anonymously(
-                self._server_info.anonymous_user, is_loopback=self._is_loopback
-            )
+        if mechanism == "ANONYMOUS" and self._rules.anonymous_user:
+            return await self._authenticate_anonymously()
         return await self._check_password(*parse_credentials(mechanism, response))
 
     async def _open_vhost(self, number: int, user: str, open_frame: Open) -> Session:
@@ -115,7 +113,7 @@ class Amqp10Login(LoginBase[Amqp10Codec]):
         vhost = (
             hostname.removeprefix(VHOST_PREFIX)
             if hostname.startswith(VHOST_PREFIX)
-            else self._server_info.default_vhost
+            else self._rules.vhost
         )
         self._protocol.frame_max = min(max(frame_max, FRAME_MIN), FRAME_MAX)
         properties = server_info.properties

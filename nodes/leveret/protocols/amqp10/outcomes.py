@@ -6,9 +6,10 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.amqp.fields import encode_table
-from leveret.broker.channels.notifications import send_to_queue
+from leveret.broker.channels.notifications import attach_without_waiting, send_to_queue
 from leveret.broker.queues.leader.annotations import ANNOTATIONS_BYTES_MAX
-from leveret.broker.queues.messages import Attach, Reject, Settle
+from leveret.broker.queues.messages import Settle
+from leveret.broker.queues.protocol import Reject
 
 from .errors import INVALID_FIELD, RESOURCE_LIMIT, Amqp10Error
 from .messages import annotations_to_headers
@@ -104,8 +105,6 @@ def apply_resumed_outcomes(
     if accepted or rejected:
         # Assign the messages to this consumer first, so that no other consumer receives them while
         # the outcomes are being written to the log.
-        send_to_queue(
-            connection, entry.uid, Attach(entry.consumer, accepted + rejected, is_reattach=True)
-        )
+        attach_without_waiting(connection, entry.uid, entry.consumer, accepted + rejected)
         send_to_queue(connection, entry.uid, Settle(accepted))
-        send_to_queue(connection, entry.uid, Reject(entry.consumer, rejected))
+        send_to_queue(connection, entry.uid, Reject(entry.consumer.number, rejected))

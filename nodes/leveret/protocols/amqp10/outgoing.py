@@ -11,7 +11,8 @@ from leveret.actors import is_time_slice_used_up, tell
 from leveret.amqp.errors import AmqpError
 from leveret.broker.channels.notifications import send_to_queue
 from leveret.broker.channels.operations.requests import request_unless_deleted
-from leveret.broker.queues.messages import Annotate, GetCounts, QueueFailed
+from leveret.broker.queues.messages import GetCounts, QueueFailed
+from leveret.broker.queues.protocol import Annotate
 
 from .outcomes import Outcome, parse_outcome
 from .performatives import Disposition, Flow
@@ -201,7 +202,9 @@ class OutgoingHandler:
                     unacked.sequence
                 )
             for (uid, consumer), sequences in sequences_by_consumer.items():
-                annotate = Annotate(consumer, sequences, outcome.headers, outcome.count_offset)
+                annotate = Annotate(
+                    consumer.number, sequences, outcome.headers, outcome.count_offset
+                )
                 send_to_queue(channel.connection, uid, annotate)
         for tag in tags:
             self.settle(tag, outcome.ack_outcome)

@@ -256,6 +256,14 @@ class Amqp10Session:
             if delivery is not None:
                 yield delivery
 
+    def forget_links(self) -> None:
+        """Drop all references to the links, which refer back to this session."""
+        for link in self.links.values():
+            link.forget_connection()
+        self.links.clear()
+        self.unsettled.clear()
+        self._pending_frames.clear()
+
     def discard_link(self, link: OutgoingLink) -> list[int]:
         """Drop a link's pending frames, and return the tags of its unsettled deliveries."""
         if link.waiting_bytes:
@@ -288,6 +296,10 @@ class Link:
         self.temporary_queue = ""
         """The name of the queue that was created for this link and is deleted with it, or ""."""
 
+    def forget_connection(self) -> None:
+        """Break the reference cycle through `fail`, because the link has ended."""
+        self.fail = _ignore_error
+
 
 class IncomingLink(Link):
     """A link on which the client publishes."""
@@ -299,6 +311,8 @@ class IncomingLink(Link):
         self.has_key = True
         """Whether the link's address includes a routing key. If not, each message's subject is used
         as the key."""
+        self.is_watched = False
+        """Whether the link has sent to its queue, and so is detached if the queue is deleted."""
         self.unconfirmed_count = 0
         """The number of messages whose outcome hasn't been sent to the client."""
 

@@ -24,9 +24,18 @@ class TargetQueueWatcher:
         self._links_by_queue: dict[int, dict[IncomingLink, None]] = {}
         catalog.on_change(self._on_change)
 
-    def add(self, link: IncomingLink) -> None:
-        """Watch the queue of a link, if it has one."""
-        if link.queue_uid:
+    def add(self, link: IncomingLink, vhost: str, *, is_presettled: bool) -> None:
+        """Watch the queue that a link sends its first message to.
+
+        As in RabbitMQ, an unused link outlives its queue. If the queue is missing now, the message
+        is released. A pre-settled message has no outcome, so its link is detached instead.
+        """
+        assert link.route is not None
+        queue = self._catalog.model.queue(vhost, link.route.key)
+        if queue is not None:
+            link.queue_uid = queue.uid
+        if queue is not None or is_presettled:
+            link.is_watched = True
             self._links_by_queue.setdefault(link.queue_uid, {})[link] = None
             self._fail_links_if_deleted(link.queue_uid)
 

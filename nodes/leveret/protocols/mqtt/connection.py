@@ -15,15 +15,14 @@ import trio
 
 from leveret.actors import tell
 from leveret.amqp import errors
-from leveret.amqp.delivery import Record, encode_record, encode_route
+from leveret.amqp.delivery import encode_record, encode_route
 from leveret.broker.channels.operations import names
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.connections.connection import LOGIN_EXPIRED
 from leveret.broker.connections.messages import ClientDisconnected, Shutdown
 from leveret.broker.connections.one_channel import ONLY_CHANNEL, OneChannelConnection
 from leveret.broker.outside_users import Question
-from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES, PublishBatch
-from leveret.broker.queues.replicated.message_attributes import may_have_attributes
+from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 
 from .client_registry import TakenOver
 from .codec import PINGRESP, DecodeFailed, Encoder
@@ -45,7 +44,7 @@ from .packets import (
 )
 from .queue_names import RETAINED_TOPIC_BYTES_MAX, retained_queue_name
 from .reasons import MqttError, ReasonCode, reason_code_for
-from .retained import ITEMS_PER_STEP, delete_retained_queue, ensure_retained_queue
+from .retained import delete_retained_queue, ensure_retained_queue
 from .session import TOPIC_ALIASES_MAX, MqttSession
 from .topics import topic_to_routing_key
 
@@ -70,6 +69,8 @@ CHECKS_PER_KEEP_ALIVE: Final = 4
 """How many times per keep-alive interval to check whether the client has sent anything.
 `FlowControl` disconnects the client at the sixth silent check in a row, which gives the 1.5
 intervals that MQTT specifies."""
+RETAINED_BATCH_MAX: Final = 256
+"""The number of retained messages that are sent to a client's queues together."""
 
 
 class MqttConnection(OneChannelConnection[PubAck | PubRec]):
@@ -92,7 +93,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         """
         super().__init__(context)
         self._mqtt_session = MqttSession(
-            self.session, self.services, clients, retained, lambda: self.channel, exchange
+            self.session, self.services, clients, retained, self._channel_getter(), exchange
         )
         self._exchange = exchange
         self._expiry_max_s = expiry_max_s
@@ -109,9 +110,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
     async def start(self) -> None:
         """Start watching for a client that is silent for 1.5 keep-alive intervals."""
         if self.session.heartbeat_s:
-            self.start_background(
-                self._monitor_heartbeats(self.session.heartbeat_s / CHECKS_PER_KEEP_ALIVE)
-            )
+            self._monitor_heartbeats(self.session.heartbeat_s / CHECKS_PER_KEEP_ALIVE)
 
     def receive(self, message: object) -> None:
         """Handle one actor message."""
@@ -204,7 +203,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             self._mqtt_session.subscriptions,
             level=packet.level,
             size_max=size_max,
-            now_s=lambda: self.services.directory.now_ms() / 1000,
+            now_ms=self.services.directory.now_ms,
             publisher=self._mqtt_session.client_id,
         )
         if self._open_only_channel():
@@ -263,9 +262,9 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
 
     def _send_retained(self, retained: list[tuple[str, bytes]]) -> None:
         """Send retained messages through the client's queues, in steps."""
-        for queue, record in retained[:ITEMS_PER_STEP]:
+        for queue, record in retained[:RETAINED_BATCH_MAX]:
             self._publish_to_queue(queue, record)
-        rest = retained[ITEMS_PER_STEP:]
+        rest = retained[RETAINED_BATCH_MAX:]
 
         async def resume_after_yield() -> WorkCallback:
             await trio.lowlevel.checkpoint()
@@ -332,8 +331,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         try:
             self.permissions.authorize_publish(self._exchange, key)
         except PermissionPending as pending:
-            self._backlog.appendleft(packet)
-            self.flow.charge_queued_input(_packet_size(packet))
+            self._add_to_backlog(packet, is_first=True)
             self.start_work(self._fetch_answer(pending.question))
             return True
         except errors.AmqpError:
@@ -415,8 +413,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             self.permissions.authorize_publish(self._exchange, key)
         except errors.AmqpError:
             return True  # `_publish_message` will report the error.
-        self._backlog.appendleft(packet)
-        self.flow.charge_queued_input(_packet_size(packet))
+        self._add_to_backlog(packet, is_first=True)
         self.start_work(self._prepare_retained_queue(key, should_exist=bool(packet.payload)))
         return False
 
@@ -426,27 +423,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
 
     def _publish_to_queue(self, queue: str, record: bytes) -> int:
         """Publish straight to a queue, without permission checks. Return the confirm number."""
-        channel = self.channel
-        channel.publish_handler.flush_batch()
-        confirms = channel.publish_handler.confirms
-        assert confirms is not None
-        confirms.last_issued_tag += 1
+        self.channel.publish_handler.publish_to_queue(queue, record)
         self._last_confirm_number += 1
-        batch = PublishBatch(
-            connection=self.ref,
-            channel=ONLY_CHANNEL,
-            epoch=channel.epoch,
-            exchange="",
-            routing_key=queue,
-            mandatory=False,
-            first_confirm=confirms.last_issued_tag,
-        )
-        batch.records.append(record)
-        batch.size_bytes = len(record)
-        batch.has_attributes = may_have_attributes(Record(record).header)
-        actor = self.services.directory.exchange(self.vhost, "")
-        assert actor is not None, "each virtual host has the default exchange"
-        channel.publish_handler.send_batch(batch, actor)
         return self._last_confirm_number
 
     def _write_receipts(self) -> None:

@@ -35,7 +35,7 @@ class DeliveryState:
         *,
         level: int,
         size_max: int,
-        now_s: Callable[[], float],
+        now_ms: Callable[[], int],
         publisher: str,
     ) -> None:
         """Track the messages that are delivered to one MQTT client.
@@ -48,7 +48,7 @@ class DeliveryState:
         self.subscriptions = subscriptions
         self.is_v5 = level >= V5
         self.packet_size_max = size_max
-        self.now_s = now_s
+        self.now_ms = now_ms
         self.publisher = publisher
         self.unacked: dict[int, UnackedDelivery] = {}
         """The unacknowledged deliveries, by packet identifier."""
@@ -127,7 +127,7 @@ class PublishEncoder:
             if attributes.properties or options.identifiers:
                 values = dict(attributes.properties)
                 if attributes.expires_s:
-                    left_s = int(attributes.expires_s - deliveries.now_s())
+                    left_s = int(attributes.expires_s - deliveries.now_ms() / 1000)
                     # Clamp the remaining time, because the publisher's clock may be wrong.
                     values[Property.MESSAGE_EXPIRY] = min(max(left_s, 0), EXPIRY_S_MAX)
                 if options.identifiers:

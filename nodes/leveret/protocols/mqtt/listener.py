@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -52,4 +53,5 @@ def make_mqtt_handler(
             expiry_max_s=session_expiry_max_s,
         ),
         login_bytes_max=CONNECT_BYTES_MAX,
+        lifecycle_pattern=re.compile(rb"[\x82\xa2\xe0]"),  # SUBSCRIBE, UNSUBSCRIBE, DISCONNECT
     )

@@ -6,6 +6,7 @@ CONNACK, after it has restored the session.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
@@ -44,6 +45,8 @@ class MqttCodec(OneChannelCodec[Decoder]):
 class MqttLogin(LoginBase[MqttCodec]):
     """Authenticates an MQTT client from its CONNECT packet."""
 
+    rules_name = "mqtt"
+
     async def run(self, number: int) -> tuple[Session, list[Any]]:
         """Log the client in. Return its session and the events so far, starting with CONNECT."""
         connect = await self._peek_event()
@@ -51,8 +54,9 @@ class MqttLogin(LoginBase[MqttCodec]):
             if isinstance(connect, DecodeFailed):
                 raise connect.error
             assert isinstance(connect, Connect), "the decoder lets nothing else through"
-            _check_connect(connect)
-            vhost, name = _split_vhost_and_user(connect.user, self._server_info.mqtt_vhost)
+            _check_connect(connect, needs_user_name=self._rules.needs_user_name)
+            vhost, name = _split_vhost_and_user(connect.user, self._rules.vhost)
+            vhost = self._apply_mappings(vhost, connect.user or "")
             self._vhost, self._client_id = vhost, connect.client_id
             try:
                 user = await self._authenticate(name, connect.password)
@@ -81,6 +85,35 @@ class MqttLogin(LoginBase[MqttCodec]):
         )
         return session, list(self._events)
 
+    def _apply_mappings(self, vhost: str, given_name: str) -> str:
+        """Return the virtual host that RabbitMQ's global parameters choose instead of `vhost`."""
+        certified = None
+        if self._certificate_user is not None and "EXTERNAL" in self.allowed_mechanisms:
+            with suppress(LoginRefused):
+                certified = self._certificate_user()
+        if certified is None and ":" in given_name:
+            return vhost
+        for parameter, key in (
+            ("mqtt_default_vhosts", certified),
+            ("mqtt_port_to_vhost_mapping", str(self.local_port)),
+        ):
+            if key is None or not (mapping := self._access.global_parameter(parameter)):
+                continue
+            if not (
+                isinstance(mapping, dict) and isinstance(mapped := mapping.get(key, vhost), str)
+            ):
+                text = f"the global parameter {parameter} must be an object with virtual hosts"
+                raise MqttError(ReasonCode.NOT_AUTHORIZED, text)
+            if mapped != vhost and not self._rules.uses_vhost_mappings:
+                raise MqttError(
+                    ReasonCode.NOT_AUTHORIZED,
+                    f"the global parameter {parameter} chooses the virtual host '{mapped}'; set "
+                    "mqtt.uses_vhost_mappings, or clear the parameter",
+                )
+            if key in mapping:
+                return mapped
+        return vhost
+
     def _make_attempt(self, name: str, password: bytes | None) -> LoginAttempt:
         attempt = super()._make_attempt(name, password)
         return replace(attempt, vhost=self._vhost, client_id=self._client_id)
@@ -103,7 +136,7 @@ def _split_vhost_and_user(name: str | None, default_vhost: str) -> tuple[str, st
     return (vhost, user) if colon else (default_vhost, user)
 
 
-def _check_connect(connect: Connect) -> None:
+def _check_connect(connect: Connect, *, needs_user_name: bool) -> None:
     if Property.AUTHENTICATION_METHOD in connect.properties:
         raise MqttError(
             ReasonCode.BAD_AUTHENTICATION_METHOD, "extended authentication is not supported"
@@ -118,5 +151,10 @@ def _check_connect(connect: Connect) -> None:
             ReasonCode.CLIENT_IDENTIFIER_NOT_VALID,
             "a persistent session requires a client identifier",
         )
+    if (connect.user or "").endswith(":") and not connect.password:
+        # Otherwise, an anonymous client could choose its virtual host.
+        raise MqttError(ReasonCode.BAD_USER_NAME_OR_PASSWORD, "the user name is missing")
+    if needs_user_name and connect.user is None and connect.password:
+        raise MqttError(ReasonCode.BAD_USER_NAME_OR_PASSWORD, "the user name is missing")
     if connect.will is not None:
         topic_to_routing_key(connect.will.topic)

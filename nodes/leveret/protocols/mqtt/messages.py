@@ -141,6 +141,7 @@ _RESERVED_PREFIXES: Final = (
     "x-last-death-",
     "x-delay",
     "x-delivery-",
+    "x-group-first",
     "x-stream-",
 )
 """The prefixes of headers that the broker interprets."""

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-import trio
-
+from leveret.actors import paced
 from leveret.amqp.fields import encode_table
 from leveret.broker.channels.operations import names, queues, requests
 from leveret.catalog.commands import Created, DeclareQueue, Deleted, Restored
@@ -21,10 +20,6 @@ if TYPE_CHECKING:
     from leveret.broker.channels.state import ChannelState
     from leveret.broker.directory import ActorDirectory
     from leveret.catalog.commands import Event
-
-ITEMS_PER_STEP: Final = 256
-"""The maximum number of retained messages or topic filters to handle before yielding to the event
-loop."""
 
 
 class RetainedTopics:
@@ -61,9 +56,7 @@ class RetainedTopics:
         model = self._directory.catalog.model
         keys: Iterable[str] = (topic_to_routing_key(pattern),) if has_no_wildcards(pattern) else ()
         matching_queues: list[Queue] = []
-        for number, key in enumerate(keys or self._by_vhost[vhost].iter_matching(pattern), 1):
-            if not number % ITEMS_PER_STEP:
-                await trio.lowlevel.checkpoint()
+        async for key in paced(keys or self._by_vhost[vhost].iter_matching(pattern)):
             queue = model.queue(vhost, retained_queue_name(key))
             if queue is not None:
                 matching_queues.append(queue)

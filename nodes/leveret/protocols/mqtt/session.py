@@ -45,7 +45,7 @@ from .queue_names import (
     transient_queue_name,
 )
 from .reasons import MqttError, ReasonCode, reason_code_for
-from .retained import ITEMS_PER_STEP, RetainedTopics, ensure_retained_queue
+from .retained import RetainedTopics, ensure_retained_queue
 from .subscriptions import Subscription, Subscriptions, subscription_from_binding
 from .topics import parse_filter, topic_to_routing_key
 
@@ -76,6 +76,8 @@ read can't fill the node's memory. We don't limit the bytes, because that would 
 SUBSCRIPTIONS_MAX: Final = 10_000
 """The maximum number of subscriptions per client. Each subscription is a binding that every node
 stores."""
+CONCURRENT_FILTERS_MAX: Final = 256
+"""The number of a packet's topic filters whose catalog changes may be in flight at once."""
 SHARED_EXPIRY_MIN_S: Final = 60
 """The minimum time for which a shared subscription's queue is kept after its last member leaves."""
 TAKEOVER_TIMEOUT_S: Final = 20.0
@@ -500,7 +502,7 @@ def _split_into_batches(items: Sequence[T], filter_of: Callable[[T], str]) -> It
     batch: dict[str, T] = {}
     for one in items:
         topic_filter = filter_of(one)
-        if topic_filter in batch or len(batch) == ITEMS_PER_STEP:
+        if topic_filter in batch or len(batch) == CONCURRENT_FILTERS_MAX:
             yield list(batch.values())
             batch = {}
         batch[topic_filter] = one

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Final
 
@@ -61,7 +62,7 @@ class StompConnection(OneChannelConnection[str]):
         """`server` is the broker's name and version for the CONNECTED frame."""
         super().__init__(context)
         self.version = context.protocol.decoder.version or ""
-        self._subscriptions = Subscriptions(self.services, self.vhost, lambda: self.channel)
+        self._subscriptions = Subscriptions(self.services, self.vhost, self._channel_getter())
         self._server = server
         self._session_id = f"session-{names.encode_name_suffix(self.services.random_bytes(16))}"
         self._work_receipt_id: str | None = None
@@ -159,11 +160,9 @@ class StompConnection(OneChannelConnection[str]):
         )
         self.out.append(encode("CONNECTED", headers, version="1.0"))
         if send_interval_s:
-            self.start_background(self._send_heartbeats(send_interval_s / 2))
+            self._send_heartbeats(send_interval_s / 2)
         if receive_interval_s:
-            self.start_background(
-                self._monitor_heartbeats(receive_interval_s / CHECKS_PER_HEARTBEAT)
-            )
+            self._monitor_heartbeats(receive_interval_s / CHECKS_PER_HEARTBEAT)
 
     # Publishing
 
@@ -349,5 +348,10 @@ def make_stomp_handler(*, server: str) -> ProtocolHandler:
     """
     actor = partial(StompConnection, server=server)
     return ProtocolHandler(
-        "{'STOMP',\"1.2\"}", StompCodec, StompLogin, actor, login_bytes_max=HEAD_BYTES_MAX
+        "{'STOMP',\"1.2\"}",
+        StompCodec,
+        StompLogin,
+        actor,
+        login_bytes_max=HEAD_BYTES_MAX,
+        lifecycle_pattern=re.compile(rb"[\r\n]{0,8}(?:SUBSCRIBE|UNSUBSCRIBE|DISCONNECT)"),
     )

@@ -17,6 +17,8 @@ from leveret.amqp.editing import HEADER_BYTES_MAX
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long, Value
 from leveret.amqp.properties import Properties
+from leveret.broker.arguments import QUEUE_ARGUMENT_TYPES, parse_rate
+from leveret.broker.stream_keys import DELETE_HEADER, END_HEADER
 
 from .codec import escape
 from .destinations import reply_destination
@@ -122,6 +124,8 @@ def _encode_lines(encoded_properties: bytes, version: str) -> bytes:
             if name == "user-id":
                 # A client could mistake this header for the validated property `user_id`.
                 continue
+            if value is True and name in {DELETE_HEADER, END_HEADER}:
+                stomp_headers[name] = "true"
             # Other types have no standard text form. RabbitMQ omits them, too.
             if isinstance(value, str | int) and not isinstance(value, bool):
                 stomp_headers.setdefault(name, str(int(value) if isinstance(value, int) else value))
@@ -137,35 +141,30 @@ def _encode_lines(encoded_properties: bytes, version: str) -> bytes:
 
 # Queues
 
-_STRING_QUEUE_ARGUMENTS: Final = (
-    "x-dead-letter-exchange",
-    "x-dead-letter-routing-key",
-    "x-max-age",
-    "x-queue-type",
-)
-_INTEGER_QUEUE_ARGUMENTS: Final = (
-    "x-expires",
-    "x-max-length",
-    "x-max-length-bytes",
-    "x-max-priority",
-    "x-message-ttl",
-    "x-stream-filter-size-bytes",
-    "x-stream-max-segment-size-bytes",
-)
+TIMEOUT_HEADER: Final = "x-consumer-timeout"
+"""In a SUBSCRIBE frame, this header concerns only the subscription."""
+_ALSO_MESSAGE_HEADERS: Final = ("x-group-limit", "x-group-rate")
+"""In a SEND frame without `x-group-by`, these headers concern only the message's group."""
 
 
 def queue_arguments(frame: Frame) -> dict[str, Value]:
     """Return the queue arguments given in the headers of a SEND or SUBSCRIBE frame.
 
     Raises:
-        StompError: a numeric argument isn't an integer.
+        StompError: an integer or boolean argument is malformed.
     """
     arguments: dict[str, Value] = {}
-    for name in _STRING_QUEUE_ARGUMENTS:
-        if name in frame.headers:
-            arguments[name] = frame.headers[name].strip()
-    for name in _INTEGER_QUEUE_ARGUMENTS:
-        number = frame.int_header(name)
-        if number is not None:
-            arguments[name] = Long(number)
+    for_others: tuple[str, ...] = (TIMEOUT_HEADER,)
+    if frame.command == "SEND":
+        for_others = () if "x-group-by" in frame.headers else _ALSO_MESSAGE_HEADERS
+    for name, text in frame.headers.items():
+        kind = QUEUE_ARGUMENT_TYPES.get(name)
+        if kind is None or name in for_others:
+            continue
+        if kind is int:
+            arguments[name] = Long(frame.int_header(name) or 0)
+        elif kind is bool:
+            arguments[name] = frame.bool_header(name)
+        else:
+            arguments[name] = parse_rate(text.strip()) if kind is float else text.strip()
     return arguments

@@ -33,6 +33,8 @@ class StompCodec(OneChannelCodec[Decoder]):
 class StompLogin(LoginBase[StompCodec]):
     """Authenticates a STOMP client from its CONNECT frame."""
 
+    rules_name = "stomp"
+
     async def run(self, number: int) -> tuple[Session, list[Any]]:
         """Log the client in. Return its session and the events so far, starting with CONNECT."""
         connect = await self._peek_event()
@@ -51,9 +53,9 @@ class StompLogin(LoginBase[StompCodec]):
             raise StompError("Version mismatch", f"Supported versions are {supported}\n")
         headers = connect.headers
         _, heartbeat_s = parse_heartbeats(connect)
-        name, vhost = headers.get("login"), headers.get("host", self._server_info.default_vhost)
+        name, vhost = headers.get("login"), headers.get("host", self._rules.vhost)
         has_token = "passcode" in headers and self._accepts_tokens()
-        if not (name or has_token or self._certificate_user or self._server_info.anonymous_user):
+        if not (name or has_token or self._certificate_user or self._rules.anonymous_user):
             raise StompError("Bad CONNECT", "Missing login or passcode header(s)")
         password = headers.get("passcode", "").encode("utf-8", "surrogateescape")
         try:
@@ -69,7 +71,7 @@ class StompLogin(LoginBase[StompCodec]):
                 # recommends.
                 detail += (
                     "\nHeader 'host' has to name a virtual host; without it, that is "
-                    f"'{self._server_info.default_vhost}'.\n"
+                    f"'{self._rules.vhost}'.\n"
                 )
             raise StompError("Bad CONNECT", detail) from None
         try:

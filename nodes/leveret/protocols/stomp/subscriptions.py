@@ -9,7 +9,9 @@ from __future__ import annotations
 import hashlib
 from collections import deque
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
+
+import msgspec
 
 from leveret.amqp import errors
 from leveret.amqp.fields import Long, Timestamp, Value
@@ -21,15 +23,25 @@ from leveret.broker.stream_arguments import (
     MATCH_UNFILTERED_ARGUMENT,
     OFFSET_ARGUMENT,
 )
+from leveret.broker.stream_keys import (
+    HEADERS_ARGUMENT,
+    KEY_ARGUMENT,
+    NEWEST_ARGUMENT,
+    PREFIX_ARGUMENT,
+)
 
 from .destinations import TEMP_QUEUE_PREFIX, Destination, check_name_length, parse_destination
 from .frames import Frame, StompError, invalid_header_error, is_number
-from .headers import queue_arguments
+from .headers import TIMEOUT_HEADER, queue_arguments
 
 ACK_MODES: Final = ("auto", "client", "client-individual")
 PRIORITY_HEADER: Final = "x-priority"
 PREFETCH_MAX: Final = 65_535
 """AMQP's largest prefetch count. Larger values are clamped to it."""
+_HeaderValue = str | bool | Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
+_WantedHeaders: Final[Any] = dict[
+    Annotated[str, msgspec.Meta(max_length=63)], _HeaderValue | list[_HeaderValue]
+]
 
 
 class Subscription(NamedTuple):
@@ -135,12 +147,23 @@ def _consumer_arguments(frame: Frame) -> dict[str, Value]:
         arguments[OFFSET_ARGUMENT] = _parse_stream_offset(frame.headers[OFFSET_ARGUMENT])
     if FILTER_ARGUMENT in frame.headers:
         arguments[FILTER_ARGUMENT] = list(frame.headers[FILTER_ARGUMENT].split(","))
-    matches_unfiltered = frame.bool_header(MATCH_UNFILTERED_ARGUMENT)
-    if matches_unfiltered is not None:
-        arguments[MATCH_UNFILTERED_ARGUMENT] = matches_unfiltered
-    priority = frame.int_header(PRIORITY_HEADER)
-    if priority is not None:
-        arguments[PRIORITY_HEADER] = Long(priority)
+    for name in (KEY_ARGUMENT, PREFIX_ARGUMENT):
+        if name in frame.headers:
+            arguments[name] = frame.headers[name]
+    if HEADERS_ARGUMENT in frame.headers:
+        text = frame.headers[HEADERS_ARGUMENT]
+        try:
+            arguments[HEADERS_ARGUMENT] = msgspec.json.decode(text, type=_WantedHeaders)
+        except (msgspec.DecodeError, UnicodeError):
+            raise invalid_header_error(
+                f'header \'{HEADERS_ARGUMENT}\' must be JSON, such as {{"state": "sent"}}', text
+            ) from None
+    for name in (MATCH_UNFILTERED_ARGUMENT, NEWEST_ARGUMENT):
+        if (flag := frame.bool_header(name)) is not None:
+            arguments[name] = flag
+    for name in (PRIORITY_HEADER, TIMEOUT_HEADER):
+        if (number := frame.int_header(name)) is not None:
+            arguments[name] = Long(number)
     return arguments
 
 

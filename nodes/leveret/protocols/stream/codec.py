@@ -6,6 +6,7 @@ A frame is `>I` size, `>H` key, `>H` version and the fields. All numbers are big
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import cache
 from struct import Struct
 from struct import error as StructError  # noqa: N812 - it is a class
@@ -27,16 +28,20 @@ except ImportError:  # this installation has no compiled module
 FRAME_MAX: Final = 1 << 20
 """The maximum frame size that the server proposes."""
 FRAME_BYTES_MAX: Final = 8 << 20
-"""The largest frame that the server accepts. RabbitMQ 4.0 doesn't enforce the agreed size, so
-clients may exceed it."""
+"""The largest request that the server accepts. RabbitMQ doesn't enforce the agreed size, so clients
+may exceed it."""
+PUBLISH_FRAME_BYTES_MAX: Final = 256 << 20
+"""The largest publish frame. rstream puts all messages that wait to be sent into one frame."""
 LOGIN_FRAME_BYTES_MAX: Final = 16_384
 PUBLISHING_ID_BYTES: Final = 8
 """The size of a publishing ID."""
 ITEMS_MAX: Final = 10_000
 """The maximum number of items in a list or map of a request."""
-ENTRIES_MAX: Final = FRAME_MAX // 12
-"""The maximum number of entries per publish frame. This many fit into a frame of the size that the
-server proposes."""
+CHUNK_ENTRIES_MAX: Final = 4_096
+"""The maximum number of entries per chunk. Chunks shouldn't be huge, because clients process a
+chunk as a whole, and their credit is counted in chunks."""
+PART_BYTES: Final = 128 << 10
+"""A publish frame above `FRAME_MAX` is decoded in parts of about this size."""
 
 u8: Final = Struct(">B").pack
 u16: Final = Struct(">H").pack
@@ -46,6 +51,7 @@ i64: Final = Struct(">q").pack
 
 _FRAME_HEADER: Final = Struct(">IHH")
 _PUBLISH_HEADER: Final = Struct(">BI")
+_LARGE_PUBLISH_HEADER: Final = Struct(">IHHBI")
 _LENGTH: Final = Struct(">h")
 _NUMBER_FORMATS: Final[dict[object, Struct]] = {
     frames.U8: Struct(">B"),
@@ -119,6 +125,7 @@ class Decoder:
         self._message_size_max = message_size_max
         self._frame_bytes_max = LOGIN_FRAME_BYTES_MAX
         self._partial_frame = bytearray()
+        self._large_publish: _LargePublish | None = None
         self._needed_bytes = 0
         self._has_failed = False
         self.unfinished_bytes = 0
@@ -135,6 +142,11 @@ class Decoder:
         try:
             # Only the incomplete frame is copied. The others are decoded in place.
             while self.unfinished_bytes:
+                if self._large_publish is not None:
+                    at = self._continue_large_publish(self._large_publish, data, at, decoded)
+                    if self.unfinished_bytes:
+                        return decoded
+                    break
                 part = data[at : at + self._needed_bytes - self.unfinished_bytes]
                 at += len(part)
                 self._partial_frame += part
@@ -146,6 +158,7 @@ class Decoder:
         except RequestRefused as error:
             decoded.append(error)
             self._has_failed, self.unfinished_bytes = True, 0
+            self._large_publish = None
         return decoded
 
     def _decode_frames(self, data: bytes, at: int, decoded: list[Frame | RequestRefused]) -> None:
@@ -154,7 +167,20 @@ class Decoder:
         while at + ENTRY_SIZE_STRUCT.size <= len(data):
             (size,) = ENTRY_SIZE_STRUCT.unpack_from(data, at)
             if size > self._frame_bytes_max:
-                raise self._too_large_error(size)
+                raise _too_large_error(size, self._frame_bytes_max)
+            if size > FRAME_MAX:
+                if at + _LARGE_PUBLISH_HEADER.size > len(data):
+                    self._needed_bytes = _LARGE_PUBLISH_HEADER.size
+                    break
+                if self._is_large_publish(data, at):
+                    large = self._large_publish = _LargePublish(data, at, self._message_size_max)
+                    self.unfinished_bytes = _LARGE_PUBLISH_HEADER.size
+                    at = self._continue_large_publish(
+                        large, data, at + _LARGE_PUBLISH_HEADER.size, decoded
+                    )
+                    if self.unfinished_bytes:
+                        return
+                    continue
             end = at + ENTRY_SIZE_STRUCT.size + size
             if end > len(data):
                 self._needed_bytes = end - at
@@ -164,9 +190,26 @@ class Decoder:
         self.unfinished_bytes = len(data) - at
         self._partial_frame = bytearray(memoryview(data)[at:])
 
-    def _too_large_error(self, size: int) -> RequestRefused:
-        reason = f"frame too large: it has {size} bytes, and the limit is {self._frame_bytes_max}"
-        return RequestRefused(ResponseCode.FRAME_TOO_LARGE, reason)
+    def _is_large_publish(self, data: bytes, at: int) -> bool:
+        """Return whether a frame above `FRAME_MAX` is a publish frame, and check its size."""
+        size, key, version = _FRAME_HEADER.unpack_from(data, at)
+        is_publish = key == Publish.KEY and version in {1, 2}
+        if not is_publish and size > FRAME_BYTES_MAX:
+            raise _too_large_error(size, FRAME_BYTES_MAX)
+        return is_publish
+
+    def _continue_large_publish(
+        self, large: _LargePublish, data: bytes, at: int, decoded: list[Frame | RequestRefused]
+    ) -> int:
+        """Pass on the bytes of `data[at:]` that belong to `large`, and return where they end."""
+        while part := data[at : at + min(large.missing_bytes, PART_BYTES)]:
+            large.receive(part)
+            at += len(part)
+            self.unfinished_bytes += len(part)
+        if not large.missing_bytes:
+            decoded += large.parts
+            self._large_publish, self.unfinished_bytes = None, 0
+        return at
 
     def _decode_frame(self, data: bytes, at: int, end: int) -> Frame:
         if end - at < _FRAME_HEADER.size:
@@ -188,66 +231,151 @@ class Decoder:
             fields = _FieldReader(data[at + _FRAME_HEADER.size : end])
             frame = frame_class(*map(fields.read, field_types(frame_class)))
         except (ValueError, StructError):
-            reason = f"unknown frame: the fields of {frame_class.__name__} are malformed"
-            raise RequestRefused(ResponseCode.UNKNOWN_FRAME, reason) from None
+            raise _malformed_error(frame_class) from None
         if frame_class is frames.Open:
-            self._frame_bytes_max = FRAME_BYTES_MAX
+            self._frame_bytes_max = PUBLISH_FRAME_BYTES_MAX
         return frame
 
     def _decode_publish(
         self, data: bytes, at: int, end: int, *, has_filter_values: bool
     ) -> Publish:
-        """Decode a publish frame, separating its entries from their publishing IDs.
-
-        This is the only loop that visits each published message.
-        """
         publisher, count = _PUBLISH_HEADER.unpack_from(data, at)
         size_bytes, size_max = end - at, self._message_size_max
         at += _PUBLISH_HEADER.size
-        if ENTRIES_MAX < count <= size_bytes // (PUBLISHING_ID_BYTES + ENTRY_SIZE_STRUCT.size):
-            reason = f"frame too large: it has {count} messages, and the limit is {ENTRIES_MAX}"
-            raise RequestRefused(ResponseCode.FRAME_TOO_LARGE, reason)
         if take_entries is not None and not has_filter_values:
             taken = take_entries(data, at, end, count, size_max, UNCOMPRESSED_BYTES_MAX)
             if taken is not None:
                 return Publish(publisher, *taken, [], b"", size_bytes)
-        if count * (PUBLISHING_ID_BYTES + ENTRY_SIZE_STRUCT.size) > end - at:
-            raise ValueError("the publish frame contains too many messages")
-        ids, entries, invalid = [], [], []
-        values: list[str | None] = []
-        value: str | None = None
-        size_at, batched = ENTRY_SIZE_STRUCT.unpack_from, 0
+        frame, at = _decode_entries(
+            data, at, end, publisher, count, size_max, has_filter_values=has_filter_values
+        )
+        if at != end or _count_entries(frame) != count:
+            raise ValueError("the size of the publish frame does not match the messages in it")
+        return frame
+
+
+class _LargePublish:
+    """A publish frame above `FRAME_MAX`, which is decoded into small frames while it arrives.
+
+    So the work is paced like that for any other input. The parts are handed out only at the end,
+    because a client may not expect confirms while it is still writing the frame.
+    """
+
+    def __init__(self, data: bytes, at: int, message_size_max: int) -> None:
+        size, _, version, self._publisher, self._count = _LARGE_PUBLISH_HEADER.unpack_from(data, at)
+        self._has_filter_values = version == 2
+        self._message_size_max = message_size_max
+        self._undecoded = bytearray()
+        self.missing_bytes = ENTRY_SIZE_STRUCT.size + size - _LARGE_PUBLISH_HEADER.size
+        self.parts: list[Publish] = []
+
+    def receive(self, data: bytes) -> None:
+        """Take the next bytes of the frame, at most `PART_BYTES`.
+
+        Raises:
+            RequestRefused: the frame is malformed, or one of its entries is too large.
+        """
+        self._undecoded += data
+        self.missing_bytes -= len(data)
+        if self.missing_bytes and len(self._undecoded) < PART_BYTES:
+            return
+        try:
+            while self._decode_part():
+                pass
+        except ValueError:
+            raise _malformed_error(Publish) from None
+        if self._count and len(self._undecoded) > self._message_size_max + FRAME_BYTES_MAX:
+            reason = f"frame too large: a message has more than {self._message_size_max} bytes"
+            raise RequestRefused(ResponseCode.FRAME_TOO_LARGE, reason)
+        is_truncated = self._count and not self.missing_bytes
+        has_excess = not self._count and (self.missing_bytes or self._undecoded)
+        if is_truncated or has_excess:
+            raise _malformed_error(Publish)
+
+    def _decode_part(self) -> bool:
+        """Decode the next complete entries. Return whether there were any."""
+        part, used_bytes = _decode_entries(
+            self._undecoded,
+            0,
+            len(self._undecoded),
+            self._publisher,
+            min(self._count, CHUNK_ENTRIES_MAX),
+            self._message_size_max,
+            has_filter_values=self._has_filter_values,
+        )
+        if used_bytes:
+            del self._undecoded[:used_bytes]
+            self._count -= _count_entries(part)
+            self.parts.append(part)
+        return used_bytes > 0
+
+
+def _decode_entries(
+    data: bytes | bytearray,
+    at: int,
+    end: int,
+    publisher: int,
+    count: int,
+    size_max: int,
+    *,
+    has_filter_values: bool,
+) -> tuple[Publish, int]:
+    """Separate up to `count` entries of `data[at:end]` from their publishing IDs.
+
+    Return the complete entries, and where they end. Without the compiled module, this is the only
+    loop that visits each published message.
+
+    Raises:
+        ValueError: a filter value isn't UTF-8.
+    """
+    ids, entries, invalid = [], [], []
+    values: list[str | None] = []
+    size_at, first, length, batched = ENTRY_SIZE_STRUCT.unpack_from, at, 0, 0
+    with suppress(StructError):  # The data ends in the header of an entry.
         for _ in range(count):
             start = at + PUBLISHING_ID_BYTES
             publishing_id = data[at:start]
             if has_filter_values:
                 (length,) = _LENGTH.unpack_from(data, start)
                 start += 2 + max(length, 0)
-                value = None if length < 0 else data[start - length : start].decode()
             (size,) = size_at(data, start)
-            at = start + 4 + size
+            stop, messages = start + 4 + size, 1
             # This is also true for every batch, because a batch has its highest bit set.
             if size > size_max:
                 messages = 0
                 if data[start] & BATCH_FLAG:
                     _, messages, uncompressed, size = BATCH_HEADER.unpack_from(data, start)
-                    at = start + BATCH_HEADER.size + size
+                    stop = start + BATCH_HEADER.size + size
                     if uncompressed > UNCOMPRESSED_BYTES_MAX:
                         messages = 0
-                if at > end:
-                    break
-                if not messages:
-                    invalid.append(publishing_id)
-                    continue
-                batched += messages - 1
+            if stop > end:
+                break
+            at = stop
+            if not messages:
+                invalid.append(publishing_id)
+                continue
+            batched += messages - 1
             ids.append(publishing_id)
-            entries.append(data[start:at])
+            entries.append(data[start:stop])
             if has_filter_values:
-                values.append(value)
-        if at != end:
-            raise ValueError("the size of the publish frame does not match the messages in it")
-        taken = b"".join(ids), b"".join(entries), len(entries) + batched
-        return Publish(publisher, *taken, values, b"".join(invalid), size_bytes)
+                values.append(None if length < 0 else data[start - length : start].decode())
+    taken = b"".join(ids), b"".join(entries), len(entries) + batched
+    size_bytes = _PUBLISH_HEADER.size + at - first
+    return Publish(publisher, *taken, values, b"".join(invalid), size_bytes), at
+
+
+def _count_entries(frame: Publish) -> int:
+    return (len(frame.ids) + len(frame.invalid)) // PUBLISHING_ID_BYTES
+
+
+def _too_large_error(size: int, limit: int) -> RequestRefused:
+    reason = f"frame too large: it has {size} bytes, and the limit is {limit}"
+    return RequestRefused(ResponseCode.FRAME_TOO_LARGE, reason)
+
+
+def _malformed_error(frame_class: type[Frame]) -> RequestRefused:
+    reason = f"unknown frame: the fields of {frame_class.__name__} are malformed"
+    return RequestRefused(ResponseCode.UNKNOWN_FRAME, reason)
 
 
 def encode_string(value: str) -> bytes:

@@ -7,6 +7,7 @@ other protocols. Messages don't pass through this channel, or through the queue'
 from __future__ import annotations
 
 import logging
+import re
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -14,24 +15,17 @@ from leveret.actors import tell
 from leveret.amqp import errors
 from leveret.amqp.fields import SHORTSTR_MAX
 from leveret.broker.access import AccessError
-from leveret.broker.channels.descriptions import ConsumerDescription
-from leveret.broker.channels.notifications import send_to_queue
-from leveret.broker.connections.descriptions import DescribeConnection
+from leveret.broker.channels.notifications import attach_without_waiting
 from leveret.broker.connections.messages import ClientDisconnected
-from leveret.broker.connections.one_channel import OneChannelConnection
+from leveret.broker.connections.one_channel import ONLY_CHANNEL, OneChannelConnection
 from leveret.broker.connections.protocol_handler import ProtocolHandler
 from leveret.broker.outside_users import OutsideUser
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
-from leveret.broker.queues.messages import (
-    Attach,
-    Detach,
-    LeaderChanged,
-    LocalConsumer,
-    StreamPosition,
-)
+from leveret.broker.queues.leases import LapseBarrier
+from leveret.broker.queues.messages import ConsumerFailed, LocalConsumer, StreamPosition
 from leveret.broker.queues.replicated import stream_commands
 from leveret.broker.queues.replicated.stream_state import GroupMember
-from leveret.broker.stream_arguments import START_AT_SEQUENCE
+from leveret.broker.stream_arguments import START_AT_SEQUENCE, UNREACHABLE_SEQUENCE
 from leveret.consensus import Durability
 
 from . import codec, frames
@@ -55,6 +49,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+LIFECYCLE_PATTERN: Final = re.compile(rb".{4}\0[\x01\x06\x07\x0c\x0f\x14-\x16]", re.DOTALL)
+"""The commands that add or remove a publisher or a subscription, metadata, tune, open and close."""
+
 DELIVERY_BUDGET_BYTES: Final = 256 * 1024
 """The maximum number of bytes that a connection delivers before it yields to other actors."""
 READ_BYTES_MAX: Final = 512 * 1024
@@ -64,7 +61,7 @@ REPAIR_RETRY_DELAY_S: Final = 0.1
 CONSUMER_UPDATE_TIMEOUT_S: Final = 60.0
 """The timeout for a client's response to a consumer update. Its consumer group is blocked until
 then."""
-UNREACHABLE_POSITION: Final = (START_AT_SEQUENCE, 1 << 62)
+UNREACHABLE_POSITION: Final = (START_AT_SEQUENCE, UNREACHABLE_SEQUENCE)
 """A stream position that is never reached. A subscription registers a placeholder consumer at this
 position, so that the stream's leader counts the subscription but never delivers to it."""
 _SMALL_FRAMES: Final = frozenset({frames.Heartbeat, frames.Credit})
@@ -134,21 +131,8 @@ class StreamConnection(OneChannelConnection[None]):
                 self._is_poll_scheduled = False
             case CheckStreams():
                 self._check_streams()
-            case LeaderChanged():
-                if any(one.consumer is message.consumer for one in self.subscriptions.values()):
-                    send_to_queue(self, message.uid, Attach(message.consumer, is_reattach=True))
-            case DescribeConnection():
-                consumers = [
-                    ConsumerDescription(one.queue.uid, one.consumer.tag or "", False, 0, 0, False)
-                    for one in self.subscriptions.values()
-                ]
-                channels, is_blocked = self._channels.values(), self._is_blocked_by_alarm()
-                message.reply_with(
-                    channels,
-                    is_open=self._is_channel_open,
-                    is_blocked=is_blocked,
-                    extra_consumers=consumers,
-                )
+            case ConsumerFailed():
+                pass  # Subscriptions read from the replica, and don't need the queue's actor.
             case DescribeStreams():
                 publishers = [one.describe() for one in self.publishers.values()]
                 message.reply((publishers, [one.describe() for one in self.subscriptions.values()]))
@@ -396,7 +380,7 @@ class StreamConnection(OneChannelConnection[None]):
         consumer = LocalConsumer(
             number=directory.next_consumer_number(),
             connection=self.ref,
-            channel=0,
+            channel=ONLY_CHANNEL,
             tag=f"stream.subid-{request.subscription}",
             no_ack=False,
             exclusive=False,
@@ -407,7 +391,8 @@ class StreamConnection(OneChannelConnection[None]):
         subscription = StreamSubscription(self, request, queue, shard, consumer)
         self.subscriptions[subscription.subscription_id] = subscription
         self.services.counters.consumers += 1
-        send_to_queue(self, queue.uid, Attach(consumer, is_reattach=True))
+        self.channel.delivery_handler.add_hidden_consumer(queue.uid, consumer)
+        attach_without_waiting(self, queue.uid, consumer)
         shard.watch(queue.uid, self._schedule_poll)
         respond = partial(self.send, codec.encode_response(request))
         if partition is None:
@@ -416,8 +401,11 @@ class StreamConnection(OneChannelConnection[None]):
             self._check_streams()
         else:
             member = GroupMember(directory.node, directory.boot, consumer.number)
+            barrier = LapseBarrier(
+                directory.lapses, subscription.shard.barrier, self._schedule_poll
+            )
             subscription.membership = GroupMembership(
-                self, subscription, request.properties["name"], member
+                self, subscription, request.properties["name"], member, barrier
             )
             subscription.membership.join(partition, respond)
 
@@ -425,7 +413,7 @@ class StreamConnection(OneChannelConnection[None]):
         del self.subscriptions[subscription.subscription_id]
         self.services.counters.consumers -= 1
         uid = subscription.queue.uid
-        send_to_queue(self, uid, Detach(subscription.consumer))
+        self.channel.delivery_handler.remove_consumer(subscription.consumer.tag or "")
         if all(one.queue.uid != uid for one in self.subscriptions.values()):
             subscription.shard.unwatch(uid, self._schedule_poll)
         if subscription.membership is not None:
@@ -454,9 +442,10 @@ class StreamConnection(OneChannelConnection[None]):
         for subscription in list(self.subscriptions.values()):
             if subscription.subscription_id not in self.subscriptions:
                 continue
-            if subscription.shard.is_remote or (
-                subscription.membership is not None and not subscription.membership.reconcile()
-            ):
+            membership = subscription.membership
+            if membership is not None and membership.lapse_barrier.is_closed():
+                continue
+            if subscription.shard.is_remote or (membership and not membership.reconcile()):
                 self._drop_stream(subscription.queue)
             elif budget_bytes > 0:
                 budget_bytes = subscription.deliver(budget_bytes, version=self._deliver_version)
@@ -614,6 +603,11 @@ class StreamConnection(OneChannelConnection[None]):
     def _on_work_failed(self, error: errors.ProtocolError) -> None:
         self._close(ResponseCode.INTERNAL_ERROR, str(error))
 
+    def on_stopped(self) -> None:
+        """Drop the login, too, which refers to the codec."""
+        self._codec.reauthenticate = None
+        super().on_stopped()
+
     def _release_resources(self) -> None:
         self._hub.listeners.pop(self._schedule_stream_check, None)
         self._submit_chunks()
@@ -632,5 +626,10 @@ def make_stream_handler(hub: StreamHub, *, is_tls: bool) -> ProtocolHandler:
     """Return the protocol handler for the stream protocol."""
     actor = partial(StreamConnection, hub=hub, is_tls=is_tls)
     return ProtocolHandler(
-        "stream", StreamCodec, partial(StreamLogin, hub=hub), actor, read_bytes_max=READ_BYTES_MAX
+        "stream",
+        StreamCodec,
+        partial(StreamLogin, hub=hub),
+        actor,
+        read_bytes_max=READ_BYTES_MAX,
+        lifecycle_pattern=LIFECYCLE_PATTERN,
     )

@@ -6,14 +6,14 @@ from functools import partial
 from itertools import accumulate, compress, islice
 from operator import itemgetter, lt
 from struct import unpack
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from leveret.broker.queues.replicated import machine, stream_commands
 from leveret.broker.queues.replicated.chunks import iter_chunk_entries
 from leveret.consensus import UnknownReply
 
 from . import codec
-from .codec import PUBLISHING_ID_BYTES
+from .codec import CHUNK_ENTRIES_MAX, PUBLISHING_ID_BYTES
 from .descriptions import PublisherInfo
 from .frames import Publish, ResponseCode
 
@@ -23,10 +23,6 @@ if TYPE_CHECKING:
     from leveret.catalog.model import Queue
 
     from .interfaces import ConnectionHost
-
-CHUNK_ENTRIES_MAX: Final = 4_096
-"""The maximum number of entries per chunk. Chunks shouldn't be huge, because clients process a
-chunk as a whole, and their credit is counted in chunks."""
 
 
 class StreamPublisher:

@@ -38,14 +38,7 @@ REQUEST_TIMEOUT_S: Final = 10.0
 PARTITIONS_MAX: Final = 1_000
 NAME_BYTES_MAX: Final = 255
 PARTITION_ORDER_ARGUMENT: Final = "x-stream-partition-order"
-
-_STRING_ARGUMENTS: Final = ("max-age", "queue-leader-locator", "durability")
-_INTEGER_ARGUMENTS: Final = (
-    "max-length-bytes",
-    "stream-max-segment-size-bytes",
-    "initial-cluster-size",
-    "stream-filter-size-bytes",
-)
+_BOOLEANS: Final = {"true": True, "false": False}
 
 
 class StreamTopology:
@@ -168,14 +161,14 @@ class StreamTopology:
         """Validate a client's arguments for a new stream, and convert them to queue arguments."""
         _check_name(name)
         table: dict[str, Value] = {"x-queue-type": STREAM}
-        table |= {
-            f"x-{key}": requested_arguments[key].strip()
-            for key in _STRING_ARGUMENTS
-            if key in requested_arguments
-        }
-        for key in _INTEGER_ARGUMENTS:
-            if key in requested_arguments:
-                table[f"x-{key}"] = _parse_integer(key, requested_arguments[key])
+        for key, text in requested_arguments.items():
+            kind = arguments.QUEUE_ARGUMENT_TYPES.get(f"x-{key}")
+            if kind is int:
+                table[f"x-{key}"] = _parse_integer(key, text)
+            elif kind is bool:
+                table[f"x-{key}"] = _BOOLEANS.get(text.strip().lower(), text)
+            elif kind is not None and key != "queue-type":
+                table[f"x-{key}"] = text.strip()
         try:
             arguments.check_queue_arguments(
                 table, name=name, vhost=self._vhost, durable=True, exclusive=False

@@ -25,6 +25,7 @@ from typing import (
     Literal,
     ParamSpec,
     TypeVar,
+    cast,
     overload,
 )
 from weakref import WeakSet
@@ -35,8 +36,8 @@ from leveret.tasks.bootsteps import Step
 from leveret.tasks.calls import Producer
 from leveret.tasks.calls.dynamic_schedule import DynamicSchedule
 from leveret.tasks.calls.message_builder import prepare_message
-from leveret.tasks.config import clock
 from leveret.tasks.config.configuration import Configuration, config_module_from_env, import_by_name
+from leveret.tasks.config.timezones import app_timezone
 from leveret.tasks.control import Control
 from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.events import Events
@@ -60,6 +61,7 @@ from leveret.tasks.support.keyword_aliases import keyword_aliases
 from leveret.tasks.support.version import version
 from leveret.tasks.task import (
     BoundTaskDecorator,
+    PendingTask,
     Task,
     TaskDecorator,
     make_task_class,
@@ -146,7 +148,8 @@ class App(Producer):
         (4, 'leveret.tasks.app.base.add')
     """
 
-    task_cls: type[Task[..., Any, Any]] = Task
+    task_cls: type[Task[..., Any, Any]] | str = Task
+    """The base class of the tasks, or its import path until the class is first needed."""
     log_cls = "leveret.tasks.app.log:Logging"
     finalized = False
     _is_annotation_pending = False
@@ -168,8 +171,7 @@ class App(Producer):
     ) -> None:
         conf = Configuration(lambda: self.on_configure.send(self), self._send_after_configure)
         super().__init__(main, conf)
-        task_class = task_cls or self.task_cls  # a subclass may give an import path too
-        self.task_cls = import_by_name(task_class) if isinstance(task_class, str) else task_class
+        self.task_cls = task_cls or self.task_cls
         self.strict_typing = strict_typing
         method = getattr(self, "on_configure", None)  # a subclass may define it
         self.on_configure: Once = Once("on_configure")
@@ -275,18 +277,24 @@ class App(Producer):
         """If this is the current app, apply its task class and annotations to shared tasks."""
         if not is_current(self):
             return
-        self._apply_task_class(_shared_tasks.values())
+        self._apply_task_class(_shared_tasks.values(), self.task_cls)
         if not self._is_annotation_pending:
             self._is_annotation_pending = True
             self.conf.before_next_read(self._annotate_shared_tasks)
 
-    def _apply_task_class(self, tasks: Iterable[Task[..., Any, Any]]) -> None:
-        """Make `app.Task` the base class of each task that has no `base` option."""
+    def _apply_task_class(
+        self, tasks: Iterable[Task[..., Any, Any]], kind: type[Task[..., Any, Any]] | str
+    ) -> None:
+        """Make `kind` the base class of each task that has no `base` option."""
+        base = PendingTask if isinstance(kind, str) else kind
         for task in tasks:
-            if task.has_default_class and type(task).__base__ is not self.task_cls:
+            if task.has_default_class and type(task).__base__ is not base:
+                was_pending = type(task).__base__ is PendingTask
                 options = {n: v for n, v in vars(type(task)).items() if not n.startswith("_")}
-                task.__class__ = make_task_class(task.__wrapped__, self.task_cls, options)
+                task.__class__ = make_task_class(task.__wrapped__, base, options)
                 task.__init__()  # type: ignore[misc]  # initialize it as an instance of the new class
+                if was_pending:
+                    task.on_bound(self)
 
     def _annotate_shared_tasks(self) -> None:
         """Apply `task_annotations` to shared tasks, once each, if this is the current app."""
@@ -296,12 +304,13 @@ class App(Producer):
                 self._annotated_task_names.add(name)
                 self._apply_annotations(_shared_tasks[name])
 
-    def finalize(self, **_: object) -> None:
+    def finalize(self, **_options: object) -> None:
         """Finish configuring the app and send `on_after_finalize`.
 
         A worker calls this after it has imported the task modules.
         """
         self.finalized = True
+        _ = self.Task  # imports it
         self._register_tasks_of_other_apps()
         self.on_configure.send(self)
         self._send_after_configure()
@@ -490,7 +499,7 @@ class App(Producer):
     @property
     def timezone(self) -> tzinfo:
         """The app's time zone."""
-        return clock.app_timezone(self.conf)
+        return app_timezone(self.conf)
 
     def now(self) -> datetime:
         """Return the current time in the app's time zone."""
@@ -541,6 +550,7 @@ class App(Producer):
             pause_on_changed_arguments: bool = False,
             fair_by: Any = None,
             ordered_by: Any = None,
+            ordered_until_end: bool = False,
         ) -> Callable[[Callable[Concatenate[Flow, P], Coroutine[Any, Any, T]]], Workflow[P, T]]: ...
 
     def workflow(
@@ -554,6 +564,7 @@ class App(Producer):
         pause_on_changed_arguments: bool = False,
         fair_by: Any = None,
         ordered_by: Any = None,
+        ordered_until_end: bool = False,
     ) -> Any:
         """Turn an `async def` into a workflow: `@app.workflow`. See `leveret.tasks.workflows`.
 
@@ -565,7 +576,8 @@ class App(Producer):
         - `fair_by`: the key by which new runs take turns: an argument's name, a list of names, or
           a function of the arguments.
         - `ordered_by`: the key whose runs start in order, each when the previous one has ended or
-          waits.
+          waits for a timer, a signal, a task or a child.
+        - `ordered_until_end`: start the next run of a key only when the previous one has ended.
         """
         options: dict[str, Any] = {
             "keep": keep,
@@ -573,6 +585,7 @@ class App(Producer):
             "pause_on_changed_arguments": pause_on_changed_arguments,
             "fair_by": fair_by,
             "ordered_by": ordered_by,
+            "ordered_until_end": ordered_until_end,
         }
         if function is None:
             return partial(self.workflow, name=name, **options)
@@ -594,10 +607,13 @@ class App(Producer):
         }
         if options.pop("shared", True):
             _task_definitions.setdefault(options["name"], (function, options))
-        task = task_from_function(function, {"base": self.task_cls, **options})
+        base = Task if isinstance(self.task_cls, str) else self.task_cls
+        task = task_from_function(function, {"base": base, **options})
         # Flask projects set `app.Task` after their modules have defined the tasks.
         task.has_default_class = "base" not in options and function not in BUILTIN_TASKS.values()
-        return self._register(task)
+        task = self._register(task)
+        self._apply_task_class([task], self.task_cls)
+        return task
 
     def _register_tasks_of_other_apps(self) -> None:
         """Register the tasks of the program's other apps too, using this app's task class.
@@ -607,7 +623,7 @@ class App(Producer):
         """
         for name, (function, options) in _task_definitions.items():
             if name not in self.tasks:
-                self._register(task_from_function(function, {"base": self.task_cls, **options}))
+                self._register(task_from_function(function, {"base": self.Task, **options}))
 
     def _register(self, task: Task[..., Any, Any]) -> Task[..., Any, Any]:
         existing = self.tasks.get(task.name)
@@ -707,12 +723,14 @@ class App(Producer):
     @property
     def Task(self) -> type[Task[..., Any, Any]]:  # noqa: N802 - Celery's name
         """The base class of the app's tasks. You can subclass it or replace it."""
-        return self.task_cls
+        if isinstance(self.task_cls, str):
+            self.Task = import_by_name(self.task_cls)
+        return cast("type[Task[..., Any, Any]]", self.task_cls)
 
     @Task.setter
     def Task(self, kind: type[Task[..., Any, Any]]) -> None:  # noqa: N802 - likewise
         self.task_cls = kind
-        self._apply_task_class(task for task in self.tasks.values() if task._app is self)
+        self._apply_task_class([task for task in self.tasks.values() if task._app is self], kind)
         self._configure_shared_tasks()
 
 

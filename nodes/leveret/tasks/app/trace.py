@@ -11,9 +11,10 @@ from collections.abc import Callable
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import states
 from leveret.tasks.execution.runner import TaskOutcome, run_untraced, tracers
-from leveret.tasks.protocol.message import Request, truncated_repr
+from leveret.tasks.protocol.message import Request
 
 __all__ = ["build_tracer", "task_has_custom"]
 

@@ -27,9 +27,14 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from leveret.client import NotFound, Unroutable
 from leveret.client.core.message import BaseMessage
+from leveret.task_protocol.names import CHORD_STREAM, RESULT_STREAM
+from leveret.task_protocol.results import (
+    FINISHED_ATTEMPT_HEADER,
+    TIMESTAMP_HEADER,
+    state_properties,
+)
 from leveret.tasks import exceptions
 from leveret.tasks.calls.chord_queue import (
-    CHORD_STREAM,
     CHORD_STREAM_RETENTION_S,
     HAS_LAYOUT_FIELD,
     TASK_ID_HEADER,
@@ -42,13 +47,8 @@ from leveret.tasks.calls.planner import chord_parts_queue
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from leveret.tasks.endpoint.operations import Operation
 from leveret.tasks.endpoint.publish_planner import declare_once_steps, declare_stream_steps
-from leveret.tasks.endpoint.result_cache import (
-    SAVED,
-    TIMESTAMP_HEADER,
-    describe_run,
-    state_properties,
-)
-from leveret.tasks.endpoint.result_queue import RESULT_STREAM, stream_queue
+from leveret.tasks.endpoint.result_cache import SAVED, describe_run
+from leveret.tasks.endpoint.result_queue import stream_queue
 from leveret.tasks.endpoint.result_store import (
     EXPIRY_HEADER,
     StoredMessages,
@@ -63,9 +63,9 @@ log = logging.getLogger("leveret.tasks.backend")
 T = TypeVar("T")
 REQUEST_TIMEOUT_S: Final = 30.0
 """How long a request waits for the broker, for example while the cluster elects a leader."""
-HEARTBEAT_S: Final = 10
-"""Short enough to leave a frozen node before a request times out. `broker_heartbeat` isn't used,
-because Celery's default is far longer."""
+FALLBACK_HEARTBEAT_S: Final = 10
+"""Short enough to leave a frozen node without quick heartbeats before a request times out.
+`broker_heartbeat` isn't used, because Celery's default is far longer."""
 INTERVAL_S: Final = 1.0
 """The time between calls of `on_interval` while no state arrives, as with Redis."""
 CHORD_EXPIRY_MIN_S: Final = 86_400
@@ -144,7 +144,9 @@ class LeveretBackend(KeyValueStoreBackend):
             urls, tls = broker_urls(self.url.replace("leveret://", "amqp://")), None
         else:
             urls, tls = broker_urls(conf.broker_write_url or conf.broker_url), conf.broker_use_ssl
-        return tuple(add_url_parameters(url, tls, heartbeat=HEARTBEAT_S) for url in urls)
+        # Celery's worker stores results through this connection, and must go on during an alarm.
+        parameters = {"fallback_heartbeat": FALLBACK_HEARTBEAT_S, "alarm_reserve": 1}
+        return tuple(add_url_parameters(url, tls, **parameters) for url in urls)
 
     @property
     def _transport(self) -> BlockingTransport:
@@ -208,8 +210,16 @@ class LeveretBackend(KeyValueStoreBackend):
         def publish() -> Operation[None]:
             yield "publish", {"routing_key": RESULT_STREAM, **message}
 
-        self._run(publish)
-        return result
+        while True:
+            try:
+                self._run(publish)
+            except OperationalError:
+                # A worker would drop the result, so it waits for the end of an alarm.
+                if running_id != task_id or not self._urls or not self._transport.is_in_alarm:
+                    raise
+                time.sleep(INTERVAL_S)
+            else:
+                return result
 
     def set(self, key: bytes | str, value: bytes | str) -> None:
         """Store a text under a plain key. Health checks use this."""
@@ -237,13 +247,18 @@ class LeveretBackend(KeyValueStoreBackend):
         return meta
 
     def _current_metas(self, stored: StoredMessages) -> dict[str, dict[str, Any]]:
-        """Return each task's last state. As in Celery, a failure doesn't replace a success."""
+        """Return each task's last state. As in Celery, a failure doesn't replace a success.
+
+        Nor does a RETRY that was stored after a later attempt had already ended.
+        """
         metas = {id_: self._meta_of(messages[-1]) for id_, messages in stored.by_key.items()}
-        failed = [id_ for id_, meta in metas.items() if meta["status"] in states.PROPAGATE_STATES]
+        failed = [id_ for id_, meta in metas.items() if meta["status"] in states.EXCEPTION_STATES]
         if failed:
             for id_, messages in self._read(failed, newest=False).by_key.items():
                 earlier = map(self._meta_of, messages[:-1])
                 successes = (meta for meta in earlier if meta["status"] == states.SUCCESS)
+                if metas[id_]["status"] == states.RETRY and _attempt_of(messages[-1]) >= 0:
+                    metas[id_] = self._meta_of(max(reversed(messages), key=_attempt_of))
                 metas[id_] = next(successes, metas[id_])
         return metas
 
@@ -489,6 +504,12 @@ class LeveretBackend(KeyValueStoreBackend):
         except ChordError as error:
             log.exception("Chord %r raised: %r", request.group, error)  # noqa: TRY401 - as in Celery
             self.chord_error_from_stack(maybe_signature(request.chord, app=self.app), error)
+
+
+def _attempt_of(message: BaseMessage) -> int:
+    """Return the number of the attempt that a state of Leveret's worker ends, or else -1."""
+    number = message.headers.get(FINISHED_ATTEMPT_HEADER)
+    return number if isinstance(number, int) else -1
 
 
 def _unfinished_ids(results: Iterable[Any]) -> Iterator[str]:

@@ -24,6 +24,10 @@ from uuid import NAMESPACE_OID, uuid5
 import trio
 
 from leveret.client import AccessRefused, ClientError, ConnectionClosed, Properties
+from leveret.task_protocol import clock
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.names import BEAT_QUEUE_PREFIX, RESULT_STREAM
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.calls import unique
 from leveret.tasks.calls.dynamic_schedule import (
@@ -33,15 +37,12 @@ from leveret.tasks.calls.dynamic_schedule import (
 )
 from leveret.tasks.calls.message_builder import after_publish_notifier, sent_events
 from leveret.tasks.calls.planner import capturing_batch
-from leveret.tasks.config import clock
 from leveret.tasks.endpoint import unique_keys
 from leveret.tasks.endpoint.async_bridge import run_in_thread
 from leveret.tasks.endpoint.async_transport import is_closed
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
-from leveret.tasks.endpoint.result_cache import TaskMeta, state_message
-from leveret.tasks.endpoint.result_queue import RESULT_STREAM
+from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.routing import Queue
 from leveret.tasks.schedules import BaseSchedule, as_schedule, crontab, from_wire
 from leveret.tasks.signature import Signature
@@ -164,7 +165,7 @@ class Beat:
 
     async def run(self, transport: AsyncTransport) -> None:
         """Wait to become the active scheduler, then send due tasks until cancelled."""
-        lock = Queue(f"celery.beat.{self.app.main or 'default'}")
+        lock = Queue(f"{BEAT_QUEUE_PREFIX}{self.app.main or 'default'}")
         await transport.declare(lock)
         while True:
             try:

@@ -30,17 +30,16 @@ from leveret.client import (
     PublishRefused,
     Unroutable,
 )
+from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, CHORD_STREAM
 from leveret.tasks.endpoint.operations import CONSUME_STEP, RECEIVE_STEP, SLEEP_STEP, Operation
 from leveret.tasks.endpoint.result_store import delete_key, read_stored
 
-from .planner import CHORD_QUEUE_PREFIX, MULTI_PART_HEADER
+from .planner import MULTI_PART_HEADER
 
 if TYPE_CHECKING:
     from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 
-CHORD_STREAM: Final = "celery.chords"
-"""The stream with the layout of each chord that Celery has started. Its key is the group's ID."""
 CHORD_STREAM_RETENTION_S: Final = 30 * 86_400
 HAS_LAYOUT_FIELD: Final = "has_layout"
 """Marks the body of a chord whose layout was stored before its first task was sent. Earlier
@@ -81,7 +80,13 @@ class Part(NamedTuple):
 
 
 def make_part(
-    request: Any, content_type: str, encoding: str, body: bytes, *, has_failed: bool = False
+    request: Any,
+    content_type: str,
+    encoding: str,
+    body: bytes,
+    *,
+    has_failed: bool = False,
+    type_headers: Mapping[str, str] | None = None,
 ) -> Part:
     """Return the part of the task `request`, which is a request of Leveret or of Celery."""
     headers = {
@@ -89,6 +94,7 @@ def make_part(
         MULTI_PART_HEADER: MULTI_PART_HEADER in (request.headers or {}),
         TASK_ID_HEADER: request.id,
         **({FAILED_HEADER: True} if has_failed else {}),
+        **(type_headers or {}),
     }
     properties = Properties(
         content_type=content_type, content_encoding=encoding, delivery_mode=2, headers=headers

@@ -12,11 +12,13 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from leveret.client import Message, Properties
-from leveret.tasks.config import clock
+from leveret.task_protocol import clock
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.names import SCHEDULE_QUEUE_PREFIX
+from leveret.tasks.config.timezones import app_timezone
 from leveret.tasks.control import accepted
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.protocol.serialization import EncodedBody, decode, encode
 from leveret.tasks.result import AsyncResult
 from leveret.tasks.routing import Queue
@@ -31,7 +33,7 @@ QUERY_TTL_MS: Final = 10_000
 
 def schedule_queue(app: SignatureApp) -> Queue:
     """Return the queue that stores an app's dynamic schedule entries."""
-    return Queue(f"celery.periodic.{app.main or 'default'}")
+    return Queue(f"{SCHEDULE_QUEUE_PREFIX}{app.main or 'default'}")
 
 
 def encode_schedule_message(app: SignatureApp, payload: Mapping[str, Any]) -> EncodedBody:
@@ -73,7 +75,7 @@ class DynamicSchedule:
             TypeError, ValueError: the task's arguments or options are invalid.
             OperationalError: the broker didn't confirm the change.
         """
-        parsed_schedule = as_schedule(schedule, clock.app_timezone(self._app.conf))
+        parsed_schedule = as_schedule(schedule, app_timezone(self._app.conf))
         parsed_schedule.next_after(clock.now())
         build_message(self._app, sig.clone(task_id=new_id()), ())
         entry = {

@@ -11,9 +11,9 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from leveret.task_protocol.ids import new_id
 from leveret.tasks.canvas import LAST_STEP_OPTIONS, add_options, chord, flatten_group, split_options
 from leveret.tasks.endpoint.batch import OutgoingBatch
-from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.result import AnyResult, GroupResult
 from leveret.tasks.signature import Signature, SignatureApp, maybe_signature
 

@@ -13,7 +13,8 @@ from operator import attrgetter
 from typing import Any, Final
 
 from leveret.client import Properties
-from leveret.tasks.config import clock
+from leveret.client.type_tags import TYPES_HEADER
+from leveret.task_protocol import clock
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
@@ -117,6 +118,9 @@ def build_message(
         now=now,
         extra_properties=extra_properties,
     )
+    if registered_task is not None and TYPES_HEADER in (properties.headers or ()):
+        arrived = message.decode(properties, body, frozenset({properties.content_type or ""}))
+        registered_task._check_arrival((args, kwargs), (arrived.args, arrived.kwargs))
     return request, OutgoingMessage(
         route.exchange, route.routing_key, properties, body, route.queue
     )
@@ -184,7 +188,9 @@ def apply_before_publish(request: Request, outgoing: OutgoingMessage) -> Outgoin
     for name, value in validate_options(properties).items():
         if name in _EDITABLE_PROPERTIES:
             setattr(message_properties, name, value)
-    encoded = serialization.encode(body, message_properties.content_type or "json").body
+    serialized = serialization.encode(body, message_properties.content_type or "json")
+    headers.update(serialization.type_headers(body, serialized))
+    encoded = serialized.body
     if "compression" in headers:
         encoded = serialization.compress(encoded, str(headers["compression"]))[1]
     return OutgoingMessage(

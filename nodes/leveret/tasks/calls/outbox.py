@@ -18,8 +18,9 @@ from copy import deepcopy
 from datetime import timedelta
 from typing import Any, Final
 
+from leveret.client.type_tags import TYPES_HEADER
+from leveret.task_protocol import clock
 from leveret.tasks import states
-from leveret.tasks.config import clock
 from leveret.tasks.exceptions import DuplicateTaskError, ImproperlyConfigured, OperationalError
 from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.protocol import serialization
@@ -64,14 +65,19 @@ def serialize_call(
         raise ImproperlyConfigured("an empty chain cannot be called")
     if call.subtask_type is None:
         build_message(app, call, ())  # raise errors here, not in the relay's thread
-    return result, serialization.encode(call, "json").body.decode()
+    encoded = serialization.encode(call, "json")
+    if types := serialization.type_headers(call, encoded):
+        encoded = serialization.encode({**call, **types}, "json")
+    return result, encoded.body.decode()
 
 
 def deserialize_call(text: str, app: SignatureApp) -> Signature:
     """Return the signature that `serialize_call` stored as `text`."""
-    return signature(
-        serialization.decode(None, text.encode(), serialization.content_types(["json"])), app=app
-    )
+    accept = serialization.content_types(["json"])
+    call = serialization.decode(None, text.encode(), accept)
+    if types := call.pop(TYPES_HEADER, None):
+        call = serialization.decode(None, serialization.encode(call, "json").body, accept, types)
+    return signature(call, app=app)
 
 
 def send_stored_call(app: SignatureApp, text: str) -> str | None:

@@ -13,6 +13,8 @@ from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, TypeAlias, TypeVar
 
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.names import CHORD_QUEUE_PREFIX
 from leveret.tasks.canvas import (
     EVERY_STEP_OPTIONS,
     LAST_STEP_OPTIONS,
@@ -30,7 +32,6 @@ from leveret.tasks.canvas import (
 from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.endpoint.result_cache import pending_state_message
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.result import AnyResult, GroupResult
 from leveret.tasks.routing import Queue
 from leveret.tasks.signature import Signature, SignatureApp, as_list, to_signatures
@@ -49,8 +50,6 @@ MULTI_PART_HEADER: Final = "x-several"
 """The marker for a group in a chord's header whose values each count as a separate result.
 
 It is set as an option of the group, and as a header of the task that submits the group's values."""
-CHORD_QUEUE_PREFIX: Final = "celery.chord."
-"""The name of a chord's queue is this prefix plus the group's ID."""
 
 
 def run_to_end(work: Resumable[T]) -> T:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import Any, Final, TypeVar, cast
 
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.calls.memory_broker import is_memory_url, memory_url
 from leveret.tasks.canvas import chunks
@@ -14,7 +15,6 @@ from leveret.tasks.config.configuration import Configuration, import_by_name
 from leveret.tasks.control import Control
 from leveret.tasks.endpoint.async_bridge import run_cooperatively
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
-from leveret.tasks.endpoint.result_cache import TaskMeta
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.result import AnyResult, AsyncResult, GroupResult, ResultSet
@@ -93,16 +93,20 @@ class Producer(SignatureApp):
 
     def look_up(self, task_id: str, timeout: float | None = None) -> TaskMeta:
         if (tables := self.tables) and not self.replies.has_final_state(task_id):
-            found: TaskMeta | None = tables.load_final_state(self.conf, task_id)
-            if found is not None and timeout is None:
-                return found  # not cached, because the row may be edited or deleted
-            if found is not None:
-                self.replies.record(found, found.date_done and found.date_done.isoformat())
+            if timeout is not None:
+                self._load_other_results([task_id])
+            elif (found := tables.load_final_state(self.conf, task_id)) is not None:
+                return cast("TaskMeta", found)  # not cached: the row may be edited or deleted
         return super().look_up(task_id, timeout)
 
-    async def _watch_result(self, task_id: str) -> None:
-        if not self.tables:  # otherwise `look_up` must read them, in a thread
-            await super()._watch_result(task_id)
+    @property
+    def _has_other_results(self) -> bool:
+        return bool(self.tables)
+
+    def _load_other_results(self, task_ids: Iterable[str]) -> None:
+        for task_id in task_ids if (tables := self.tables) else ():
+            if (found := tables.load_final_state(self.conf, task_id)) is not None:
+                self.replies.record(found, found.date_done and found.date_done.isoformat())
 
     def keep_result(
         self, id_: str, value: object, state: str = states.SUCCESS, traceback: str | None = None

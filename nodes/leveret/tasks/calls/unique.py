@@ -8,15 +8,16 @@ starts, so that two such tasks never run together, even after a crash.
 from __future__ import annotations
 
 import logging
+from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from leveret.client import ClientError, ConnectionClosed, TimedOut
+from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.tasks.endpoint.unique_keys import (
     KEY_HEADER,
     KEY_IDLE_EXPIRY_MS,
-    KEY_QUEUE_PREFIX,
     KEY_TTL_HEADER,
     KEY_TTL_MAX_S,
     acquire_key,
@@ -32,6 +33,7 @@ from leveret.tasks.runtime.runnable import RunnableTask
 
 if TYPE_CHECKING:
     from leveret.tasks.endpoint.batch import OutgoingBatch
+    from leveret.tasks.endpoint.operations import KeyOperation
     from leveret.tasks.result import AnyResult, AsyncResult
     from leveret.tasks.signature import Signature, SignatureApp
 
@@ -69,17 +71,18 @@ def send_unique(
         OperationalError: the broker didn't confirm the call.
         DuplicateTaskError: the key is held, and `raise_on_duplicate` is set.
     """
-    holder = app._run_operation(acquire_key(key.name, key.task_id))
-    if holder is not None:
-        return handle_duplicate(app, result, key, holder)
-    try:
-        app._send(batch)
-    except OperationalError as error:
-        if _is_refusal(error):
-            app._run_operation(release_key(key.name, key.task_id))
-        raise
-    with suppress(OperationalError):  # the task is sent, and its worker verifies the key
-        app._send(key.sent_marker_batch())
+    with _Claim(app, key) as claim:
+        if (holder := app._run_operation(claim.acquire())) is not None:
+            return handle_duplicate(app, result, key, holder)
+        try:
+            app._send(batch)
+        except OperationalError as error:
+            if _is_refusal(error):
+                app._run_operation(claim.release())
+            raise
+        claim.is_sent = True
+        with suppress(OperationalError):  # the task is sent, and its worker verifies the key
+            app._send(key.sent_marker_batch())
     return result
 
 
@@ -87,24 +90,65 @@ async def send_unique_async(
     app: SignatureApp, batch: OutgoingBatch, key: UniqueKey, result: AnyResult
 ) -> AnyResult:
     """Send a task if its unique key is free. This is the async version of `send_unique`."""
-    holder = await app._run_operation_async(acquire_key(key.name, key.task_id))
-    if holder is not None:
-        return handle_duplicate(app, result, key, holder)
-    try:
-        await app._send_async(batch)
-    except OperationalError as error:
-        if _is_refusal(error):
-            await app._run_operation_async(release_key(key.name, key.task_id))
-        raise
-    with suppress(OperationalError):
-        await app._send_async(key.sent_marker_batch())
+    with _Claim(app, key) as claim:
+        holder = await app._run_operation_async(claim.acquire(), must_finish=True)
+        if holder is not None:
+            return handle_duplicate(app, result, key, holder)
+        try:
+            await app._send_async(batch)
+        except OperationalError as error:
+            if _is_refusal(error):
+                await app._run_operation_async(claim.release(), must_finish=True)
+            raise
+        claim.is_sent = True
+        with suppress(OperationalError):
+            await app._send_async(key.sent_marker_batch())
     return result
+
+
+class _Claim:
+    """One call's hold on its key. If the call is cancelled, the key is freed in the background."""
+
+    def __init__(self, app: SignatureApp, key: UniqueKey) -> None:
+        self._app, self._key = app, key
+        self._is_held: Future[bool] = Future()
+        """Cancelled if the caller leaves while the key is still being acquired."""
+        self.is_sent = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, _: object) -> None:
+        if error is None or self._is_held.cancel() or not self._is_held.result():
+            return
+        if isinstance(error, OperationalError):
+            return  # the broker is away, or the key is released already
+        self._app._start_operation(self._mark_as_sent() if self.is_sent else self.release())
+
+    def acquire(self) -> KeyOperation:
+        holder = yield from acquire_key(self._key.name, self._key.task_id)
+        try:
+            self._is_held.set_result(holder is None)
+        except InvalidStateError:
+            if holder is None:
+                yield from self.release()
+        return holder
+
+    def release(self) -> KeyOperation:
+        # The task may have been sent after all. Its worker marks the key when the task starts.
+        return release_key(self._key.name, self._key.task_id, unless_marked=True)
+
+    def _mark_as_sent(self) -> KeyOperation:
+        (marker,) = self._key.sent_marker_batch().messages
+        options = {"routing_key": marker.routing_key, "properties": marker.properties}
+        yield "publish", {"body": marker.body, **options}
+        return None
 
 
 def _is_refusal(error: OperationalError) -> bool:
     """Return whether the broker definitely refused the call, so that its key can be released.
 
-    After any other error the task may have been sent, so the key is left to expire.
+    After any other error the task may have been sent, so the key is left to the next caller.
     """
     cause = error.__cause__
     return isinstance(cause, ClientError) and not isinstance(cause, ConnectionClosed | TimedOut)

@@ -179,6 +179,7 @@ SETTINGS: Final[dict[str, Setting]] = {
     "worker_pool": Setting(),
     "worker_prefetch_multiplier": Setting(1, _parse_int),
     "worker_send_task_events": Setting(default=False, parser=parse_bool),
+    "worker_soft_shutdown_timeout": Setting(0.0, _parse_seconds),
     "worker_task_log_format": Setting(),
 }
 """The settings that Leveret uses, with their defaults.
@@ -317,7 +318,6 @@ _IGNORED_SETTINGS: Final = [
     "worker_proc_alive_timeout",
     "worker_redirect_stdouts",
     "worker_redirect_stdouts_level",
-    "worker_soft_shutdown_timeout",
     "worker_state_db",
     "worker_task_log_datefmt",
     "worker_timer",
@@ -415,7 +415,6 @@ CELERY_DEFAULTS: Final[dict[str, object]] = {
     "worker_proc_alive_timeout": 4.0,
     "worker_redirect_stdouts": True,
     "worker_redirect_stdouts_level": "WARNING",
-    "worker_soft_shutdown_timeout": 0.0,
     "worker_task_log_format": (
         "[%(asctime)s: %(levelname)s/%(processName)s] %(task_name)s[%(task_id)s]: %(message)s"
     ),

@@ -14,11 +14,11 @@ from django.db import connection, transaction
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.app import App, shared_task
 from leveret.tasks.app.loader import find_app
-from leveret.tasks.endpoint.result_cache import TaskMeta
-from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.routing import Queue
 
 from . import outbox

@@ -14,8 +14,10 @@ from django.apps import apps
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import DatabaseError
 
+from leveret.client.type_tags import TYPES_HEADER, is_builtin
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
-from leveret.tasks.endpoint.result_cache import SAVED, TaskMeta
+from leveret.tasks.endpoint.result_cache import SAVED
 from leveret.tasks.protocol import serialization
 
 if TYPE_CHECKING:
@@ -41,18 +43,23 @@ def encode_column(value: object, serializer: str) -> tuple[str, str, str]:
     return content_type, encoding, (b64encode(body) if encoding == "binary" else body).decode()
 
 
-def _decode_column(conf: Configuration, row: Any, text: str | None) -> Any:
+def _decode_column(conf: Configuration, row: Any, text: str | None, types: object = None) -> Any:
     """Deserialize the text of a column, using the row's content type and encoding."""
     if not text:
         return None
     body = b64decode(text) if row.content_encoding == "binary" else text.encode()
     accept = serialization.content_types(conf.result_accept_content or conf.accept_content)
-    return serialization.decode(row.content_type, body, accept)
+    return serialization.decode(row.content_type, body, accept, types)
 
 
 def result_columns(meta: TaskMeta, serializer: str) -> dict[str, Any]:
     """Return the `TaskResult` column values that store a task's state."""
     content_type, encoding, result = encode_column(meta.result, serializer)
+    types = {}
+    if not is_builtin(meta.result):
+        types = serialization.type_headers(
+            meta.result, serialization.encode(meta.result, serializer)
+        )
     return {
         "content_type": content_type,
         "content_encoding": encoding,
@@ -60,7 +67,7 @@ def result_columns(meta: TaskMeta, serializer: str) -> dict[str, Any]:
         "status": meta.status,
         "result": result,
         "traceback": meta.traceback,
-        "meta": encode_column({"children": meta.children}, serializer)[2],
+        "meta": encode_column({"children": meta.children, **types}, serializer)[2],
     }
 
 
@@ -101,8 +108,9 @@ def load_final_state(conf: Configuration, task_id: str) -> TaskMeta | None:
     row = _first_row("TaskResult", task_id=task_id, status__in=states.READY_STATES)
     if row is None:
         return None
-    children = (_decode_column(conf, row, row.meta) or {}).get("children") or []
-    result = _decode_column(conf, row, row.result)
+    details = _decode_column(conf, row, row.meta) or {}
+    children = details.get("children") or []
+    result = _decode_column(conf, row, row.result, details.get(TYPES_HEADER))
     meta = TaskMeta(task_id, row.status, result, row.traceback, children, row.date_done)
     if row.task_name:
         meta.extended = {"name": row.task_name, "worker": row.worker}

@@ -15,8 +15,8 @@ from django.core.checks import run_checks
 from django.db import close_old_connections, connections
 from django.db.models.functions import Now
 
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import signals, states
-from leveret.tasks.endpoint.result_cache import TaskMeta
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.execution.runner import exception_to_dict
 

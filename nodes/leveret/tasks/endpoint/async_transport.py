@@ -24,6 +24,7 @@ from leveret.client import (
 from leveret.client.core import stream_keys
 from leveret.client.core.connection import State
 from leveret.client.loops import current_loop
+from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.message import RESENT_HEADER
 
@@ -38,13 +39,7 @@ from .publish_planner import (
     is_mandatory,
     publish_error,
 )
-from .result_queue import (
-    DIRECT_REPLY_QUEUE,
-    RESULT_PREFETCH,
-    RESULT_STREAM,
-    ResultAckPolicy,
-    probe_properties,
-)
+from .result_queue import DIRECT_REPLY_QUEUE, RESULT_PREFETCH, ResultAckPolicy, probe_properties
 
 if TYPE_CHECKING:
     from collections.abc import (
@@ -253,12 +248,10 @@ class AsyncTransport:
         """
         refused: list[OutgoingMessage] = []
         refusal: PublishRefused | None = None
+        publish = partial(self._publish, channel or self.channel)
         for _ in batch.step_through_chunks():
             try:
-                for attempt in self._planner.attempts(batch):
-                    for steps in self._planner.declarations(batch):
-                        await self._declare(steps)
-                    attempt.errors += await self._publish(attempt.messages, channel or self.channel)
+                await run_steps_async(self._planner.send_steps(batch, self._declare_for, publish))
             except PublishRefused as error:
                 refusal = refusal or error
                 refused += batch.messages
@@ -266,9 +259,12 @@ class AsyncTransport:
         if refusal is not None:
             raise refusal
 
-    async def _publish(
-        self, messages: Sequence[OutgoingMessage], channel: Channel
-    ) -> list[ClientError | None]:
+    async def _declare_for(self, batch: OutgoingBatch) -> None:
+        for steps in self._planner.declarations(batch):
+            await self._declare(steps)
+
+    async def _publish(self, channel: Channel, batch: OutgoingBatch) -> list[ClientError | None]:
+        messages = batch.messages
         return await channel.publish_all(
             (
                 (one.exchange, one.routing_key, one.properties, one.body, is_mandatory(one))

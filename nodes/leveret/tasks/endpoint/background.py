@@ -102,19 +102,25 @@ class BackgroundTasks:
 
     def run_from_thread(self, function: Callable[[], Awaitable[T]]) -> T:
         """Run `function` in the loop, blocking the calling thread."""
-        return self._submit(function).result()
+        return self.submit(function).result()
 
     async def run_from_any_loop(self, function: Callable[[], Awaitable[T]]) -> T:
         """Run `function` in the loop, and wait in the caller's loop. Cancellation is passed on."""
         if self.is_in_loop_thread:
             return await function()
-        future = self._submit(function)
+        future = self.submit(function)
         try:
             return await await_future(future)
         finally:
             future.cancel()
 
-    def _submit(self, function: Callable[[], Awaitable[T]]) -> Future[T]:
+    def submit(
+        self, function: Callable[[], Awaitable[T]], *, must_finish: bool = False
+    ) -> Future[T]:
+        """Start `function` in the loop, from any thread. Cancelling the future cancels it.
+
+        must_finish: see `finish_soon`.
+        """
         future: Future[T] = Future()
         context = copy_context()
 
@@ -144,8 +150,11 @@ class BackgroundTasks:
             if self._closing.is_set():
                 settle(future.set_exception, OperationalError(_CLOSED))
             elif not future.cancelled():
-                context.run(self.start_soon, run)
+                context.run(self.finish_soon if must_finish else self.start_soon, run)
 
+        if must_finish and self.is_in_loop_thread:
+            start()  # the exit may come before the loop's next turn
+            return future
         try:
             self._loop.call_soon_threadsafe(start)
         except RuntimeError:  # the loop has ended

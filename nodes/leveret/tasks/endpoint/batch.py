@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from leveret.tasks.config import clock
+from leveret.task_protocol import clock
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

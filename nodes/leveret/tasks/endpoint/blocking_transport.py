@@ -14,9 +14,11 @@ from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
+from math import inf
 from queue import Empty, SimpleQueue
 from typing import Final, TypeVar
 
+from leveret.amqp.blocked import is_cut_off
 from leveret.client import (
     ClientError,
     ConnectionClosed,
@@ -27,6 +29,7 @@ from leveret.client import Queue as DeclaredQueue
 from leveret.client.blocking import Channel, Connection, Deliveries, Message, connect
 from leveret.client.core import stream_keys
 from leveret.client.core.message import BaseMessage
+from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.message import RESENT_HEADER
 from leveret.tasks.routing import Exchange, Queue
@@ -34,7 +37,7 @@ from leveret.tasks.routing import Exchange, Queue
 from .async_bridge import await_future_with_timeout, run_in_thread
 from .batch import OutgoingBatch, OutgoingMessage
 from .direct_reply import DirectReplyReceiver, result_store_wait_s
-from .operations import Operation, run_steps
+from .operations import Operation, run_steps, run_steps_async
 from .publish_planner import (
     PublishPlanner,
     declare_exchange_steps,
@@ -46,7 +49,6 @@ from .publish_planner import (
 from .result_queue import (
     DIRECT_REPLY_QUEUE,
     RESULT_PREFETCH,
-    RESULT_STREAM,
     ResultAckPolicy,
     ResultQueue,
     probe_properties,
@@ -136,6 +138,12 @@ class BlockingTransport:
                 self._connection.mark_resent(RESENT_HEADER)
                 self._channel = self._connection.channel()
             return self._channel
+
+    @property
+    def is_in_alarm(self) -> bool:
+        """Whether a memory or disk alarm makes this connection's publishes wait."""
+        reason = None if self._connection is None else self._connection.blocked
+        return reason is not None and not is_cut_off(reason)
 
     def channel(self) -> Channel:
         """Open a new channel, separate from the one that sends tasks. The caller must close it.
@@ -233,12 +241,7 @@ class BlockingTransport:
 
     # Calls
 
-    def _can_publish_at_once(self, batch: OutgoingBatch) -> bool:
-        """Return whether a batch can be published without connecting or declaring anything."""
-        is_open = self._channel is not None and self._pid == os.getpid()
-        return is_open and self._planner.is_declared(batch)
-
-    def _declare_for_batch(self, batch: OutgoingBatch) -> None:
+    def _declare_for(self, batch: OutgoingBatch) -> None:
         channel = self._ensure_channel()
         with self._lock:
             for steps in self._planner.declarations(batch):
@@ -286,36 +289,48 @@ class BlockingTransport:
         """
         for _ in batch.step_through_chunks():
             self._check_connection()
-            sent: list[tuple[OutgoingMessage, Future[None]]] = []
             try:
-                for attempt in self._planner.attempts(batch):
-                    if not self._can_publish_at_once(batch):
-                        self._declare_for_batch(batch)
-                    sent = self._publish(batch)
-                    attempt.errors = [confirm.exception(self._timeout_s) for _, confirm in sent]
+                self._ensure_channel()
+                run_steps(
+                    self._planner.send_steps(batch, self._declare_for, self._publish_and_wait)
+                )
             except (ClientError, TimeoutError) as error:
                 raise self._to_operational_error(error) from error
-            finally:
-                _cancel_unconfirmed(sent)
 
     async def send_async(self, batch: OutgoingBatch) -> None:
         """Publish messages from trio or asyncio code, and wait for the broker's confirms."""
         for _ in batch.step_through_chunks():
             self._check_connection()
-            sent: list[tuple[OutgoingMessage, Future[None]]] = []
             try:
-                for attempt in self._planner.attempts(batch):
-                    if not self._can_publish_at_once(batch):
-                        await run_in_thread(partial(self._declare_for_batch, batch))
-                    sent = self._publish(batch)
-                    for _, confirm in sent:
-                        with suppress(ClientError):
-                            await await_future_with_timeout(confirm, self._timeout_s)
-                        attempt.errors.append(confirm.exception(0))
+                if self._channel is None or self._pid != os.getpid():
+                    await run_in_thread(self._ensure_channel)
+                await run_steps_async(
+                    self._planner.send_steps(
+                        batch, self._declare_in_thread, self._publish_and_await
+                    )
+                )
             except (ClientError, TimeoutError) as error:
                 raise self._to_operational_error(error) from error
-            finally:
-                _cancel_unconfirmed(sent)
+
+    async def _declare_in_thread(self, batch: OutgoingBatch) -> None:
+        await run_in_thread(partial(self._declare_for, batch))
+
+    def _publish_and_wait(self, batch: OutgoingBatch) -> list[BaseException | None]:
+        sent = self._publish(batch)
+        try:
+            return [confirm.exception(self._timeout_s) for _, confirm in sent]
+        finally:
+            _cancel_unconfirmed(sent)
+
+    async def _publish_and_await(self, batch: OutgoingBatch) -> list[BaseException | None]:
+        sent = self._publish(batch)
+        try:
+            for _, confirm in sent:
+                with suppress(ClientError):
+                    await await_future_with_timeout(confirm, self._timeout_s)
+            return [confirm.exception(0) for _, confirm in sent]
+        finally:
+            _cancel_unconfirmed(sent)
 
     def _to_operational_error(self, error: ClientError | TimeoutError) -> OperationalError:
         connection = self._connection
@@ -421,11 +436,39 @@ class BlockingTransport:
             self.run_on_idle_channel(await_earlier_results)
             yield from self.run_on_idle_channel(read).by_key.get(task_id, [])[len(messages) :]
 
+    def watch_states(
+        self,
+        task_ids: Sequence[str],
+        take: Callable[[BaseMessage], None],
+        on_caught_up: Callable[[], None],
+        *,
+        until: Future[None],
+    ) -> None:
+        """Pass the stored and the future states of some tasks to `take`, until a future is done.
+
+        Raises:
+            OperationalError: the broker is unreachable.
+        """
+        stored = self.run_on_idle_channel(
+            partial(read_stored, task_ids, has_index=self.has_stream_index)
+        )
+        stored.pass_to(take)
+        on_caught_up()
+        if not until.done():
+            wanted = set(task_ids)
+            with self.watch(stored, until) as receive:
+                while (message := receive(inf)) is not None:
+                    if message.properties.correlation_id in wanted:
+                        take(message)
+
     @contextmanager
-    def watch(self, stored: StoredMessages) -> Generator[Callable[[float], BaseMessage | None]]:
+    def watch(
+        self, stored: StoredMessages, until: Future[None] | None = None
+    ) -> Generator[Callable[[float], BaseMessage | None]]:
         """Consume the results that follow `stored`. On older nodes, others may be among them.
 
-        The block gets a function that returns the next result, or None after the given seconds.
+        The block gets a function that returns the next result, or None after the given seconds
+        or once `until` is done.
 
         Raises:
             OperationalError: the broker is unreachable, or has cancelled the consumer.
@@ -440,6 +483,8 @@ class BlockingTransport:
                     message = inbox.get(timeout=remaining_s)
                 except Empty:
                     return None
+                if until is not None and until.done():
+                    return None
                 if message is None:
                     reason = next((one.error for one in consumers if one.error), "it was closed")
                     raise OperationalError(f"this app can no longer receive task results: {reason}")
@@ -451,6 +496,8 @@ class BlockingTransport:
             inbox.put(message)
 
         consumers: list[Deliveries] = []
+        if until is not None:
+            until.add_done_callback(lambda _: inbox.put(None))
         try:
             with self._borrow_channel() as channel, ExitStack() as stack:
                 for options in stored.watch_options:

@@ -15,12 +15,13 @@ from contextlib import suppress
 from typing import Final
 
 from leveret.client.core.message import BaseMessage
-from leveret.tasks.config import clock
-from leveret.tasks.protocol.ids import timestamp_of
+from leveret.task_protocol import clock
+from leveret.task_protocol.ids import timestamp_of
+from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.protocol.message import DIRECT_REPLY_HEADER
 
 from .batch import OutgoingBatch, OutgoingMessage
-from .result_queue import DELETE_HEADER, RESULT_STREAM
+from .result_queue import DELETE_HEADER
 
 log = logging.getLogger("leveret.tasks.link")
 

@@ -9,30 +9,38 @@ import logging
 import os
 import sys
 import threading
-from contextlib import asynccontextmanager, closing
-from contextvars import ContextVar
+from concurrent.futures import Future, InvalidStateError
+from contextlib import asynccontextmanager, closing, suppress
+from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
+import trio
+from outcome import Error, Outcome
+
 from leveret.client import connect
+from leveret.client.type_tags import TYPES_HEADER
+from leveret.task_protocol.ids import is_celery_address, process_tag
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import TIMESTAMP_HEADER, TaskMeta
 from leveret.tasks import states
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
-from leveret.tasks.protocol.ids import is_celery_address, process_tag
 from leveret.tasks.routing import Routes
 
-from .async_bridge import run_in_thread
+from .async_bridge import await_future, run_in_thread
 from .async_transport import AsyncTransport
 from .batch import OutgoingBatch
 from .blocking_transport import BlockingTransport
 from .direct_reply import result_store_wait_s
-from .result_cache import TIMESTAMP_HEADER, ResultCache, TaskMeta, state_message
-from .result_queue import DELETE_HEADER, RESULT_STREAM, ResultQueue, choose_result_queue
+from .result_cache import SMALL_RESULT_BYTES_MAX, ResultCache, discarded_error, state_message
+from .result_queue import DELETE_HEADER, ResultQueue, choose_result_queue
 from .result_store import delete_result, start_index, watch_states
+from .result_watcher import ResultWatcher
 from .urls import add_url_parameters, broker_urls, is_shared_with_celery, results_enabled
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterable
+    from collections.abc import AsyncGenerator, Callable, Iterable
     from types import TracebackType
 
     from leveret.client.core.message import BaseMessage
@@ -67,6 +75,8 @@ class Endpoint:
         self.conf = conf
         self.replies = ResultCache()
         self._routes: Routes | None = None
+        self.runs_tasks = False
+        """Whether this process belongs to a worker, and so must keep going during an alarm."""
         self._blocking_transport: BlockingTransport | None = None
         self._open_transports: dict[AsyncTransport, tuple[int, ResultQueue] | None] = {}
         """The transport of each `open` block, with the process and queue of its results."""
@@ -74,6 +84,8 @@ class Endpoint:
         """Guards lazy setup, because several threads may make the first call at once."""
         self._result_queue: tuple[int, ResultQueue] | None = None
         """The process and queue of the results that the blocking transport receives."""
+        self._watchers: dict[object, tuple[int, ResultWatcher]] = {}
+        """The watcher of each transport, with its process."""
         self._has_results_cache: tuple[object, bool] = None, False
         """The last seen value of `result_backend`, and whether that value enables results."""
 
@@ -96,6 +108,7 @@ class Endpoint:
         transport, self._blocking_transport = self._blocking_transport, None
         if transport is not None:
             transport.close()
+            self._watchers.pop(transport, None)
         self._result_queue = None
 
     @property
@@ -120,6 +133,8 @@ class Endpoint:
             given["heartbeat"] = conf.broker_heartbeat or 0
         if conf.is_set("broker_connection_timeout") and conf.broker_connection_timeout:
             given["connection_timeout"] = max(int(conf.broker_connection_timeout * 1000), 1)
+        if self.runs_tasks:
+            given["alarm_reserve"] = 1
         urls = broker_urls(preferred or conf.broker_url)
         return [add_url_parameters(url, conf.broker_use_ssl, **given) for url in urls]
 
@@ -182,6 +197,7 @@ class Endpoint:
                 finally:
                     _own_transport.set(outer)  # not `reset`: another task may end the block
                     del self._open_transports[transport]
+                    self._watchers.pop(transport, None)
 
     @property
     def _async_transport(self) -> AsyncTransport | None:
@@ -273,6 +289,7 @@ class Endpoint:
             and not self.replies.has_final_state(task_id)
             and self.reply_to() == RESULT_STREAM
         ):
+            _pin = self.replies.pin(task_id)  # otherwise a large result isn't cached
             with closing(self.link.read_states(task_id, timeout)) as replies:
                 for reply in replies:
                     self.take_reply(reply)
@@ -280,35 +297,83 @@ class Endpoint:
                         break
         return self.replies.meta(task_id)
 
-    async def _watch_result(self, task_id: str) -> None:
-        """Read a task's states until it has finished, if the connection of `open` can do so."""
+    def _result_watcher(self) -> ResultWatcher:
+        """Return the watcher that reads the results which don't arrive by themselves."""
         transport = self._async_transport
-        if transport is None or self.reply_to() != RESULT_STREAM:
-            return
+        owner = transport or self.link
+        if (watcher := self._watchers.get(owner)) is None or watcher[0] != os.getpid():
+            start = self._watch_in_thread if transport is None else partial(self._watch, transport)
+            watcher = self._watchers[owner] = (
+                os.getpid(),
+                ResultWatcher(start, self.replies.fail_waiters_of),
+            )
+        return watcher[1]
 
-        def take(reply: BaseMessage) -> bool:
-            self.take_reply(reply)
-            return self.replies.has_final_state(task_id)
+    def _watch(
+        self, transport: AsyncTransport, task_ids: list[str], on_caught_up: Callable[[], None]
+    ) -> Future[None]:
+        results = self._open_transports.get(transport)
+        if results is None or not results[1].is_stream or self._has_other_results:
+            return self._watch_in_thread(task_ids, on_caught_up)
+        has_index = transport.has_stream_index
+        steps = partial(watch_states, task_ids, self.take_reply, on_caught_up, has_index=has_index)
+        return transport.background.submit(partial(transport.run_until_done, steps))
 
-        steps = partial(watch_states, task_id, take, has_index=transport.has_stream_index)
-        await transport.background.run_from_any_loop(partial(transport.run_until_done, steps))
+    def _watch_in_thread(
+        self, task_ids: list[str], on_caught_up: Callable[[], None]
+    ) -> Future[None]:
+        reading: Future[None] = Future()
+
+        def read() -> None:
+            self._load_other_results(task_ids)
+            if self.reply_to() == RESULT_STREAM:
+                self.link.watch_states(task_ids, self.take_reply, on_caught_up, until=reading)
+                return
+            for task_id in filter(self.replies.was_evicted, task_ids):
+                self.replies.fail_waiters_of(discarded_error(task_id), [task_id])
+
+        def finish(outcome: Outcome[None]) -> None:
+            with suppress(InvalidStateError):  # it is cancelled
+                if isinstance(outcome, Error):
+                    reading.set_exception(outcome.error)
+                else:
+                    reading.set_result(None)
+
+        trio.lowlevel.start_thread_soon(partial(copy_context().run, read), finish)
+        return reading
+
+    @property
+    def _has_other_results(self) -> bool:
+        """Whether results may also be stored outside the broker."""
+        return False
+
+    def _load_other_results(self, task_ids: Iterable[str]) -> None:
+        """Cache the results that are stored outside the broker. This may block."""
 
     def take_reply(self, reply: BaseMessage) -> None:
         """Decode a worker's result message, and record its task state in the cache."""
-        properties = reply.properties
-        if DELETE_HEADER in reply.headers:
+        properties, headers = reply.properties, reply.headers
+        if DELETE_HEADER in headers:
             self.replies.forget(properties.correlation_id or "")
             return
         if self.replies.has_final_state(properties.correlation_id or ""):
             return  # a direct reply usually arrives a second time, once it is stored
+        if len(reply.body) > SMALL_RESULT_BYTES_MAX:
+            queue = self._consumed_result_queue()
+            can_read_again = queue is not None and queue.is_stream
+            if can_read_again and not self.replies.keep_while_pinned(
+                properties.correlation_id or ""
+            ):
+                return
         accept = serialization.content_types(
             self.conf.result_accept_content or self.conf.accept_content
         )
         try:
+            types = headers.get(TYPES_HEADER)
             meta = TaskMeta.from_wire(
-                serialization.decode(properties.content_type, reply.body, accept)
+                serialization.decode(properties.content_type, reply.body, accept, types)
             )
-            self.replies.record(meta, reply.headers.get(TIMESTAMP_HEADER))
+            self.replies.record(meta, headers.get(TIMESTAMP_HEADER))
         except Exception as error:  # noqa: BLE001 - anybody may write into the stream of results
             log.warning("skipped a result, because it cannot be read: %r", error)
 
@@ -391,10 +456,27 @@ class Endpoint:
         run = partial(transport.run_operation_with_timeout, steps, self.conf.task_publish_timeout)
         return transport.background.run_from_thread(run)
 
-    async def _run_operation_async(self, steps: KeyOperation) -> str | None:
-        """Run a multi-step broker operation from trio or asyncio code, and return its result."""
+    async def _run_operation_async(
+        self, steps: KeyOperation, *, must_finish: bool = False
+    ) -> str | None:
+        """Run a multi-step broker operation from trio or asyncio code, and return its result.
+
+        must_finish: the operation continues if the caller is cancelled.
+        """
         transport = self._async_transport
         if transport is None:
             return await run_in_thread(partial(self.link.run_operation, steps))
         run = partial(transport.run_operation_with_timeout, steps, self.conf.task_publish_timeout)
+        if must_finish:
+            return await await_future(transport.background.submit(run, must_finish=True))
         return await transport.background.run_from_any_loop(run)
+
+    def _start_operation(self, steps: KeyOperation) -> None:
+        """Start a broker operation that nobody waits for, even while the caller is cancelled."""
+        transport = self._async_transport
+        if transport is None:
+            trio.lowlevel.start_thread_soon(partial(self.link.run_operation, steps), lambda _: None)
+        else:
+            timeout_s = self.conf.task_publish_timeout
+            run = partial(transport.run_operation_with_timeout, steps, timeout_s)
+            transport.background.submit(run, must_finish=True)

@@ -33,8 +33,10 @@ Operation: TypeAlias = Generator[OperationStep, Any, T]
 KeyOperation: TypeAlias = Operation[str | None]
 
 
-def run_steps(steps: Operation[T], channel: blocking.Channel) -> T:
+def run_steps(steps: Operation[T], channel: blocking.Channel | None = None) -> T:
     """Run an operation on a blocking channel, and return its result.
+
+    An operation that yields only callables needs no channel.
 
     Raises:
         ClientError: the broker is unreachable, or the operation didn't handle a refusal.
@@ -58,7 +60,7 @@ def run_steps(steps: Operation[T], channel: blocking.Channel) -> T:
             step_outcome = Error(error)
 
 
-async def run_steps_async(steps: Operation[T], channel: Channel) -> T:
+async def run_steps_async(steps: Operation[T], channel: Channel | None = None) -> T:
     """Run an operation on an async channel, and return its result."""
     step_outcome: Outcome[Any] = Value(None)
     loop, receive_timeout_s = current_loop(), math.inf
@@ -73,6 +75,7 @@ async def run_steps_async(steps: Operation[T], channel: Channel) -> T:
                 await loop.sleep(options["seconds"])
                 step_outcome = Value(None)
             elif method == CONSUME_STEP:
+                assert channel is not None
                 receive_timeout_s = options.pop("timeout_s")
                 step_outcome = Value(await channel.consume(**options).__aenter__())
             elif method == RECEIVE_STEP:

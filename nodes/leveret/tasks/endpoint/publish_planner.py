@@ -6,7 +6,6 @@ There is no I/O here, so the blocking and the async transport follow the same ru
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -32,17 +31,6 @@ deleted queue."""
 
 class QueueDisappears(PublishRefused):
     """A publish failed because its queue doesn't exist, even after the queue was declared again."""
-
-
-@dataclass(slots=True)
-class PublishAttempt:
-    """One attempt to publish messages.
-
-    The transport fills `errors` with an error or None for each message.
-    """
-
-    messages: list[OutgoingMessage]
-    errors: list[BaseException | None] = field(default_factory=list)
 
 
 class PublishPlanner:
@@ -96,10 +84,16 @@ class PublishPlanner:
             yield partial(declare_queue_steps, queue)
             self._declared.add(("queue", queue.name))
 
-    def attempts(self, batch: OutgoingBatch) -> Iterator[PublishAttempt]:
-        """Yield publish attempts until the broker has confirmed all messages.
+    def send_steps(
+        self,
+        batch: OutgoingBatch,
+        declare: Callable[..., object],
+        publish: Callable[..., object],
+    ) -> Operation[None]:
+        """Declare what a batch needs, and publish it until the broker has confirmed all of it.
 
-        The caller must run the batch's `declarations` before each attempt.
+        declare, publish: the transport's functions, which get `batch`. The first runs its
+            `declarations`. The second returns an error or None for each message.
 
         Raises:
             PublishRefused: the broker doesn't take the messages that remain in the batch, for now.
@@ -108,10 +102,11 @@ class PublishPlanner:
         refused: list[OutgoingMessage] = []
         refusal: PublishRefused | None = None
         for _ in range(PUBLISH_ATTEMPTS_MAX):
-            attempt = PublishAttempt(batch.messages)
-            yield attempt
+            if not self.is_declared(batch):
+                yield declare, {"batch": batch}
+            errors = yield publish, {"batch": batch}
             returned: list[OutgoingMessage] = []
-            for outgoing, error in zip(attempt.messages, attempt.errors, strict=True):
+            for outgoing, error in zip(batch.messages, errors, strict=True):
                 if error is None:
                     continue
                 if isinstance(error, Unroutable) and outgoing.queue is not None:

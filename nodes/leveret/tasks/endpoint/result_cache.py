@@ -10,94 +10,59 @@ from __future__ import annotations
 import logging
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Final, Self
-from weakref import WeakValueDictionary
+from typing import Any, Final
+from weakref import WeakValueDictionary, finalize
 
-from leveret.client import Properties
+from leveret.task_protocol import clock
+from leveret.task_protocol.ids import new_id, process_tag
+from leveret.task_protocol.results import (
+    RUNTIME_HEADER,
+    TASK_NAME_HEADER,
+    WORKER_HEADER,
+    TaskMeta,
+    state_properties,
+)
 from leveret.tasks import states
-from leveret.tasks.config import clock
-from leveret.tasks.exceptions import TaskRevokedError, rebuilt
+from leveret.tasks.exceptions import BackendGetMetaError, TaskRevokedError, rebuilt
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.error_state import STATE_KEY, error_from_state
-from leveret.tasks.protocol.ids import new_id, process_tag
 
 from .batch import OutgoingMessage
-from .result_queue import STATE_HEADER, result_headers
 
 log = logging.getLogger("leveret.tasks.replies")
 
-EXTENDED_FIELDS: Final = ("name", "args", "kwargs", "worker", "retries", "queue")
-"""The fields that describe the call in a result, if `result_extended` is on."""
 SAVED: Final = "SAVED"
 """The pseudo-state under which a saved group is stored. It isn't final, so the group can be saved
 again."""
 ABORTED: Final = "ABORTED"
 """The state that asks a running task to stop."""
-TIMESTAMP_HEADER: Final = "told-at"
-"""The header with the time at which a state was reported."""
-TASK_NAME_HEADER: Final = "told-task"
-WORKER_HEADER: Final = "told-worker"
-RUNTIME_HEADER: Final = "told-runtime"
-"""The header with the task's run time in seconds. Tools that list results show it."""
 CACHED_RESULTS_MAX: Final = 10_000
 """The cache's size limit. Beyond it, the oldest results without a handle are evicted."""
+SMALL_RESULT_BYTES_MAX: Final = 2048
+"""A larger result is cached only while it has a handle, if it can be read from the broker again."""
 
 
 class ResultPin:
     """A token that keeps a task's result in the cache while any `AsyncResult` references it."""
 
-    __slots__ = ("__weakref__",)
+    __slots__ = ("__weakref__", "complete_since", "has_large_result")
+
+    complete_since: object
+    """The cache's `_last_gap` if no state of the task has been missed since, or else None."""
+    has_large_result: bool
 
 
-@dataclass
-class TaskMeta:
-    """A task's state and result, with the fields of a result message.
-
-    result: the value; for an exception `exc_type`, `exc_message` and `exc_module`.
-    """
-
-    task_id: str
-    status: str = states.PENDING
-    result: Any = None
-    traceback: str | None = None
-    children: list[Any] = field(default_factory=list)
-    date_done: datetime | None = None
-    history: list[tuple[str, datetime]] = field(default_factory=list)
-    """The states that the task has gone through, each with its time."""
-    extended: dict[str, Any] = field(default_factory=dict)
-
-    @property
-    def is_ready(self) -> bool:
-        """Whether the task has finished."""
-        return self.status in states.READY_STATES
-
-    @classmethod
-    def from_wire(cls, body: dict[str, Any]) -> Self:
-        """Create an instance from the body of a result message."""
-        return cls(
-            task_id=str(body["task_id"]),
-            status=str(body["status"]),
-            result=body.get("result"),
-            traceback=body.get("traceback"),
-            children=body.get("children") or [],
-            extended={name: body[name] for name in EXTENDED_FIELDS if name in body},
-        )
-
-    def to_wire(self) -> dict[str, Any]:
-        """Return the body of the result message."""
-        return {
-            "task_id": self.task_id,
-            "status": self.status,
-            "result": self.result,
-            "traceback": self.traceback,
-            "children": self.children,
-            **self.extended,
-        }
+def discarded_error(task_id: str) -> BackendGetMetaError:
+    """Return the error for an evicted result that can't be read again."""
+    return BackendGetMetaError(
+        f"the result of task {task_id} was discarded, because your program did not keep the "
+        "AsyncResult that delay() returned. Keep that object, or use a Leveret broker, which "
+        "stores results"
+    )
 
 
 def decoded_result(meta: TaskMeta) -> object:
@@ -130,36 +95,14 @@ def state_message(
     Raises:
         TypeError, ValueError: the value can't be serialized.
     """
-    content_type, encoding, body = serialization.encode(meta.to_wire(), serializer)
+    content = meta.to_wire()
+    content_type, encoding, body = encoded = serialization.encode(content, serializer)
+    headers = {**(run_headers or {}), **serialization.type_headers(content, encoded)}
     properties = state_properties(
-        meta.task_id, meta.status, content_type, encoding, run_headers or {}, finished_attempt
+        meta.task_id, meta.status, content_type, encoding, headers, finished_attempt
     )
     properties.correlation_id = correlation_id
     return OutgoingMessage("", reply_to, properties, body)
-
-
-def state_properties(
-    task_id: str,
-    state: str,
-    content_type: str,
-    encoding: str,
-    headers: Mapping[str, Any],
-    finished_attempt: int | None = None,
-) -> Properties:
-    """Return the properties of the message that reports a task's state."""
-    return Properties(
-        content_type=content_type,
-        content_encoding=encoding,
-        correlation_id=task_id,
-        delivery_mode=2,
-        headers={
-            **result_headers(task_id, finished_attempt),
-            STATE_HEADER: str(state),
-            TIMESTAMP_HEADER: clock.now().isoformat(),
-            **headers,
-        },
-        priority=0,
-    )
 
 
 def describe_run(task: str | None, worker: str | None, runtime_s: float | None) -> dict[str, Any]:
@@ -188,26 +131,58 @@ class ResultCache:
         """The IDs of finished tasks whose results were evicted."""
         self._newest_evicted_id = ""
         """The highest evicted ID among this process's tasks. The results of tasks with this or a
-        lower ID may be missing from the cache."""
+        lower ID may be missing from the cache, unless they have been pinned all along."""
+        self._unpinned: list[str] = []
+        """The large results that are still to be dropped."""
+        self._last_gap = object()
+        """Replaced each time that results may have been lost, whether they were pinned or not."""
 
     def pin(self, task_id: str) -> ResultPin:
         """Keep a task's result cached for as long as the returned token is referenced."""
         token = self._pins.get(task_id)
         if token is None:
             self._pins[task_id] = token = ResultPin()
+            token.complete_since = self._last_gap if task_id > self._newest_evicted_id else None
+            token.has_large_result = False
         return token
+
+    def keep_while_pinned(self, task_id: str) -> bool:
+        """Prepare for a large state, which is cached only while the task is pinned.
+
+        Return whether to record the state.
+        """
+        with self._lock:
+            if task_id[-12:] == process_tag():
+                self._newest_evicted_id = max(self._newest_evicted_id, task_id)
+            token = self._pins.get(task_id)
+            if token is not None and not token.has_large_result:
+                token.has_large_result = True
+                finalize(token, self._drop_unpinned, task_id).atexit = False
+        return token is not None
+
+    def _drop_unpinned(self, task_id: str) -> None:
+        # The garbage collector calls this at any point, even while this thread holds the lock.
+        self._unpinned.append(task_id)
+        if self._lock.acquire(blocking=False):
+            while self._unpinned:
+                if (task_id := self._unpinned.pop()) not in self._pins:
+                    self._metas.pop(task_id, None)
+            self._lock.release()
 
     def may_have_missed(self, task_id: str) -> bool:
         """Return whether the cache may lack the result of a task that this process called.
 
         Such a result must be read from the broker.
         """
-        return task_id <= self._newest_evicted_id  # a process's IDs increase over time
+        if task_id > self._newest_evicted_id:  # a process's IDs increase over time
+            return False
+        token = self._pins.get(task_id)
+        return token is None or token.complete_since is not self._last_gap
 
     def mark_gap(self) -> None:
         """Note that the results of all earlier calls may never arrive by themselves."""
         with self._lock:
-            self._newest_evicted_id = new_id()
+            self._newest_evicted_id, self._last_gap = new_id(), object()
 
     def record(self, meta: TaskMeta, timestamp: object = None) -> None:
         """Record a reported state. States that arrive after a final state are ignored.
@@ -308,10 +283,14 @@ class ResultCache:
     def fail_waiters(self, error: Exception) -> None:
         """Fail all waiting futures with `error`, because the result consumer was lost."""
         self.mark_gap()
+        self.fail_waiters_of(error, self._waiters)
+
+    def fail_waiters_of(self, error: BaseException, task_ids: Iterable[str]) -> None:
+        """Fail the futures that wait for these tasks."""
         with self._lock:
-            waiting = [future for futures in self._waiters.values() for future in futures]
-            self._waiters.clear()
-            self._listeners.clear()
+            waiting = [one for task_id in list(task_ids) for one in self._waiters.pop(task_id, ())]
+            for future in waiting:
+                self._listeners.pop(future, None)
         for future in waiting:
             if future.set_running_or_notify_cancel():
                 future.set_exception(error)
@@ -331,6 +310,8 @@ class ResultCache:
         with self._lock:
             if task_id in self._metas:
                 self._evict(task_id)
+                if (token := self._pins.get(task_id)) is not None:
+                    token.complete_since = None
 
 
 def _notify_listener(listener: Callable[[dict[str, Any]], object], meta: TaskMeta) -> None:

@@ -15,11 +15,14 @@ from uuid import uuid4
 
 from leveret.client import Properties
 from leveret.client.core.message import BaseMessage
+from leveret.task_protocol.ids import new_id, process_tag, timestamp_of
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import (
+    FILTER_VALUE_HEADER,
+)
 from leveret.tasks.config.configuration import Configuration
-from leveret.tasks.protocol.ids import new_id, process_tag, timestamp_of
 from leveret.tasks.routing import Queue
 
-RESULT_STREAM: Final = "celery.results"
 DIRECT_REPLY_QUEUE: Final = "amq.rabbitmq.reply-to"
 """The pseudo-queue of direct replies."""
 REPLY_QUEUE_EXPIRY_MS: Final = 600_000
@@ -29,12 +32,6 @@ FILTER_ARGUMENT: Final = "x-stream-filter"
 MATCH_UNFILTERED_ARGUMENT: Final = "x-stream-match-unfiltered"
 RESULT_PREFETCH: Final = 1000
 """The prefetch count of the result consumer."""
-FINISHED_ATTEMPT_HEADER: Final = "x-ended-try"
-"""The result header that holds the number of the task's finished attempt. That attempt must not run
-again."""
-FILTER_VALUE_HEADER: Final = "x-stream-filter-value"
-STATE_HEADER: Final = "told-state"
-"""The result header that holds the task's state. Results from older versions don't have it."""
 DELETE_HEADER: Final = "x-stream-delete"
 """The header of a tombstone: an empty message that deletes the earlier messages of its key."""
 CLOCK_SKEW_MARGIN_S: Final = 60.0
@@ -105,17 +102,6 @@ def probe_properties() -> Properties:
 def filter_arguments(*values: str) -> dict[str, Any]:
     """Return the arguments of a consumer that reads the messages with these filter values."""
     return {FILTER_ARGUMENT: list(values), MATCH_UNFILTERED_ARGUMENT: True}
-
-
-def result_headers(task_id: str, finished_attempt: int | None) -> dict[str, Any]:
-    """Return a result's filter headers: the task's ID, and the tag of the calling process.
-
-    finished_attempt: the number of the attempt that this result ends, if any.
-    """
-    headers: dict[str, Any] = {FILTER_VALUE_HEADER: [task_id, task_id[-12:]]}
-    if finished_attempt is not None:
-        headers[FINISHED_ATTEMPT_HEADER] = finished_attempt
-    return headers
 
 
 class StreamReadMarkers:

@@ -15,20 +15,13 @@ from typing import Any, Final
 from leveret.amqp.fields import SHORTSTR_MAX
 from leveret.client import PreconditionFailed, Properties, TimedOut
 from leveret.client.core.message import BaseMessage
+from leveret.task_protocol import clock
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import FINISHED_ATTEMPT_HEADER, STATE_HEADER, result_headers
 from leveret.tasks import states
-from leveret.tasks.config import clock
 
 from .operations import CONSUME_STEP, RECEIVE_STEP, Operation
-from .result_queue import (
-    DELETE_HEADER,
-    FINISHED_ATTEMPT_HEADER,
-    RESULT_PREFETCH,
-    RESULT_STREAM,
-    STATE_HEADER,
-    StreamReadMarkers,
-    filter_arguments,
-    result_headers,
-)
+from .result_queue import DELETE_HEADER, RESULT_PREFETCH, StreamReadMarkers, filter_arguments
 
 KEY_ARGUMENT: Final = "x-stream-key"
 NEWEST_ARGUMENT: Final = "x-stream-newest"
@@ -59,6 +52,12 @@ class StoredMessages:
             self.by_key.pop(key, None)
         elif message.body:
             self.by_key.setdefault(key, []).append(message)
+
+    def pass_to(self, take: Callable[[BaseMessage], None]) -> None:
+        """Give all messages to `take`, and don't keep them."""
+        while self.by_key:
+            for message in self.by_key.popitem()[1]:
+                take(message)
 
     def add_watch(self, end: BaseMessage, arguments: dict[str, Any]) -> None:
         """Record how to continue after the end marker `end`."""
@@ -143,17 +142,24 @@ def _publish_empty(stream: str, properties: Properties) -> Operation[None]:
 
 
 def watch_states(
-    task_id: str, take: Callable[[BaseMessage], bool], *, has_index: bool
+    task_ids: Sequence[str],
+    take: Callable[[BaseMessage], None],
+    on_caught_up: Callable[[], None],
+    *,
+    has_index: bool,
 ) -> Operation[None]:
-    """Pass a task's stored and future states to `take`, until it returns true."""
-    stored = yield from read_stored([task_id], has_index=has_index)
-    if any(map(take, stored.by_key.get(task_id, ()))) or not stored.watch_options:
+    """Pass the stored and all future states of some tasks to `take`, until this is cancelled."""
+    assert len(task_ids) <= KEYS_PER_CONSUMER_MAX
+    stored, wanted = (yield from read_stored(task_ids, has_index=has_index)), set(task_ids)
+    stored.pass_to(take)
+    on_caught_up()
+    if not stored.watch_options:
         return
     deliveries = yield from _consume(RESULT_STREAM, stored.watch_options[0] | {"timeout_s": inf})
     while True:
         message = yield from _receive(deliveries)
-        if message.body and message.properties.correlation_id == task_id and take(message):
-            return
+        if message.body and message.properties.correlation_id in wanted:
+            take(message)
 
 
 def start_index(stream: str = RESULT_STREAM) -> Operation[None]:

@@ -83,6 +83,12 @@ def is_cancellation(error: BaseException) -> bool:
     )
 
 
+def call_soon(callback: Callable[[], None]) -> bool:
+    """Schedule a callback on the shared loop. Return False if this process has none."""
+    loop = _loops_by_pid.get(os.getpid())
+    return loop is not None and bool(loop.call_soon_threadsafe(callback))
+
+
 def holds_up_loop() -> bool:
     """Return whether the shared loop can't run while the current thread is blocked."""
     loop = _loops_by_pid.get(os.getpid())

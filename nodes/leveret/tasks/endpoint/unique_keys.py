@@ -15,6 +15,7 @@ from hashlib import sha256
 from typing import Any, Final
 
 from leveret.client import NotFound, PreconditionFailed, Properties, Queue
+from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.serialization import json_default
 from leveret.tasks.support.introspection import signature_of
@@ -30,7 +31,6 @@ KEY_HEADER: Final = "x-unique"
 """The task message header that holds the name of the unique key's queue."""
 KEY_TTL_HEADER: Final = "x-unique-for"
 """The task header with the key's time to live, in milliseconds."""
-KEY_QUEUE_PREFIX: Final = "celery.unique."
 KEY_TTL_MAX_S: Final = 7 * 86_400.0
 KEY_IDLE_EXPIRY_MS: Final = 45 * 86_400_000
 """An unused key's queue expires after this time. RabbitMQ allows at most 49 days."""
@@ -78,10 +78,13 @@ def acquire_key(key: str, id_: str, idle_ms: int = KEY_IDLE_EXPIRY_MS) -> KeyOpe
             stale_holder = holder  # unless the key has changed hands just now
 
 
-def release_key(key: str, id_: str, idle_ms: int = KEY_IDLE_EXPIRY_MS) -> KeyOperation:
+def release_key(
+    key: str, id_: str, idle_ms: int = KEY_IDLE_EXPIRY_MS, *, unless_marked: bool = False
+) -> KeyOperation:
     """Release a key, unless another task holds it."""
     if (yield from declare_key_queue(key, id_, idle_ms)):
-        yield "delete_queue", {"queue": key}
+        with suppress(PreconditionFailed):  # it has a marker
+            yield "delete_queue", {"queue": key, "if_empty": unless_marked}
     return None
 
 

@@ -15,9 +15,8 @@ from typing import TYPE_CHECKING, Any, Self
 from leveret.tasks.signals import Signal
 
 if TYPE_CHECKING:
+    from leveret.task_protocol.events import State
     from leveret.tasks import App
-
-    from . import State
 
 __all__ = ["Polaroid", "evcam"]
 

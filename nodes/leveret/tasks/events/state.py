@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from . import State, Task, Worker
+from leveret.task_protocol.events import State, Task, Worker
 
 __all__ = ["State", "Task", "Worker"]

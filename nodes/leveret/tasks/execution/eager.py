@@ -18,6 +18,9 @@ from typing import Any, Final, TypeVar, cast
 import trio
 from outcome import Error, Outcome, capture
 
+from leveret.client.type_tags import TYPES_HEADER
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.canvas import (
     GROUP_ONLY_OPTIONS,
@@ -33,11 +36,9 @@ from leveret.tasks.canvas import (
 )
 from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.endpoint import shared_loop
-from leveret.tasks.endpoint.result_cache import TaskMeta
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.exceptions import ChordError
 from leveret.tasks.protocol import serialization
-from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.result import AnyResult, EagerResult, GroupResult
 from leveret.tasks.runtime.lifespan import Lifespan
@@ -197,7 +198,6 @@ def run_eagerly(
         if outcome.state != states.RETRY or outcome.value.sig is None:
             break
         request = outcome.value.sig
-        request.pending_retry = None
     if outcome.state == REPLACED:
         replacement = cast(
             "EagerResult[Any]", apply(add_options(outcome.value.sig, {"task_id": request.id}))
@@ -239,8 +239,13 @@ def round_trip_arguments(
         TypeError, ValueError: they cannot be serialized.
     """
     serializer = options.get("serializer") or task.serializer or app.conf.task_serializer
-    content_type, _, body = serialization.encode([list(args), dict(kwargs)], serializer)
-    return serialization.decode(content_type, body, frozenset({content_type}))
+    sent = [list(args), dict(kwargs)]
+    content_type, _, body = encoded = serialization.encode(sent, serializer)
+    types = serialization.type_headers(sent, encoded).get(TYPES_HEADER)
+    arrived = serialization.decode(content_type, body, frozenset({content_type}), types)
+    if types:
+        task._check_arrival(sent, arrived)
+    return arrived
 
 
 def _prepare_result_storage(app: SignatureApp, task: RunnableTask[..., Any, Any]) -> bool:

@@ -25,7 +25,6 @@ from leveret.tasks.exceptions import (
     Reject,
     Retry,
     SoftTimeLimitExceeded,
-    TaskPredicate,
     TimeLimitExceeded,
 )
 from leveret.tasks.protocol import serialization
@@ -40,12 +39,16 @@ log = logging.getLogger("leveret.tasks.worker")
 
 AnyTask = Any
 REPLACED: Final = "REPLACED"
+_SCALAR_TYPES: Final = frozenset({type(None), bool, int, float, str})
 may_wait_for_tasks: Final = ContextVar("may_wait_for_tasks", default=False)
 """Whether the pool lets tasks call `result.get()`, as Celery's gevent pool does."""
 
 
-class Replaced(TaskPredicate):
-    """Raised by `Task.replace`, to run another signature instead of the task."""
+class Replaced(Ignore):
+    """Raised by `Task.replace`, to run another signature instead of the task.
+
+    Code that was written for Celery expects `Ignore`, and lets it pass.
+    """
 
     def __init__(self, sig: Signature) -> None:
         super().__init__(sig)
@@ -156,12 +159,8 @@ def run_untraced(task: RunnableTask[..., Any, Any], request: Request) -> TaskOut
         except BaseException as error:
             if _should_propagate(request, error):
                 raise
-            return _send_outcome_signals(
-                task, request, _handle_exception(task, request, error, started_at)
-            )
-        return _send_outcome_signals(
-            task, request, _handle_return(task, request, value, started_at)
-        )
+            return _handle_exception(task, request, error, started_at)
+        return _handle_return(task, request, value, started_at)
 
 
 def _refuse_coroutine(coroutine: CoroutineType[Any, Any, Any]) -> NoReturn:
@@ -176,17 +175,27 @@ def _refuse_coroutine(coroutine: CoroutineType[Any, Any, Any]) -> NoReturn:
     )
 
 
-async def run_async_task(task: AnyTask, request: Request) -> TaskOutcome:
-    """Run an `async def` task on its library. Cancellation propagates, and produces no outcome."""
+async def run_async_task(
+    task: AnyTask, request: Request, on_start: Callable[[], None] | None = None
+) -> TaskOutcome:
+    """Run an `async def` task on its library. Cancellation propagates, and produces no outcome.
+
+    on_start: called on the library's loop just before the task. Its exceptions propagate.
+    """
     if task.app._lifespan.needs_start:  # an eager call, or a task that is isolated in a process
         await task.app._lifespan.start()
     library = task._choose_async_library(task.app.conf)
-    return await run_on(library, partial(_run_in_current_loop, task, request, library))
+    return await run_on(library, partial(_run_in_current_loop, task, request, library, on_start))
 
 
 async def _run_in_current_loop(
-    task: RunnableTask[..., Any, Any], request: Request, library: str
+    task: RunnableTask[..., Any, Any],
+    request: Request,
+    library: str,
+    on_start: Callable[[], None] | None,
 ) -> TaskOutcome:
+    if on_start is not None:
+        on_start()
     started_at = time.perf_counter()
     with _CurrentTaskScope(task, request):
         try:
@@ -199,22 +208,34 @@ async def _run_in_current_loop(
             if _should_propagate(request, error):
                 raise
             explain_wrong_library(error, library)
-            return _send_outcome_signals(
-                task, request, _handle_exception(task, request, error, started_at)
-            )
-        return _send_outcome_signals(
-            task, request, _handle_return(task, request, value, started_at)
-        )
+            return _handle_exception(task, request, error, started_at)
+        return _handle_return(task, request, value, started_at)
 
 
 async def run_with_time_limits(
-    task: RunnableTask[..., Any, Any], request: Request, limits: tuple[float | None, float | None]
+    task: RunnableTask[..., Any, Any],
+    request: Request,
+    limits: tuple[float | None, float | None],
+    on_start: Callable[[], None] | None = None,
 ) -> TaskOutcome:
-    """Run an `async def` task under `limits`, the hard and soft time limit in seconds."""
+    """Run an `async def` task under `limits`, the hard and soft time limit in seconds.
+
+    They count from the task's start, which a blocked loop may delay.
+    """
     if limits == (None, None):
-        return await run_async_task(task, request)
-    with trio.move_on_after(min(limit for limit in limits if limit is not None)):
-        return await run_async_task(task, request)
+        return await run_async_task(task, request, on_start)
+    scope, trio_token = trio.CancelScope(), trio.lowlevel.current_trio_token()
+
+    def set_deadline() -> None:
+        scope.deadline = trio.current_time() + min(one for one in limits if one is not None)
+
+    def start_timer() -> None:
+        if on_start is not None:
+            on_start()
+        trio_token.run_sync_soon(set_deadline)
+
+    with scope:
+        return await run_async_task(task, request, start_timer)
     hard, soft = limits
     is_soft = soft is not None and (hard is None or soft <= hard)
     error = SoftTimeLimitExceeded(soft) if is_soft else TimeLimitExceeded(hard)
@@ -248,84 +269,140 @@ def fail_externally(
 ) -> TaskOutcome:
     """Run the hooks and return the outcome for a task killed by a time limit or a crash."""
     with _CurrentTaskScope(task, request):
-        return _send_outcome_signals(
-            task, request, _handle_exception(task, request, error, time.perf_counter())
-        )
+        return _handle_exception(task, request, error, time.perf_counter())
 
 
-def _send_outcome_signals(task: AnyTask, request: Request, outcome: TaskOutcome) -> TaskOutcome:
-    """Send the signals for the task's outcome, and return the outcome."""
-    if request.chain or request.callbacks or request.chord or outcome.state != states.SUCCESS:
-        request.save_context()  # before handlers of `task_postrun` reset them
-    if outcome.state == states.SUCCESS:
-        if signals.task_success.receivers:
-            signals.task_success.send(task, result=outcome.value)
-    elif outcome.state == states.RETRY:
-        if signals.task_retry.receivers:
-            info = ExceptionInfo(outcome.value, outcome.traceback or "")
-            signals.task_retry.send(task, request=request, reason=outcome.value, einfo=info)
-    elif outcome.is_failure and signals.task_failure.receivers:
-        error = outcome.value
-        details = {"exception": error, "traceback": error.__traceback__}
-        info = ExceptionInfo(error, outcome.traceback or "")
-        signals.task_failure.send(task, **_call_fields(request), **details, einfo=info)
-    if signals.task_postrun.receivers:
-        signals.task_postrun.send(
-            task, task=task, **_call_fields(request), retval=outcome.value, state=outcome.state
+def check_serializable(task: AnyTask, request: Request, value: object) -> None:
+    """Raise the serializer's error if a value that the task reports couldn't be stored."""
+    if task.app.result_destination(request.reply_to) is not None or request.chord:
+        serialization.type_headers(
+            value, serialization.encode(value, task.app.conf.result_serializer)
         )
-    finishing_tasks.pop(request.id, None)
-    return outcome
 
 
 def _handle_return(
     task: AnyTask, request: Request, value: object, started_at: float
 ) -> TaskOutcome:
-    if isinstance(request.pending_retry, Retry):  # retry(throw=False)
-        return _handle_exception(task, request, request.pending_retry, started_at)
+    """Convert a task's return value to an outcome, and call its hooks and signal handlers."""
+    if type(value) not in _SCALAR_TYPES:
+        if isinstance(value, Retry) and value is request.next_attempt:  # retry(throw=False)
+            return _handle_exception(task, request, value, started_at)
+        is_needed = not task.is_ignored(task.app.conf, request, states.SUCCESS) or (
+            request.chord and not request.chain
+        )
+        try:
+            if is_needed and not request.is_eager:
+                check_serializable(task, request, value)
+        except Exception as error:  # noqa: BLE001 - a serializer may raise anything
+            return _handle_exception(task, request, error, started_at, may_autoretry=False)
+    outcome = TaskOutcome(states.SUCCESS, value, runtime_s=time.perf_counter() - started_at)
     finishing_tasks[request.id] = states.SUCCESS, value, None
+    call = request.id, request.args, request.kwargs
     try:
-        task.on_success(value, request.id, request.args, request.kwargs)
-        task.after_return(states.SUCCESS, value, request.id, request.args, request.kwargs, None)
-    except (Exception, SystemExit) as error:
-        if request.is_eager:
+        task.on_success(value, *call)
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - logged
+        if _is_hook_error(request, error):
             return _handle_exception(task, request, error, started_at)
-        # The task has done its work, so it must neither fail nor be retried.
-        log.exception(
+    if signals.task_success.receivers:
+        signals.task_success.send(task, result=value, runtime=outcome.runtime_s)
+    try:
+        task.after_return(states.SUCCESS, value, *call, None)
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - logged
+        if _is_hook_error(request, error):
+            return _handle_exception(task, request, error, started_at)
+    return _finish(task, request, outcome, states.SUCCESS)
+
+
+def _is_hook_error(request: Request, error: BaseException) -> bool:
+    """Return whether an exception in a hook of a successful task fails the task, or else log it.
+
+    In a worker, the task has done its work, so it must neither fail nor be retried automatically.
+    """
+    if not request.is_eager and error is not request.next_attempt:
+        log.error(
             "task %s[%s] succeeded, but one of its hooks (such as on_success) raised an exception",
             request.task,
             request.id,
+            exc_info=error,
         )
-    return TaskOutcome(states.SUCCESS, value, runtime_s=time.perf_counter() - started_at)
+    return request.is_eager
 
 
 def _handle_exception(
-    task: AnyTask, request: Request, error: BaseException, started_at: float
+    task: AnyTask,
+    request: Request,
+    error: BaseException,
+    started_at: float,
+    *,
+    may_autoretry: bool = True,
 ) -> TaskOutcome:
-    """Convert a task's exception to an outcome, and call its failure or retry hooks."""
-    error = task.autoretry(error)
-    traceback_text = "".join(
+    """Convert a task's exception to an outcome, and call its hooks and signal handlers."""
+    if may_autoretry:
+        error = task.autoretry(error)
+    text = "".join(
         traceback.format_exception(type(error), error, _strip_runner_frame(error.__traceback__))
     )
     runtime_s = time.perf_counter() - started_at
     if isinstance(error, Ignore):
-        return TaskOutcome(states.IGNORED, error, runtime_s=runtime_s)
-    if isinstance(error, Reject) and error.requeue:  # without requeue, it counts as a failure
-        return TaskOutcome(states.REJECTED, error, runtime_s=runtime_s)
-    if isinstance(error, Replaced):
-        return TaskOutcome(REPLACED, error, runtime_s=runtime_s)
-    info = ExceptionInfo(error, traceback_text)
-    state = states.RETRY if isinstance(error, Retry) else states.FAILURE
-    cause = (isinstance(error, Retry) and error.exc) or error
-    finishing_tasks[request.id] = state, cause, traceback_text
+        state = REPLACED if isinstance(error, Replaced) else states.IGNORED
+        return _finish(task, request, TaskOutcome(state, error, None, runtime_s), states.IGNORED)
+    if isinstance(error, Reject) and error.requeue:
+        outcome = TaskOutcome(states.REJECTED, error, None, runtime_s)
+        return _finish(task, request, outcome, states.REJECTED)
+    info, call = ExceptionInfo(error, text), (request.id, request.args, request.kwargs)
+    if isinstance(error, Retry):
+        finishing_tasks[request.id] = states.RETRY, error.exc or error, text
+        text += _call_hook(request, task.on_retry, error.exc, *call, info)
+        signals.task_retry.send(task, request=request, reason=error, einfo=info)
+        outcome = TaskOutcome(states.RETRY, error, text, runtime_s)
+        return _finish(task, request, outcome, states.RETRY)
+    finishing_tasks[request.id] = states.FAILURE, error, text
+    is_rejected = isinstance(error, Reject)  # a failure for the caller, but not for the hooks
+    if not is_rejected:
+        text += _call_hook(request, task.on_failure, error, *call, info)
+    details = {"exception": error, "traceback": error.__traceback__, "einfo": info}
+    signals.task_failure.send(task, **_call_fields(request), **details)
+    if not is_rejected:
+        text += _call_hook(request, task.after_return, states.FAILURE, error, *call, info)
+    outcome = TaskOutcome(states.FAILURE, error, text, runtime_s)
+    return _finish(task, request, outcome, states.REJECTED if is_rejected else states.FAILURE)
+
+
+def _call_hook(request: Request, hook: Callable[..., object], *args: object) -> str:
+    """Call a hook. Return its error as a text for the traceback, so that it hides no failure."""
     try:
-        if isinstance(error, Retry):
-            task.on_retry(error.exc, request.id, request.args, request.kwargs, info)
-        else:
-            task.on_failure(error, request.id, request.args, request.kwargs, info)
-            task.after_return(state, error, request.id, request.args, request.kwargs, info)
-    except (Exception, SystemExit):  # noqa: BLE001 - appended to the traceback, so it doesn't hide the failure
-        traceback_text += f"\nand its hook raised:\n{traceback.format_exc()}"
-    return TaskOutcome(state, error, traceback_text, runtime_s)
+        hook(*args)
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - returned
+        if error is not request.next_attempt:
+            return f"\nand its hook raised:\n{traceback.format_exc()}"
+    return ""
+
+
+def _finish(task: AnyTask, request: Request, outcome: TaskOutcome, state: str) -> TaskOutcome:
+    """Send `task_postrun` with `state`, and return the outcome that the worker must act on.
+
+    After `retry` or `replace`, that is the next attempt, even if the task caught their exception.
+    """
+    has_follow_ups = request.chain or request.callbacks or request.chord or request.next_attempt
+    if has_follow_ups or state != states.SUCCESS:
+        request.save_context()  # before handlers of `task_postrun` reset them
+    if signals.task_postrun.receivers:
+        signals.task_postrun.send(
+            task, task=task, **_call_fields(request), retval=outcome.value, state=state
+        )
+    finishing_tasks.pop(request.id, None)
+    next_attempt = request.next_attempt
+    if next_attempt is None or next_attempt is outcome.value:
+        return outcome
+    if outcome.is_failure:
+        log.warning(
+            "task %s[%s] goes on, because it called retry() or replace(). It also failed:\n%s",
+            request.task,
+            request.id,
+            outcome.traceback,
+        )
+    state = REPLACED if isinstance(next_attempt, Replaced) else states.RETRY
+    return TaskOutcome(state, next_attempt, outcome.traceback, outcome.runtime_s)
 
 
 def _strip_runner_frame(tb: Any) -> Any:

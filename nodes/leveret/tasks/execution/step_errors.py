@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from leveret.histories.records import is_history_queue
+from leveret.task_protocol.histories.records import is_history_queue
 from leveret.tasks.protocol.error_state import STATE_KEY, error_from_state, error_state, safe_text
 from leveret.tasks.protocol.message import Request
 

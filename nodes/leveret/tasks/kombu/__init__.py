@@ -6,8 +6,8 @@ After `install_as_celery()`, `import kombu` returns this package. To use a broke
 
 from __future__ import annotations
 
+from leveret.task_protocol.ids import new_id as uuid
 from leveret.tasks.bootsteps import Consumer
-from leveret.tasks.protocol.ids import new_id as uuid
 from leveret.tasks.routing import Exchange, Queue, binding
 from leveret.tasks.support.version import version_info_t
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from leveret.tasks.protocol.ids import new_id as uuid
+from leveret.task_protocol.ids import new_id as uuid
 from leveret.tasks.routing import Broadcast
 
 __all__ = ["Broadcast", "uuid"]

@@ -7,7 +7,6 @@ is what a running task sees as `self.request`.
 
 from __future__ import annotations
 
-import reprlib
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field, fields
@@ -17,14 +16,14 @@ from operator import attrgetter
 from typing import Any, ClassVar, Final, Self, TypeVar, cast
 
 from leveret.client import Properties
+from leveret.client.type_tags import TYPES_HEADER
+from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks.exceptions import InvalidTaskError
 
 from . import serialization
 
 T = TypeVar("T")
 
-REPR_LENGTH_MAX: Final = 1024
-"""The maximum length of the `argsrepr` and `kwargsrepr` headers, used by logs and monitors."""
 
 RESENT_HEADER: Final = "x-again"
 """The header that marks a task message as possibly sent before. A worker then checks whether the
@@ -34,6 +33,7 @@ DIRECT_REPLY_HEADER: Final = "x-answer-to"
 message."""
 POSTPONED_HEADER: Final = "x-postponed"
 """Header that counts how often workers have returned the message to wait for its ETA."""
+FENCING_TOKEN_HEADER: Final = "x-fencing-token"  # noqa: S105 - not a secret
 
 _PROTOCOL_HEADERS: Final = frozenset(
     {
@@ -61,6 +61,8 @@ _PROTOCOL_HEADERS: Final = frozenset(
         RESENT_HEADER,
         DIRECT_REPLY_HEADER,
         POSTPONED_HEADER,
+        FENCING_TOKEN_HEADER,
+        TYPES_HEADER,
     }
 )
 """The headers that the protocol defines. All others are custom headers."""
@@ -191,8 +193,8 @@ class Request:
     """The results of the tasks that this task has called, in `as_tuple` form."""
     report_state: Callable[[str, Any], None] | None = field(default=None, repr=False)
     """Reports a state and its metadata to the caller."""
-    pending_retry: BaseException | None = field(default=None, repr=False)
-    """The `Retry` exception that `retry(throw=False)` created without raising it."""
+    next_attempt: BaseException | None = field(default=None, repr=False)
+    """The exception of the task's last call of `retry` or `replace`, which it may have caught."""
     failure: tuple[str, Any] | None = field(default=None, repr=False)
     """The final state and value that the task set with `update_state`. They are stored if the task
     then raises `Ignore`."""
@@ -204,6 +206,8 @@ class Request:
     """The properties of the message."""
     is_called_by_worker: bool = False
     """Whether the worker has invoked the task's `__call__`, which will in turn call `run`."""
+    fencing_token: int | None = None
+    """For a task with `ordered_by`: a number that is higher for each later run of its key."""
 
     # This isn't a dataclass field, because copies of a request may be sent to other processes.
     _saved_context = cast("Context | None", None)
@@ -339,9 +343,11 @@ def encode(
     Raises:
         TypeError, ValueError, ImproperlyConfigured: an argument can't be serialized.
     """
-    content_type, encoding, body = serialization.encode(body_of(request), serializer)
+    content = body_of(request)
+    content_type, encoding, body = encoded = serialization.encode(content, serializer)
     headers: dict[str, Any] = {
         **request.headers,
+        **serialization.type_headers(content, encoded),
         "lang": "py",
         "task": request.task,
         "id": request.id,
@@ -416,7 +422,7 @@ def decode(properties: Properties, body: bytes, accept: frozenset[str]) -> Reque
     headers: dict[str, Any] = properties.headers or {}
     if "compression" in headers:
         body = serialization.decompress(body, str(headers["compression"]))
-    decoded = serialization.decode(properties.content_type, body, accept)
+    decoded = serialization.decode(properties.content_type, body, accept, headers.get(TYPES_HEADER))
     if "task" not in headers:
         return _decode_protocol_1(properties, decoded)
     if not isinstance(decoded, (list, tuple)) or len(decoded) not in {2, 3}:
@@ -479,36 +485,6 @@ def _apply_properties(request: Request, properties: Properties) -> Request:
         if not hasattr(Request, name) and name not in _ATTRIBUTE_ALIASES:
             vars(request).setdefault(name, value)
     return request
-
-
-_SCALAR_TYPES: Final = frozenset({int, float, bool, type(None)})
-_bounded_repr = reprlib.Repr()
-_bounded_repr.maxlevel = 4
-_bounded_repr.maxtuple = _bounded_repr.maxlist = _bounded_repr.maxdict = _bounded_repr.maxset = 64
-_bounded_repr.maxstring = _bounded_repr.maxlong = _bounded_repr.maxother = REPR_LENGTH_MAX
-
-
-def truncated_repr(value: object, max_length: int = REPR_LENGTH_MAX) -> str:
-    """Return the `repr` of a value, truncated to `max_length` characters.
-
-    This avoids building the full `repr`, because an argument may be megabytes long.
-    """
-    text = repr(value) if _is_cheap_to_repr(value) else _bounded_repr.repr(value)
-    return text if len(text) <= max_length else text[: max_length - 3] + "..."
-
-
-def _is_cheap_to_repr(value: Any) -> bool:
-    """Return whether a value is a short tuple or dictionary of small scalars and short strings."""
-    kind = type(value)
-    if (kind is not tuple and kind is not dict) or len(value) > _bounded_repr.maxtuple:
-        return False
-    for one in value if kind is tuple else (*value, *value.values()):
-        if type(one) is str:
-            if len(one) > 200:
-                return False
-        elif type(one) not in _SCALAR_TYPES or (type(one) is int and one.bit_length() > 128):
-            return False
-    return True
 
 
 def to_utc(when: datetime) -> datetime:
@@ -587,5 +563,6 @@ _HEADER_PARSERS: Final[dict[str, tuple[str, Callable[[Any], Any] | None]]] = {
     **{name: (name, partial(_parse_time_header, name=name)) for name in ("eta", "expires")},
     "timelimit": ("timelimit", _parse_time_limits),
     DIRECT_REPLY_HEADER: ("direct_reply_to", None),
+    FENCING_TOKEN_HEADER: ("fencing_token", lambda one: int(one) if isinstance(one, int) else None),
 }
 """Maps each header to its request attribute and an optional function that converts its value."""

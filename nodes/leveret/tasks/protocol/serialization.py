@@ -27,8 +27,13 @@ from uuid import UUID
 import msgpack
 
 from leveret.client import Properties
+from leveret.client.type_tags import TYPES_HEADER, is_builtin, read_header, write_header
 from leveret.client.typed_values import is_typed_class, to_plain
 from leveret.tasks.exceptions import ContentDisallowed, ImproperlyConfigured, InvalidTaskError
+
+from . import tagged
+
+_TAGGED_CONTENT_TYPES: Final = frozenset({"application/json", "application/x-msgpack"})
 
 
 class EncodedBody(NamedTuple):
@@ -303,13 +308,29 @@ def encode(value: object, name: str) -> EncodedBody:
     return EncodedBody(chosen.content_type, chosen.content_encoding, chosen.encode(value))
 
 
+def type_headers(value: object, encoded: EncodedBody) -> dict[str, str]:
+    """Return the header with the type tags of `value`, which is `encoded`, unless it needs none.
+
+    Raises:
+        TypeError, ValueError: the tags can't be written.
+    """
+    if is_builtin(value) or encoded.content_type not in _TAGGED_CONTENT_TYPES:
+        return {}
+    tag = tagged.tag_to_send(value, tuple(_CUSTOM_ENCODERS))
+    return {} if tag is None else {TYPES_HEADER: write_header(tag, encoded.body)}
+
+
 def content_types(names: Iterable[str]) -> frozenset[str]:
     """Return the content types for a list of serializer names or content types."""
     return frozenset(get_serializer(name).content_type for name in names)
 
 
-def decode(content_type: str | None, body: bytes, accept: frozenset[str]) -> Any:
+def decode(
+    content_type: str | None, body: bytes, accept: frozenset[str], types: object = None
+) -> Any:
     """Deserialize a body, if its content type is in `accept`.
+
+    types: the message's header with type tags, which the returned data then remembers.
 
     Raises:
         ContentDisallowed: the type isn't accepted. InvalidTaskError: the body is malformed.
@@ -330,7 +351,8 @@ def decode(content_type: str | None, body: bytes, accept: frozenset[str]) -> Any
             f"these types: {names}"
         )
     try:
-        return serializer.decode(body)
+        data = serializer.decode(body)
+        return tagged.attach(data, read_header(types, body)) if types else data
     except ImproperlyConfigured:
         raise
     except Exception as error:  # a serializer may raise anything on malformed input

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
-from leveret.tasks.config import clock
-from leveret.tasks.endpoint.result_cache import TaskMeta
+from leveret.task_protocol import clock
+from leveret.task_protocol.results import TaskMeta
 
 within_task: Final[ContextVar[bool]] = ContextVar("within_task", default=False)
 """Whether this code runs in a worker's task, where waiting for another task can deadlock."""

@@ -15,8 +15,8 @@ from random import Random
 from typing import Any, ClassVar, Final, Generic, ParamSpec, Protocol, TypeVar, cast
 
 from leveret.client.typed_values import ValidationError
+from leveret.task_protocol import clock
 from leveret.tasks import signals, states
-from leveret.tasks.config import clock
 from leveret.tasks.exceptions import (
     MaxRetriesExceededError,
     OperationalError,
@@ -27,6 +27,7 @@ from leveret.tasks.exceptions import (
 )
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import CustomEvent, parse_time_option, to_utc
+from leveret.tasks.protocol.tagged import untag
 from leveret.tasks.support.introspection import signature_of
 
 from .async_library import choose_library
@@ -200,18 +201,26 @@ class RunnableTask(Generic[P, R, T]):
         """
         converter = self._type_converter
         if converter is None or not converter.converts_arguments:
-            return args, kwargs
+            plain: tuple[Sequence[Any], Mapping[str, Any]] = untag((args, kwargs))[0]
+            return plain
         try:
             return converter.arguments(args, kwargs)
         except ValidationError:
             is_decorated = hasattr(getattr(self, "__wrapped__", None), "__wrapped__")
             if is_decorated and not self.convert_values:
-                return args, kwargs  # the decorator may turn an ID into the object, for example
+                # The decorator may turn an ID into the object, for example.
+                return untag(args)[0], untag(kwargs)[0]
             raise
+
+    def _check_arrival(self, sent: Sequence[Any], arrived: Sequence[Any]) -> None:
+        """Raise ValueChanged if the task wouldn't get the typed values in the arguments `sent`."""
+        if self._type_converter is not None:
+            self._type_converter.check_arrival(sent, arrived)
 
     def _convert_result(self, value: object) -> Any:
         """Return a stored result as its annotated type."""
-        return value if self._type_converter is None else self._type_converter.result(value)
+        converter = self._type_converter
+        return untag(value)[0] if converter is None else converter.result(value)
 
     @property
     def calls_itself(self) -> bool:
@@ -337,7 +346,7 @@ class RunnableTask(Generic[P, R, T]):
         """Run this call again later: `raise self.retry(exc=error, countdown=10)`.
 
         The retry has the same ID, and waits in the broker. The worker sends it after this attempt
-        has ended, so that two attempts never overlap.
+        has ended, so that two attempts never overlap, even if the task catches `Retry`.
 
         Raises:
             Retry: always, unless the retries are used up. It tells the worker to retry.
@@ -378,6 +387,7 @@ class RunnableTask(Generic[P, R, T]):
             retries=request.retries + 1,
             eta=due,
             report_state=None,  # the callback can't be sent to another process
+            next_attempt=None,
         )
         hard, soft = retry_request.timelimit
         retry_request.timelimit = (
@@ -388,10 +398,20 @@ class RunnableTask(Generic[P, R, T]):
             retry_request.expires = parse_time_option("expires", options["expires"], now)
         retry_error = Retry(exc=exc, when=when, is_eager=request.is_eager, sig=retry_request)
         retry_error.options = options
+        if not (throw and request.is_eager):  # as in Celery, an eager task may catch it for good
+            self._set_next_attempt(retry_error)
         if throw:
             raise retry_error
-        request.pending_retry = retry_error
         return retry_error
+
+    def _set_next_attempt(self, predicate: TaskPredicate) -> None:
+        """Make the worker act on a `Retry` or `Replaced`, however the running attempt ends."""
+        request = self.request
+        if request.called_directly:
+            return
+        request.next_attempt = predicate
+        if request.report_state is not None:  # the task's process may still be killed
+            request.report_state("", predicate)
 
     def autoretry(self, error: BaseException) -> BaseException:
         """Retry the running call if `error` matches `autoretry_for`.
@@ -434,9 +454,9 @@ class RunnableTask(Generic[P, R, T]):
         request = self.request
         if request.called_directly or task_id not in {None, request.id}:
             return
-        signals.state_updated.send(self, state=state or "PROGRESS", meta=meta)
         if request.report_state is not None:
             request.report_state(state or "PROGRESS", meta)
+        signals.state_updated.send(self, state=state or "PROGRESS", meta=meta)
 
     def progress(self, done: float, of: float | None = None, **more: Any) -> None:
         """Report to the caller and to `leveret events` how much of the work is done."""

@@ -11,19 +11,18 @@ import inspect
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from datetime import date, time, timedelta
-from decimal import Decimal
+from datetime import timedelta
 from types import NoneType
-from typing import Any, Final
-from uuid import UUID
+from typing import Any
 
 from leveret.client import typed_values
+from leveret.client.restoring import restore
+from leveret.client.round_trips import find_change
+from leveret.client.type_tags import Tag, ValueChanged
 from leveret.client.typed_values import ValidationError
 from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.protocol.tagged import SERIALIZED_WITH_TYPE, untag
 from leveret.tasks.support.introspection import signature_of
-
-_SERIALIZED_WITH_TYPE: Final = (date, time, UUID, Decimal)
-"""The classes that the serializers restore without an annotation, except in dictionary keys."""
 
 
 class TypeConverter:
@@ -34,7 +33,7 @@ class TypeConverter:
 
     def __init__(self, function: Callable[..., Any], *, strict: bool = False) -> None:
         self._is_strict = strict
-        self._converters: dict[str, typed_values.Converter] = {}
+        self._converters: dict[str, Callable[[object, Tag | None], Any]] = {}
         for name, annotation in typed_values.annotations_of(function).items():
             with suppress(Exception):  # an annotation may be any object
                 if strict or _needs_conversion(annotation):
@@ -57,26 +56,56 @@ class TypeConverter:
             ValidationError: an argument doesn't fit its annotation.
         """
         if not self.converts_arguments:
-            return args, kwargs
-        names = self._positional + [self._var_positional] * len(args)
-        return tuple(map(self._convert, names, args)), {
-            name: self._convert(name if name in self._names else self._var_keyword, value)
-            for name, value in kwargs.items()
-        }
+            return untag(args)[0], untag(kwargs)[0]
+        values = list(map(self._convert, self._parameters(args, kwargs), (*args, *kwargs.values())))
+        return tuple(values[: len(args)]), dict(zip(kwargs, values[len(args) :], strict=True))
+
+    def _parameters(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
+        """Return the name of the parameter that gets each argument."""
+        positional = (self._positional + [self._var_positional] * len(args))[: len(args)]
+        return positional + [name if name in self._names else self._var_keyword for name in kwargs]
+
+    def check_arrival(self, sent: Sequence[Any], arrived: Sequence[Any]) -> None:
+        """Compare the (args, kwargs) of a call with those that its message decodes to.
+
+        Raises:
+            ValueChanged: the function would get something else for a typed value.
+        """
+        if not self.converts_arguments:
+            return
+        before, after = ((*args, *kwargs.values()) for args, kwargs in (sent, arrived))
+        for name, value, data in zip(self._parameters(*sent), before, after, strict=True):
+            if name not in self._converters:
+                continue
+            try:
+                change = _find_typed_change(value, self._convert(name, data), name)
+            except ValueChanged:
+                raise
+            except Exception:  # noqa: BLE001, S112 - the worker reports that it doesn't fit
+                continue
+            if change:
+                raise ValueChanged(f"the argument would not arrive as it is, because {change}")
 
     def result(self, value: object) -> Any:
-        """Return the converted result. One that doesn't fit stays as it is, so it isn't lost."""
-        if self._result_converter is not None:
-            with suppress(ValidationError):
-                return self._result_converter(value)
-        return value
+        """Return the converted result. One that doesn't fit stays as it is, so it isn't lost.
+
+        Raises:
+            ValueChanged: the function has returned a typed value that can't be restored.
+        """
+        value, tag = untag(value)
+        try:
+            return value if self._result_converter is None else self._result_converter(value, tag)
+        except ValueChanged:
+            raise
+        except ValidationError:
+            return value
 
     def _convert(self, name: str, value: object) -> object:
-        convert = self._converters.get(name)
+        convert, (value, tag) = self._converters.get(name), untag(value)
         if convert is None:
             return value
         try:
-            return convert(value)
+            return convert(value, tag)
         except ValidationError as error:
             if self._is_strict or (value is not None and _is_plain(value)):
                 raise error.inside(name) from None
@@ -95,24 +124,62 @@ def convert_arguments(
     return _converter_for(function).arguments(args, kwargs)
 
 
+def check_arrival(
+    function: Callable[..., Any], sent: Sequence[Any], arrived: Sequence[Any]
+) -> None:
+    """Check a call of any function. See `TypeConverter.check_arrival`."""
+    _converter_for(function).check_arrival(sent, arrived)
+
+
 def convert_result(function: Callable[..., Any], value: object) -> Any:
     """Convert the result of any function. See `TypeConverter.result`."""
     return _converter_for(function).result(value)
 
 
-def _converter(annotation: object, *, strict: bool) -> typed_values.Converter:
-    convert = typed_values.converter(annotation)
-    if strict or timedelta not in typed_values.classes_in(annotation):
-        return convert
+def convert_to(value: object, annotation: object) -> Any:
+    """Convert a received value to the type that `annotation` names.
+
+    Raises:
+        ValidationError: it doesn't fit.
+    """
+    return restore(*untag(value), annotation)
+
+
+def _converter(annotation: object, *, strict: bool) -> Callable[[object, Tag | None], Any]:
+    convert_untagged = typed_values.converter(annotation)
     # Celery can't send a timedelta, so its programs pass the seconds.
-    return lambda value: value if isinstance(value, int | float) else convert(value)
+    takes_seconds = not strict and timedelta in typed_values.classes_in(annotation)
+
+    def convert(value: object, tag: Tag | None) -> Any:
+        if tag is not None:
+            return restore(value, tag, annotation)
+        if takes_seconds and isinstance(value, int | float):
+            return value
+        return convert_untagged(value)
+
+    return convert
+
+
+def _find_typed_change(sent: Any, received: Any, path: str) -> str:
+    """Return how a typed value in `sent` has changed. Plain data may become anything."""
+    if typed_values.is_typed_class(type(sent)):
+        is_converted = isinstance(sent, SERIALIZED_WITH_TYPE) or _is_plain(received)
+        return "" if is_converted else find_change(sent, received, path)
+    if isinstance(sent, dict) and isinstance(received, dict):
+        sent, received = list(sent.items()), list(received.items())
+    if isinstance(sent, list | tuple) and isinstance(received, list | tuple):
+        changes = map(
+            functools.partial(_find_typed_change, path=f"an item of {path}"), sent, received
+        )
+        return next(filter(None, changes), "")
+    return ""
 
 
 def _needs_conversion(annotation: object) -> bool:
     """Return whether the values of this annotation lose their type when they are serialized."""
     return _has_typed_keys(annotation) or any(
         typed_values.is_typed_class(kind)
-        and not issubclass(kind, _SERIALIZED_WITH_TYPE)
+        and not issubclass(kind, SERIALIZED_WITH_TYPE)
         and not hasattr(kind, "__json__")  # it has a format of its own
         for kind in typed_values.classes_in(annotation)
     )
@@ -132,7 +199,7 @@ def _is_plain(value: object) -> bool:
         return all(map(_is_plain, value.values()))
     if isinstance(value, list | tuple):
         return all(map(_is_plain, value))
-    return isinstance(value, (str, int, float, bytes, NoneType, *_SERIALIZED_WITH_TYPE))
+    return isinstance(value, (str, int, float, bytes, NoneType, *SERIALIZED_WITH_TYPE))
 
 
 def with_pydantic_validation(

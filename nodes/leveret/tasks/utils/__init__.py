@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import cached_property
 
-from leveret.tasks.protocol.ids import new_id
+from leveret.task_protocol.ids import new_id
 
 from .functional import chunks, memoize, noop
 from .imports import (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from leveret.tasks.protocol.message import REPR_LENGTH_MAX, truncated_repr
+from leveret.task_protocol.calls import REPR_LENGTH_MAX, truncated_repr
 
 
 def saferepr(o: object, maxlen: int | None = None, **_: object) -> str:

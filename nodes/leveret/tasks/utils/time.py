@@ -10,9 +10,9 @@ from datetime import UTC, date, datetime, timedelta, tzinfo
 from typing import Final
 from zoneinfo import ZoneInfo
 
-from leveret.tasks.config.clock import local_timezone_name
 from leveret.tasks.config.crontab_fields import weekday, yearmonth
 from leveret.tasks.config.rates import parse_rate
+from leveret.tasks.config.timezones import local_timezone_name
 
 __all__ = [
     "LocalTimezone",

@@ -11,30 +11,34 @@ import resource
 import signal
 import sys
 import time
+from _thread import start_new_thread
 from contextlib import suppress
+from functools import partial
 from logging.handlers import QueueHandler
-from threading import RLock, Thread
+from threading import RLock, Thread, Timer, main_thread
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
 from leveret.tasks import signals, states
 from leveret.tasks.app.loader import find_app
-from leveret.tasks.exceptions import Reject, Retry, SoftTimeLimitExceeded
+from leveret.tasks.exceptions import SoftTimeLimitExceeded
 from leveret.tasks.execution.runner import (
     TaskKilled,
     TaskOutcome,
-    exception_to_dict,
+    check_serializable,
     run_task,
     run_with_time_limits,
 )
 from leveret.tasks.execution.step_errors import PickledByState, is_step
-from leveret.tasks.protocol.message import Request
+from leveret.tasks.protocol.message import CustomEvent, Request
 from leveret.tasks.signature import signature
 
 from .child_pipe import ChildPipe
+from .portable import dumps_if_plain, portable, portable_error
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from multiprocessing.connection import Connection
 
     from leveret.tasks.app import App
@@ -49,6 +53,9 @@ SOFT_LIMIT_SIGNAL: Final = signal.SIGUSR1
 """The signal that raises `SoftTimeLimitExceeded`, as in Celery. Tasks may use SIGALRM."""
 CHANGEABLE_FIELDS: Final = ("children", "added_to_chord", "chain", "callbacks", "errbacks", "chord")
 """The fields of a request that a task may change, as in `self.request.chain = None`."""
+THREADS_TIMEOUT_S: Final = 2.0
+"""How long a spawned child waits at its exit for the threads that tasks have left behind."""
+REPEAT_SIGNAL_AFTER_S: Final = 0.01
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
 
 
@@ -77,6 +84,9 @@ def run_spawned_child(app_name: str, connection: Connection, log_level: int) -> 
     app = find_app(app_name)
     app.import_modules()
     loop.run(app)
+    exit_timer = Timer(THREADS_TIMEOUT_S, os._exit, [0])
+    exit_timer.daemon = True
+    exit_timer.start()
 
 
 def _exit_with_parent() -> None:
@@ -106,9 +116,12 @@ class _TaskLoop:
         for number in _STOP_SIGNALS:
             signal.signal(number, self._on_stop_signal)
         signal.signal(SOFT_LIMIT_SIGNAL, self._on_soft_limit)
+        self._task_count = 0
+        sys.unraisablehook = partial(self._on_unraisable, sys.unraisablehook)
 
     def run(self, app: App) -> None:
         """Run tasks until the worker closes the pipe."""
+        app.runs_tasks = True
         app.on_after_fork.send(app)
         signals.worker_process_init.send(None)
         with suppress(EOFError, ConnectionError, TaskKilled):
@@ -119,7 +132,7 @@ class _TaskLoop:
                 outcome = self._run_task(app, request, soft_s, sent_at)
                 if outcome.is_failure and request.errbacks and self._calls_errbacks:
                     _call_errbacks(app, request, outcome)
-                self._send(_pickle_outcome(request, outcome))
+                self._send(_pickle_outcome(app, request, outcome))
         signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
 
     def put_nowait(self, record: logging.LogRecord) -> None:
@@ -131,7 +144,8 @@ class _TaskLoop:
         self, app: App, request: Request, soft_s: float | None, sent_at: float
     ) -> TaskOutcome:
         task = app.tasks[request.task]
-        request.report_state = self._report_state
+        self._task_count += 1
+        request.report_state = partial(self._report_state, task, request)
         try:
             if task.is_async:
                 return trio.run(run_with_time_limits, task, request, (None, soft_s))
@@ -147,7 +161,14 @@ class _TaskLoop:
         finally:
             request.report_state = None
 
-    def _report_state(self, state: str, meta: object) -> None:
+    def _report_state(self, task: Any, request: Request, state: str, meta: object) -> None:
+        conf = task.app.conf
+        if isinstance(meta, BaseException) and (not state or state in states.EXCEPTION_STATES):
+            meta = portable_error(meta, task.serializer or conf.task_serializer)
+        elif not isinstance(meta, CustomEvent):
+            check_serializable(task, request, meta)
+            if dumps_if_plain(meta) is None:
+                meta = portable(meta, conf.result_serializer)
         self._send(pickle.dumps((STATE_MESSAGE, (state, meta))))
 
     def _send(self, pickled: bytes) -> None:
@@ -165,6 +186,20 @@ class _TaskLoop:
     def _on_soft_limit(self, *_: object) -> None:
         if self._is_interruptible:
             raise SoftTimeLimitExceeded
+
+    def _on_unraisable(self, previous_hook: Callable[[Any], object], unraisable: Any) -> None:
+        """Repeat a soft time limit that was raised in a `__del__`, where Python discards it."""
+        if unraisable.exc_type is not SoftTimeLimitExceeded:
+            previous_hook(unraisable)
+            return
+        task_count = self._task_count
+
+        def repeat() -> None:
+            time.sleep(REPEAT_SIGNAL_AFTER_S)
+            if self._task_count == task_count:
+                signal.pthread_kill(main_thread().ident or 0, SOFT_LIMIT_SIGNAL)
+
+        start_new_thread(repeat, ())  # `Thread` takes locks, which the interrupted code may hold
 
     def _on_stop_signal(self, *_: object) -> None:
         """End the task if the worker sent the signal. It writes to the pipe before it does so."""
@@ -195,52 +230,21 @@ def _call_errbacks(app: App, request: Request, outcome: TaskOutcome) -> None:
     request.errbacks = remaining
 
 
-class _UnpicklableError(Exception):
-    """Replaces an exception that can't be pickled. Results show the original's name."""
-
-    def __init__(self, error: BaseException | dict[str, Any]) -> None:
-        self.serialized_exception = error if isinstance(error, dict) else exception_to_dict(error)
-        super().__init__(self.serialized_exception)
-
-    def __str__(self) -> str:
-        return (
-            f"{self.serialized_exception['exc_type']}: {self.serialized_exception['exc_message']}"
-        )
-
-
-def _pickle_outcome(request: Request, outcome: TaskOutcome) -> bytes:
-    """Return the message that ends a task. Replace a value that the worker couldn't unpickle."""
+def _pickle_outcome(app: App, request: Request, outcome: TaskOutcome) -> bytes:
+    """Return the message that ends a task."""
     memory_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    changes = [getattr(request, name) for name in CHANGEABLE_FIELDS]
 
-    def dumps(state: str, value: object, traceback: str | None) -> bytes:
-        values = state, value, traceback, outcome.runtime_s
-        return pickle.dumps((OUTCOME_MESSAGE, (values, memory_kib, changes)))
+    def message(value: object, changes: list[Any]) -> object:
+        values = outcome.state, value, outcome.traceback, outcome.runtime_s
+        return OUTCOME_MESSAGE, (values, memory_kib, changes)
 
-    value = outcome.value
-    if outcome.is_failure and is_step(request) and isinstance(value, Exception):
-        value = PickledByState(value)
-    try:
-        pickled = dumps(outcome.state, value, outcome.traceback)
-        if not isinstance(value, int | float | None):
-            pickle.loads(pickled)  # noqa: S301 - we have just pickled it
-    except Exception as reason:  # noqa: BLE001 - pickling may raise anything
-        if isinstance(value, BaseException):
-            return dumps(outcome.state, _picklable_error(value), outcome.traceback)
-        error = TypeError(
-            "the task's return value cannot be sent from the task's process to the worker: "
-            f"{reason}"
-        )
-        return dumps(states.FAILURE, error, f"{error}\n")
-    return pickled
-
-
-def _picklable_error(error: BaseException) -> BaseException:
-    """Return a stand-in for an exception. `Retry` and `Reject` keep their effect."""
-    if isinstance(error, Retry) and error.exc is not None:
-        retry = Retry(error.message, _UnpicklableError(error.exc), error.when, sig=error.sig)
-        retry.options = error.options
-        return retry
-    if isinstance(error, Reject):
-        return Reject(repr(error.reason), requeue=error.requeue)
-    return _UnpicklableError(error)
+    value, changes = outcome.value, [getattr(request, name) for name in CHANGEABLE_FIELDS]
+    if (pickled := dumps_if_plain(message(value, changes))) is not None:
+        return pickled
+    serializer = app.tasks[request.task].serializer or app.conf.task_serializer
+    if outcome.state == states.SUCCESS:
+        value = portable(value, app.conf.result_serializer)
+    else:
+        keeps_state = outcome.is_failure and is_step(request) and isinstance(value, Exception)
+        value = portable_error(value, serializer, PickledByState(value) if keeps_state else None)
+    return pickle.dumps(message(value, [one and portable(one, serializer) for one in changes]))

@@ -22,18 +22,12 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from leveret.client import Properties
-from leveret.tasks.control import (
-    REVOCATION_STREAM,
-    REVOCATION_STREAM_ARGUMENTS,
-    STAMPS_HEADER,
-    accepted,
-    requests_of,
-    stamps_of,
-)
-from leveret.tasks.events import EVENT_NUMBER_MAX
+from leveret.task_protocol.events import EVENT_NUMBER_MAX
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.names import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
+from leveret.tasks.control import STAMPS_HEADER, accepted, requests_of, stamps_of
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
-from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.routing import Exchange
 
 from .poison_tasks import SUSPECTS_HEADER
@@ -212,9 +206,9 @@ async def _handle_request(worker: WorkerState, channel: Channel, message: Messag
 
 
 @remote_command
-def ping(_worker: WorkerState, _arguments: dict[str, Any]) -> object:
-    """Check that the worker is running."""
-    return {"ok": "pong"}
+def ping(worker: WorkerState, _arguments: dict[str, Any]) -> object:
+    """Check that the worker is running, and that no task has blocked its event loop."""
+    return {"ok": "pong"} if worker.asyncio_loop.is_healthy else NO_REPLY
 
 
 @remote_command
@@ -483,5 +477,5 @@ def heartbeat(_worker: WorkerState, _arguments: dict[str, Any]) -> object:
 @remote_command
 def shutdown(worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """Shut down after the running tasks have finished."""
-    worker.stop()
+    worker.shut_down()
     return NO_REPLY

@@ -12,10 +12,10 @@ from copy import copy
 from typing import Any, Final
 
 from leveret.client import ClientError, Message
+from leveret.task_protocol.ids import new_id
 from leveret.tasks.calls.message_groups import GROUP_FIRST_HEADER
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol import message
-from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.protocol.message import Request
 
 from .duplicates import attempt_number, is_generated_id
@@ -52,7 +52,7 @@ def overflow_delay_s(delivery: Message) -> float:
 
 
 async def postpone(
-    transport: AsyncTransport, request: Request, delivery: Message, queue: str, delay_s: float
+    transport: AsyncTransport, request: Request, delivery: Message, delay_s: float
 ) -> bool:
     """Republish a message with a broker delay of `delay_s`, and acknowledge the original.
 
@@ -60,7 +60,7 @@ async def postpone(
     """
     if transport.connection.guarantee != "exactly once":
         return False
-    count = _next_postpone_count(delivery)
+    count, queue = _next_postpone_count(delivery), request.delivery_info["queue"]
     properties = copy(delivery.properties)
     properties.headers = {
         **(properties.headers or {}),
@@ -84,7 +84,8 @@ async def postpone(
             error,
         )
         return False
-    await delivery.ack()
+    if not delivery.is_settled:
+        await delivery.ack()
     return True
 
 

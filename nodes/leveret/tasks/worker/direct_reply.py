@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from leveret.client import ClientError, Properties
-from leveret.tasks.endpoint.direct_reply import STORE_DELAY_S, was_called_recently
-from leveret.tasks.endpoint.result_cache import (
+from leveret.task_protocol.results import (
     RUNTIME_HEADER,
     TASK_NAME_HEADER,
     TIMESTAMP_HEADER,
     WORKER_HEADER,
     TaskMeta,
-    state_message,
 )
+from leveret.tasks.endpoint.direct_reply import STORE_DELAY_S, was_called_recently
+from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.endpoint.result_queue import DIRECT_REPLY_QUEUE
 from leveret.tasks.execution.runner import TaskOutcome, exception_to_dict
 
@@ -94,6 +94,7 @@ class DirectReplySender:
             or self._registry.reserved
             or len(result.body) > DIRECT_REPLY_BYTES_MAX
             or not self._transport.connection.is_connected
+            or self._transport.connection.is_on_reserve
             or not was_called_recently(request.id)
         ):
             return None

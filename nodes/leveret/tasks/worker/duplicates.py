@@ -16,10 +16,11 @@ from uuid import UUID
 
 import trio
 
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import FINISHED_ATTEMPT_HEADER
 from leveret.tasks.endpoint import Endpoint
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.operations import Operation
-from leveret.tasks.endpoint.result_queue import FINISHED_ATTEMPT_HEADER, RESULT_STREAM
 from leveret.tasks.endpoint.result_store import StoredMessages, await_earlier_results, read_stored
 from leveret.tasks.protocol.message import Request
 

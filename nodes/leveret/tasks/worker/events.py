@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from leveret.client import ClientError, Properties
+from leveret.task_protocol.calls import truncated_repr
+from leveret.task_protocol.events import EVENT_NUMBER_MAX
 from leveret.tasks import signals, states
-from leveret.tasks.events import EVENT_NUMBER_MAX
 from leveret.tasks.exceptions import Retry
-from leveret.tasks.protocol import message
 from leveret.tasks.support.version import version
 from leveret.tasks.utils.time import utcoffset
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from leveret.client import Channel
+    from leveret.client import Channel, Connection
     from leveret.tasks.execution.runner import TaskOutcome
     from leveret.tasks.protocol.message import Request
 
@@ -79,6 +79,7 @@ class EventSender:
         self.task_events_enabled = task_events_enabled
         self.muted_tasks: frozenset[str] = frozenset()
         """The names of the tasks that have `send_events=False`."""
+        self.connection: Connection | None = None
         self._hostname = hostname
         self._exchange = exchange
         self._pid = pid
@@ -113,7 +114,7 @@ class EventSender:
         if not self.task_events_enabled:
             return
         is_retry = isinstance(outcome.value, Retry) and outcome.value.exc is not None
-        value = message.truncated_repr(
+        value = truncated_repr(
             outcome.value.exc if is_retry else outcome.value, EVENT_REPR_LENGTH_MAX
         )
         match outcome.state:
@@ -198,6 +199,10 @@ class EventSender:
             await self._send(channel, "task.multi", batch)
 
     async def _send(self, channel: Channel, routing_key: str, body: object) -> None:
+        if self.connection is not None and (
+            self.connection.is_on_reserve or self.connection.blocked
+        ):
+            return  # during an alarm, leave the reserve to results and successors
         properties = Properties(
             content_type="application/json",
             content_encoding="utf-8",

@@ -8,58 +8,67 @@ from __future__ import annotations
 
 import logging
 import pickle
-import time
 from contextlib import nullcontext, suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
 from leveret.client import AlreadySettled, ClientError, ConnectionClosed, Message
+from leveret.task_protocol import clock
 from leveret.tasks import signals, states
-from leveret.tasks.app import App, trace
-from leveret.tasks.config import clock
-from leveret.tasks.endpoint.async_transport import AsyncTransport
+from leveret.tasks.app import trace
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.exceptions import (
     InvalidTaskError,
     NotRegistered,
     Reject,
     TaskRevokedError,
-    TimeLimitExceeded,
     WorkerLostError,
 )
 from leveret.tasks.execution.runner import TaskOutcome, run_task
 from leveret.tasks.protocol import message, serialization
-from leveret.tasks.protocol.message import CustomEvent, Request
-from leveret.tasks.task import Task
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.runtime.async_library import ASYNCIO
 
 from . import thread_pool
-from .crash_journal import CrashJournal
+from .attempt import Attempt, AttemptRecords, Resource
+from .decisions import (
+    Action,
+    DeliveryFacts,
+    Settlement,
+    SettlementFacts,
+    decide_action,
+    decide_settlement,
+)
 from .delays import overflow_delay_s, postpone
-from .direct_reply import DirectReplySender
-from .duplicates import DuplicateFilter, is_generated_id
-from .early_acks import EarlyAckBatcher
-from .events import REASON_EXPIRED, REASON_TERMINATED, EventSender
+from .duplicates import DuplicateFilter, attempt_key, is_generated_id
+from .events import REASON_EXPIRED, REASON_TERMINATED
 from .finalizer import TaskFinalizer
 from .held_messages import HeldMessages, RequeueMessage
-from .leases import Leases
 from .permits import WAITING_TASKS_MAX, ClusterLimiter
-from .poison_tasks import UNFINISHED_RUNS_MAX, PoisonTaskGuard
-from .pools import ExecutionPools, TimeLimits, fail_abandoned_task
-from .prefetch import AdaptivePrefetch
+from .poison_tasks import SuspectReporter
+from .pools import TimeLimits, fail_abandoned_task
+from .progress import ProgressReporter
 from .rate_limiter import RateLimiter
 from .request import finish_request_hooks, start_request_hooks
-from .request_tracker import RequestTracker
 from .unique_keys import UniqueKeyManager
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from leveret.tasks.endpoint.async_transport import AsyncTransport
+    from leveret.tasks.task import Task
+
+    from .crash_journal import CrashJournal
+    from .direct_reply import DirectReplySender
+    from .early_acks import EarlyAckBatcher
+    from .leases import Leases
+    from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
 
 REQUEUE_DELAY_S: Final = 5.0
 """The delay before requeuing a task whose result the broker didn't accept."""
-POSTPONE_MIN_S: Final = 1.0
-"""The minimum time until a task's ETA for which the task is returned to the broker. A task that is
-due sooner waits in the worker."""
-
 REDELIVERY_GRACE_S: Final = 1.0
 """How long to hold a redelivered task, so that its previous worker's lease or crash report can
 arrive first."""
@@ -71,61 +80,60 @@ class TaskExecutor:
     """Handles the messages of one worker, each in its own trio task.
 
     nursery: runs background work, such as sending progress states.
-    rate_limiters: the per-worker rate limiters, by task name.
     journal: records running tasks for the next worker process, in case this one dies.
     """
 
     def __init__(
         self,
-        app: App,
+        worker: WorkerState,
         transport: AsyncTransport,
-        *,
-        pools: ExecutionPools,
-        prefetch: AdaptivePrefetch,
-        hostname: str,
         nursery: trio.Nursery,
-        registry: RequestTracker,
-        rate_limiters: dict[str, RateLimiter],
-        events: EventSender,
+        *,
         held_messages: HeldMessages,
         leases: Leases,
         direct_replies: DirectReplySender,
         early_acks: EarlyAckBatcher,
         journal: CrashJournal | None,
     ) -> None:
-        self._app = app
+        self._worker = worker
+        self._app = app = worker.app
+        self._pools, self._registry, self._events = worker.pools, worker.registry, worker.events
+        self._transport = transport
+        self._nursery = nursery
+        self._held_messages = held_messages
+        self._leases = leases
         self._direct_replies = direct_replies
         self._early_acks = early_acks
-        self._is_acks_late_set = app.conf.is_set("task_acks_late")
-        self._finalizer = TaskFinalizer(app, transport, events, held_messages, direct_replies)
-        self._transport = transport
-        self._held_messages = held_messages
-        self._nursery = nursery
-        self._trio_token = trio.lowlevel.current_trio_token()
-        self._pools = pools
+        self._finalizer = TaskFinalizer(app, transport, held_messages, direct_replies)
         self._duplicates = DuplicateFilter(app, transport)
-        self._leases = leases
-        self._journal = journal
-        self._poison_guard = (
-            PoisonTaskGuard(transport, registry.crash_counts) if pools.has_processes else None
-        )
+        self._suspects = SuspectReporter(transport)
         self._unique_keys = UniqueKeyManager(transport, held_messages, nursery)
-        self._cluster_limiter = ClusterLimiter(
-            transport, held_messages, nursery, pools.slot_limiter()
+        self._records = AttemptRecords(
+            worker.registry, journal, leases, self._duplicates, self._unique_keys, direct_replies
         )
-        self._thread_pool = pools.open_thread_pool(nursery)
-        self._prefetch = prefetch
-        self._hostname = hostname
+        self._cluster_limiter = ClusterLimiter(
+            transport, held_messages, nursery, worker.pools.slot_limiter()
+        )
+        self._thread_pool = worker.pools.open_thread_pool(nursery)
+        self._is_acks_late_set = app.conf.is_set("task_acks_late")
+        self._can_isolate = worker.pools.has_processes
         self._accept = serialization.content_types(app.conf.accept_content)
-        self._registry = registry
-        self._rate_limiters = rate_limiters
-        self._events = events
+        self._is_giving_back = False
+        self.attempts: Collection[Attempt] = self._records.unfinished
+        """The attempts that wait or run, oldest first."""
         self.task_ran = trio.Event()
         """An event that is set whenever a task has finished running."""
 
     def close(self) -> None:
         """Let idle threads exit. Tasks that the worker has already received continue."""
         self._thread_pool.close()
+
+    def give_back_all(self) -> None:
+        """Return all tasks that haven't started to the broker, now and from now on."""
+        self._is_giving_back = True
+        for attempt in self.attempts:
+            for resource in list(attempt.waits_for):
+                attempt.withdraw(resource)
 
     async def handle(self, delivery: Message, queue: str) -> None:
         """Process one delivery from `queue` completely. Errors are handled here."""
@@ -162,139 +170,155 @@ class TaskExecutor:
             await self._finalizer.report_unreadable(delivery.properties, error)
             await delivery.reject()
             return
-        request.hostname = self._hostname
-        may_have_run = delivery.redelivered or message.RESENT_HEADER in delivery.headers
+        request.hostname = self._worker.hostname
+        is_resent = message.RESENT_HEADER in delivery.headers
         request.delivery_info = {
             "exchange": delivery.exchange,
             "routing_key": delivery.routing_key,
             "queue": queue,
             "priority": request.priority,
-            "redelivered": may_have_run,
+            "redelivered": delivery.redelivered or is_resent,
         }
-        name = f"{request.shadow or request.task}[{request.id}]"
         task = self._app.tasks.find(request.task)
         if task is None:
-            log.error(
-                "task %s is not registered in this worker: add its module to the app's include=[…]",
-                name,
-            )
-            failed = TaskOutcome(states.FAILURE, NotRegistered(request.task))
-            details = {"name": request.task, "id": request.id, "message": delivery}
-            signals.task_unknown.send(self, **details, exc=failed.value)
-            await self._unique_keys.release(request.headers, request.id)
-            await self._finalizer.finalize(request, None, failed, is_rejected=True)
-            await delivery.reject()
+            await self._handle_unknown_task(request, delivery)
             return
         acks_late = self._app.conf.task_acks_late if task.acks_late is None else task.acks_late
-        if task.ordered_by:
-            acks_late = True  # the acknowledgement lets the next call start
-        if (
-            delivery.redelivered
-            and (acks_late or self._may_start_before_confirm(task))
-            and self._needs_grace_period(request)
-        ):
-            await self._held_messages.hold_for(REDELIVERY_GRACE_S)
-        if may_have_run and (
-            await self._leases.has_finished_elsewhere(request, self._held_messages)
-            or await self._duplicates.is_duplicate(request)
-        ):
-            log.info("task %s has already ended, so the worker skips this duplicate delivery", name)
+        # With `ordered_by`, the acknowledgement lets the next call start.
+        acks_late = bool(acks_late or task.ordered_by)
+        facts = DeliveryFacts(
+            acks_late=acks_late,
+            # An early acknowledgement that is only Celery's default is no promise.
+            starts_after_confirm=not acks_late
+            and (task.acks_late is not None or self._is_acks_late_set),
+            is_redelivered=delivery.redelivered,
+            is_resent=is_resent,
+            can_isolate=self._can_isolate,
+        )
+        action = await self._choose_action(task, request, delivery, facts)
+        if action is Action.SKIP:
+            log.info(
+                "task %s has already ended, so the worker skips this duplicate delivery",
+                _name(request),
+            )
             await delivery.ack()
-            return
-        may_postpone = request.eta is not None or self._cluster_limiter.waiting_count
-        if may_postpone and await self._try_postpone(request, delivery, queue):
-            return
-        has_ended = False
-        self._duplicates.on_start(request)
-        try:
-            has_ended = await self._process_task(task, request, delivery, name, acks_late=acks_late)
-        finally:
-            if self._journal is not None:
-                self._journal.task_finished(request)
-            self._leases.release(request)
-            self._registry.terminate_signals.pop(request.id, None)
-            self._duplicates.on_stop(request, has_finished=has_ended)
+        elif action is not Action.POSTPONE:
+            attempt = Attempt(self._records, task, request, delivery, facts)
+            with attempt:
+                trace.log_received(request)
+                signals.task_received.send(task, request=request)
+                self._events.task_received(request)
+                self._registry.received_counts[request.task] += 1
+                await self._report_and_settle(attempt, await self._execute(attempt, action))
 
-    def _may_start_before_confirm(self, task: Task[..., Any, Any]) -> bool:
-        """Return whether an early acknowledgement is only Celery's default, and no promise."""
-        return task.acks_late is None and not self._is_acks_late_set
+    async def _handle_unknown_task(self, request: Request, delivery: Message) -> None:
+        log.error(
+            "task %s is not registered in this worker: add its module to the app's include=[…]",
+            _name(request),
+        )
+        failed = TaskOutcome(states.FAILURE, NotRegistered(request.task))
+        details = {"name": request.task, "id": request.id, "message": delivery}
+        signals.task_unknown.send(self, **details, exc=failed.value)
+        settlement = decide_settlement(failed, SettlementFacts(is_registered=False))
+        await self._unique_keys.release(request.headers, request.id)
+        await self._finalizer.finalize(request, None, failed, is_rejected=True)
+        await self._settle(request, delivery, settlement)
 
-    def _needs_grace_period(self, request: Request) -> bool:
-        if self._poison_guard is None:
-            return is_generated_id(request.id)  # other tasks can't be leased
-        return not self._poison_guard.unfinished_runs(request)
+    # Whether it runs
 
-    async def _try_postpone(self, request: Request, delivery: Message, queue: str) -> bool:
-        """Return a message to the broker with a delay, and return whether that happened.
+    async def _choose_action(
+        self, task: Task[..., Any, Any], request: Request, delivery: Message, facts: DeliveryFacts
+    ) -> Action:
+        """Gather the facts that `decide_action` asks for, and return its last answer.
 
-        This is done if the task isn't due yet, or if too many tasks wait for cluster-wide limits.
+        If that is POSTPONE, the message has been postponed.
         """
-        remaining_s = 0.0 if request.eta is None else (request.eta - clock.now()).total_seconds()
-        if self._cluster_limiter.waiting_count >= WAITING_TASKS_MAX:
-            task = self._app.tasks[request.task]
-            if (task.at_most or task.cluster_rate_limit) and not task.ordered_by:
-                remaining_s = max(remaining_s, overflow_delay_s(delivery))
-        if remaining_s < POSTPONE_MIN_S or self._registry.is_revoked(request):
-            return False
-        return await postpone(self._transport, request, delivery, queue, remaining_s)
+        registry, can_postpone = self._registry, True
+        while True:
+            if facts.is_redelivered:
+                facts.has_generated_id = is_generated_id(request.id)
+                facts.unfinished_runs = registry.crash_counts.unfinished_runs(attempt_key(request))
+            if self._can_isolate:
+                facts.is_name_isolated = registry.crash_counts.is_isolated(request.task)
+            facts.is_revoked = registry.is_revoked(request)
+            facts.is_expired = request.expires is not None and request.expires <= clock.now()
+            may_wait = request.eta is not None or self._cluster_limiter.waiting_count
+            facts.delay_s = (
+                self._delay_s(task, request, delivery) if can_postpone and may_wait else 0
+            )
+            action = decide_action(facts)
+            if action is Action.WAIT:
+                # Holding it lets the next message in, and a stalled worker would get them all.
+                is_stalled = self._worker.prefetch.is_stalled
+                await (trio.sleep if is_stalled else self._held_messages.hold_for)(
+                    REDELIVERY_GRACE_S
+                )
+                facts.has_waited = True
+            elif action is Action.LOOK_UP:
+                facts.has_finished = await self._leases.has_finished_elsewhere(
+                    request, self._held_messages
+                ) or await self._duplicates.is_duplicate(request)
+            elif self._is_giving_back and action is not Action.SKIP:
+                raise RequeueMessage
+            elif action is not Action.POSTPONE or await postpone(
+                self._transport, request, delivery, facts.delay_s
+            ):
+                return action
+            else:
+                can_postpone = False
 
-    async def _process_task(
-        self,
-        task: Task[..., Any, Any],
-        request: Request,
-        delivery: Message,
-        name: str,
-        *,
-        acks_late: bool,
-    ) -> bool:
-        """Run a task, report its outcome and settle it. Return whether it finished for good."""
-        trace.log_received(request)
-        signals.task_received.send(task, request=request)
-        self._events.task_received(request)
-        self._registry.received_counts[request.task] += 1
-        outcome = await self._execute(task, request, delivery, acks_early=not acks_late)
-        is_rejected = False
-        if outcome.state != states.SUCCESS:
-            is_timeout = isinstance(outcome.value, TimeLimitExceeded)
-            acks = self._should_ack(task, "acks_on_timeout" if is_timeout else "acks_on_failure")
-            if acks_late and not acks and is_timeout:
+    def _delay_s(self, task: Task[..., Any, Any], request: Request, delivery: Message) -> float:
+        """Return how long a task must wait: for its ETA, or because too many wait for permits."""
+        remaining_s = 0.0 if request.eta is None else (request.eta - clock.now()).total_seconds()
+        is_limited = (task.at_most or task.cluster_rate_limit) and not task.ordered_by
+        if is_limited and self._cluster_limiter.waiting_count >= WAITING_TASKS_MAX:
+            return max(remaining_s, overflow_delay_s(delivery))
+        return remaining_s
+
+    # How it is settled
+
+    async def _report_and_settle(self, attempt: Attempt, outcome: TaskOutcome) -> None:
+        task, request, delivery = attempt.task, attempt.request, attempt.delivery
+        settlement = Settlement.ACK
+        if outcome.state != states.SUCCESS:  # spares the common case from reading the options
+            facts = SettlementFacts(
+                is_acknowledged=delivery.is_settled,
+                acks_on_failure=self._should_ack(task, "acks_on_failure"),
+                acks_on_timeout=self._should_ack(task, "acks_on_timeout"),
+            )
+            settlement = decide_settlement(outcome, facts)
+            if settlement is Settlement.REQUEUE and outcome.is_failure:  # it isn't the task's end
                 outcome = TaskOutcome(states.REJECTED, Reject(outcome.value, requeue=True))
-            acks = acks and not isinstance(outcome.value, Reject)
-            is_rejected = outcome.is_failure and not acks and not delivery.is_settled
         try:
-            await self._report_outcome(task, request, outcome, name, is_rejected=is_rejected)
+            await self._report_outcome(
+                task, request, outcome, is_rejected=settlement is Settlement.REJECT
+            )
         except ClientError as error:
-            # The outcome wasn't reported, so let the broker redeliver the message.
             log.warning(
                 "could not report that task %s has ended, so the task may run again. Reason: %s",
-                name,
+                _name(request),
                 error,
             )
             if not isinstance(error, ConnectionClosed):
                 await self._held_messages.hold_for(REQUEUE_DELAY_S)
-            with suppress(AlreadySettled):
-                await delivery.nack()
-            return False
-        if delivery.is_settled:
-            return outcome.state != states.REJECTED
+            raise RequeueMessage from error
+        if not delivery.is_settled:
+            await self._settle(request, delivery, settlement)
+        attempt.has_finished = settlement is Settlement.ACK and outcome.state != states.REJECTED
+
+    async def _settle(self, request: Request, delivery: Message, settlement: Settlement) -> None:
         with suppress(AlreadySettled):
-            if outcome.state == states.REJECTED:
-                await delivery.reject(requeue=bool(outcome.value.requeue))
-                return False
-            if is_rejected:
-                # If the reject is lost, the task runs and fails again, and is then dead-lettered.
-                await delivery.reject()
-                return False
-            if not await delivery.ack():
+            if settlement is not Settlement.ACK:
+                # If a reject is lost, the task runs and fails again, and is then dead-lettered.
+                await delivery.reject(requeue=settlement is Settlement.REQUEUE)
+            elif not await delivery.ack():
                 await self._leases.announce_finished(request)
-        return outcome.state != states.REJECTED
 
     async def _report_outcome(
         self,
         task: Task[..., Any, Any],
         request: Request,
         outcome: TaskOutcome,
-        name: str,
         *,
         is_rejected: bool = False,
     ) -> None:
@@ -324,7 +348,7 @@ class TaskExecutor:
             log.exception(
                 "the worker could not prepare the follow-ups of task %s (callbacks, chain or "
                 "chord), so they will not run",
-                name,
+                _name(request),
             )
             request.callbacks = request.errbacks = request.chain = request.chord = None
             failed = outcome if outcome.is_failure else TaskOutcome(states.FAILURE, error)
@@ -345,7 +369,7 @@ class TaskExecutor:
             outcome = await fail_abandoned_task(
                 task, request, WorkerLostError(f"Worker exited prematurely: {exit_reason}")
             )
-            await self._report_outcome(task, request, outcome, f"{request.task}[{request.id}]")
+            await self._report_outcome(task, request, outcome)
         except Exception:
             log.exception(
                 "a process died while it was running a task. The worker could not report the "
@@ -370,95 +394,76 @@ class TaskExecutor:
         value = task.reject_on_worker_lost
         return bool(self._app.conf.task_reject_on_worker_lost if value is None else value)
 
-    async def _execute(
-        self, task: Task[..., Any, Any], request: Request, delivery: Message, *, acks_early: bool
-    ) -> TaskOutcome:
-        """Run a task once it is due, unless it is revoked, and return its outcome.
+    # Running
 
-        acks_early: acknowledge the message before the task starts.
+    async def _execute(self, attempt: Attempt, action: Action) -> TaskOutcome:
+        """Run a task once it is due, unless it is revoked, and return its outcome.
 
         Raises:
             RequeueMessage: the message must go back to the broker.
         """
-        registry, id_ = self._registry, request.id
-        with trio.CancelScope() as scope:
-            registry.cancel_scopes[id_] = scope
-            try:
-                skipped = self._check_revoked_or_expired(request)
-                if skipped is not None:
-                    return skipped
-                await self._wait_until_due(request, delivery, acks_early=acks_early)
-                unfinished_runs, is_isolated = 0, False
-                # With early acks, a redelivered task has never started.
-                is_rerun = delivery.redelivered and not acks_early
-                if self._poison_guard is not None:
-                    unfinished_runs = self._poison_guard.unfinished_runs(request) if is_rerun else 0
-                    is_isolated = unfinished_runs > 0 or self._poison_guard.is_isolated(request)
-                if unfinished_runs >= UNFINISHED_RUNS_MAX - 1:
-                    error = WorkerLostError(
-                        f"Worker exited prematurely in each of {unfinished_runs} runs"
-                    )
-                    return await fail_abandoned_task(task, request, error)
-                async with (
-                    self._pools.isolation_limiter(unfinished_runs) if is_isolated else _NO_LIMITER
-                ):
-                    if self._poison_guard is not None and is_rerun:
-                        await self._poison_guard.report_rerun(request)
-                    if task.at_most or task.cluster_rate_limit:
-                        return await self._run_with_permit(
-                            task, request, delivery, acks_early=acks_early, is_isolated=is_isolated
-                        )
-                    return await self._run_in_slot(
-                        task, request, delivery, acks_early=acks_early, is_isolated=is_isolated
-                    )
-            finally:
-                has_started = id_ in registry.active
-                if not (
-                    self._journal is None or acks_early or self._direct_replies.was_sent(request)
-                ):
-                    self._journal.task_finished(request)
-                if KEY_HEADER in request.headers:
-                    self._unique_keys.stop_renewing(id_)
-                for held in (
-                    registry.reserved,
-                    registry.active,
-                    registry.pids,
-                    registry.cancel_scopes,
-                ):
-                    held.pop(id_, None)
-        if self._direct_replies.was_sent(request):
-            return TaskOutcome(
-                states.SUCCESS, None
-            )  # too late to revoke: the caller has the result
-        return TaskOutcome(
-            states.REVOKED, TaskRevokedError(REASON_TERMINATED if has_started else "revoked")
-        )
+        task, request = attempt.task, attempt.request
+        if action is Action.REVOKE:
+            attempt.stop_running()
+            return _revoked(REASON_EXPIRED if attempt.facts.is_expired else "revoked")
+        progress = ProgressReporter(task, request, self._finalizer, self._events, self._nursery)
+        outcome, runs = None, attempt.facts.unfinished_runs
+        with attempt.cancel_scope:
+            await self._wait_until_due(attempt)
+            if action is Action.FAIL:
+                attempt.stop_waiting()
+                error = WorkerLostError(f"Worker exited prematurely in each of {runs} runs")
+                outcome = await fail_abandoned_task(task, request, error)
+            else:
+                is_isolated = action is Action.ISOLATE
+                if self._worker.asyncio_loop.is_blocked and self._runs_on_asyncio(task):
+                    attempt.wait_for(Resource.ASYNCIO_LOOP)
+                    await self._worker.asyncio_loop.wait_until_free()
+                is_limited = task.at_most or task.cluster_rate_limit
+                run = self._run_with_permit if is_limited else self._run_in_slot
+                async with self._pools.isolation_limiter(runs) if is_isolated else _NO_LIMITER:
+                    outcome = await run(attempt, progress, is_isolated=is_isolated)
+        attempt.stop_running()
+        await progress.flush(close=True)
+        if outcome is not None:
+            return outcome
+        if attempt.withdrawn_from is Resource.ASYNCIO_LOOP:
+            await self._publish_again(attempt)
+        if attempt.withdrawn_from is not None:
+            raise RequeueMessage
+        if self._direct_replies.was_sent(request):  # too late to revoke: the caller has the result
+            return TaskOutcome(states.SUCCESS, None)
+        return _revoked(REASON_TERMINATED if attempt.has_started else "revoked")
+
+    async def _publish_again(self, attempt: Attempt) -> None:
+        """Move a task to the end of its queue, where it doesn't hold up those that can start here.
+
+        If it can be requeued instead, a failure doesn't matter.
+        """
+        request, delivery = attempt.request, attempt.delivery
+        if attempt.task.ordered_by or await postpone(self._transport, request, delivery, 0):
+            return
+        if delivery.is_settled:
+            await self._transport.channel.publish(
+                delivery.body, request.delivery_info["queue"], properties=delivery.properties
+            )
 
     async def _run_with_permit(
-        self,
-        task: Task[..., Any, Any],
-        request: Request,
-        delivery: Message,
-        *,
-        acks_early: bool,
-        is_isolated: bool,
+        self, attempt: Attempt, progress: ProgressReporter, *, is_isolated: bool
     ) -> TaskOutcome:
         """Wait for the permit of a task with cluster-wide limits, then run the task."""
-        remaining_s, permit = float("inf"), None
+        request, remaining_s, permit = attempt.request, float("inf"), None
         if request.expires is not None:
             remaining_s = max((request.expires - clock.now()).total_seconds(), 0)
         try:
             with trio.move_on_after(remaining_s) as expiry_scope:
-                permit = await self._cluster_limiter.acquire(task, request, delivery)
+                permit = await self._cluster_limiter.acquire(
+                    attempt.task, request, attempt.delivery
+                )
             if expiry_scope.cancelled_caught:
-                return TaskOutcome(states.REVOKED, TaskRevokedError(REASON_EXPIRED))
+                return _revoked(REASON_EXPIRED)
             return await self._run_in_slot(
-                task,
-                request,
-                delivery,
-                has_slot=permit is not None,
-                acks_early=acks_early,
-                is_isolated=is_isolated,
+                attempt, progress, is_isolated=is_isolated, has_slot=permit is not None
             )
         except InvalidTaskError as error:
             return TaskOutcome(states.FAILURE, error)
@@ -468,29 +473,29 @@ class TaskExecutor:
 
     async def _run_in_slot(
         self,
-        task: Task[..., Any, Any],
-        request: Request,
-        delivery: Message,
+        attempt: Attempt,
+        progress: ProgressReporter,
         *,
-        acks_early: bool,
         is_isolated: bool,
         has_slot: bool = False,
     ) -> TaskOutcome:
         """Run a task as soon as a slot is free."""
-        self._attach_state_reporter(task, request)
+        task, request, facts = attempt.task, attempt.request, attempt.facts
+        request.report_state = progress.report
         limits = self._time_limits(task, request)
-        reports_start = self._reports_start(task) or task.Request is not None
-        in_worker_process = not is_isolated and not self._pools.runs_in_child(task, limits)
-        wait_for_confirm = None
-        may_share_thread = (
-            in_worker_process and not acks_early and not reports_start and not has_slot
+        reports_start = self._events.task_events_enabled or self._tracks_start(task)
+        in_child = is_isolated or self._pools.runs_in_child(task, limits)
+        is_rerun = facts.is_redelivered and facts.acks_late and facts.can_isolate
+        needs_loop_before_start = (
+            reports_start or task.Request is not None or is_rerun or not facts.acks_late
         )
-        if may_share_thread and self._pools.can_use_thread_pool(task, limits):
+        attempt.wait_for(Resource.SLOT)
+        if not (
+            in_child or has_slot or needs_loop_before_start
+        ) and self._pools.can_use_thread_pool(task, limits):
 
             def work() -> TaskOutcome:
-                outcome = self._mark_started(request, delivery, in_worker_process=True) or run_task(
-                    task, request
-                )
+                outcome = self._start(attempt, in_child=False) or run_task(task, request)
                 if request.direct_reply_to is not None:
                     self._finalizer.reply_from_thread(request, task, outcome)
                 return outcome
@@ -499,64 +504,87 @@ class TaskExecutor:
                 work, lambda: self._direct_replies.may_defer_wakeup(request)
             )
         else:
-            slots = self._pools.slot_limiter()
+            slots, wait_for_confirm = self._pools.slot_limiter(), None
             if not has_slot:
                 if slots.available_tokens:
                     slots.acquire_nowait()  # saves a pass through the event loop
                 else:
                     await slots.acquire()
             try:
-                skipped = self._mark_started(
-                    request, delivery, in_worker_process=in_worker_process, acks_early=acks_early
-                )
+                if is_rerun:  # only now, because a task that just waits isn't a suspect
+                    await self._suspects.report_rerun(request)
+                skipped = self._start(attempt, in_child=in_child)
                 if skipped is not None:
                     return skipped
-                # A task in our own process could crash it before the acknowledgement is sent.
-                if acks_early and not in_worker_process and self._may_start_before_confirm(task):
-                    wait_for_confirm = self._early_acks.ack(delivery, is_urgent=False)
-                elif acks_early:
-                    await self._ack_early(request, delivery)
-                requeue_if_lost = not (
-                    acks_early or in_worker_process
-                ) and self._requeues_on_worker_lost(task)
-                hooks = None
-
-                async def on_start(pid: int) -> None:
-                    nonlocal hooks
-                    self._registry.pids[request.id] = pid
-                    if reports_start:
-                        await self._report_start(task, request, pid)
-                    if task.Request and not hooks:
-                        hooks = await thread_pool.run_sync_in_thread(
-                            start_request_hooks, task, request, pid
-                        )
-
-                outcome = await self._pools.run(
-                    task,
-                    request,
-                    limits,
-                    terminate_signals=self._registry.terminate_signals,
-                    on_start=on_start,
-                    requeue_if_lost=requeue_if_lost,
-                    in_child=not in_worker_process,
+                if not facts.acks_late:
+                    # A task in our own process could crash it before the acknowledgement is sent.
+                    if in_child and not facts.starts_after_confirm:
+                        wait_for_confirm = self._early_acks.ack(attempt.delivery, is_urgent=False)
+                    else:
+                        await self._ack_early(request, attempt.delivery)
+                outcome = await self._run_in_pool(
+                    attempt, progress, limits, in_child=in_child, reports_start=reports_start
                 )
-                if hooks:
-                    await thread_pool.run_sync_in_thread(
-                        finish_request_hooks, hooks, outcome, limits
-                    )
             finally:
                 if not has_slot:
                     slots.release()
-        if wait_for_confirm is not None and not await wait_for_confirm():
-            self._leases.acquire(request)
-            await self._leases.announce_finished(request)
-        if is_isolated and self._poison_guard is not None:
+            if wait_for_confirm is not None and not await wait_for_confirm():
+                self._leases.acquire(request)
+                await self._leases.announce_finished(request)
+        if is_isolated:
             error = outcome.value.reason if isinstance(outcome.value, Reject) else outcome.value
             if isinstance(error, WorkerLostError):
-                await self._poison_guard.report_culprit(request)
+                await self._suspects.report_culprit(request)
         if outcome.runtime_s:
-            self._prefetch.record_runtime(outcome.runtime_s)
+            self._worker.prefetch.record_runtime(outcome.runtime_s)
         self.task_ran.set()
+        return outcome
+
+    async def _run_in_pool(
+        self,
+        attempt: Attempt,
+        progress: ProgressReporter,
+        limits: TimeLimits,
+        *,
+        in_child: bool,
+        reports_start: bool,
+    ) -> TaskOutcome:
+        """Run a task that holds a slot, and report its start."""
+        task, request, hooks = attempt.task, attempt.request, None
+
+        async def on_start(pid: int) -> None:
+            nonlocal hooks
+            self._registry.pids[request.id] = pid
+            if reports_start:
+                self._events.add_task_event("started", request, pid=pid)
+                if self._tracks_start(task):
+                    progress.report(states.STARTED, {"pid": pid, "hostname": request.hostname})
+                    await progress.flush()
+            if task.Request and not hooks:
+                hooks = await thread_pool.run_sync_in_thread(
+                    start_request_hooks, task, request, pid
+                )
+            if task.is_async and not in_child:
+                attempt.wait_for(Resource.ASYNCIO_LOOP)
+
+        def on_loop() -> None:
+            if not attempt.stop_waiting():
+                raise RequeueMessage
+
+        outcome = await self._pools.run(
+            task,
+            request,
+            limits,
+            terminate_signals=self._registry.terminate_signals,
+            on_start=on_start,
+            on_loop=on_loop,
+            requeue_if_lost=in_child
+            and attempt.facts.acks_late
+            and self._requeues_on_worker_lost(task),
+            in_child=in_child,
+        )
+        if hooks:
+            await thread_pool.run_sync_in_thread(finish_request_hooks, hooks, outcome, limits)
         return outcome
 
     async def _ack_early(self, request: Request, delivery: Message) -> None:
@@ -577,14 +605,13 @@ class TaskExecutor:
         if not may_start:
             raise RequeueMessage
 
-    async def _wait_until_due(
-        self, request: Request, delivery: Message, *, acks_early: bool
-    ) -> None:
+    async def _wait_until_due(self, attempt: Attempt) -> None:
         """Wait for a task's ETA, its unique key and its rate limit.
 
         Leveret brokers delay messages themselves. Other brokers deliver at once, so the task waits
         here.
         """
+        request, rate_limiters = attempt.request, self._worker.rate_limiters
         if request.eta is not None and request.eta > (now := clock.now()):
             self._registry.scheduled[request.id] = request
             try:
@@ -593,45 +620,26 @@ class TaskExecutor:
                 self._registry.scheduled.pop(request.id, None)
         self._registry.reserved[request.id] = request
         if KEY_HEADER in request.headers:
-            await self._unique_keys.acquire(request, acks_early=acks_early)
-        if request.task not in self._rate_limiters:
-            rate = (
-                self._app.tasks[request.task].rate_limit or self._app.conf.task_default_rate_limit
-            )
-            self._rate_limiters[request.task] = RateLimiter(rate)
-        await self._rate_limiters[request.task].wait_until_allowed(delivery)
+            await self._unique_keys.acquire(request, acks_early=not attempt.facts.acks_late)
+        if request.task not in rate_limiters:
+            rate = attempt.task.rate_limit or self._app.conf.task_default_rate_limit
+            rate_limiters[request.task] = RateLimiter(rate)
+        await rate_limiters[request.task].wait_until_allowed(attempt.delivery)
 
-    def _mark_started(
-        self,
-        request: Request,
-        delivery: Message,
-        *,
-        in_worker_process: bool,
-        acks_early: bool = False,
-    ) -> TaskOutcome | None:
+    def _start(self, attempt: Attempt, *, in_child: bool) -> TaskOutcome | None:
         """Mark a task as running, from any thread. Return an outcome if it must be skipped.
 
         Raises:
-            RequeueMessage: the connection was lost, so the broker redelivers the message.
+            RequeueMessage: the message is going back to the broker.
         """
-        if delivery.is_stale:
+        request = attempt.request
+        if not attempt.stop_waiting() or attempt.delivery.is_stale:
             raise RequeueMessage
-        skipped = self._check_revoked_or_expired(request)
-        if skipped is None:
-            self._registry.active[request.id] = request, time.time()
-            self._registry.reserved.pop(request.id, None)
-            if self._journal is not None:
-                self._journal.task_started(
-                    request, in_worker_process=in_worker_process, is_acknowledged=acks_early
-                )
-        return skipped
-
-    def _check_revoked_or_expired(self, request: Request) -> TaskOutcome | None:
-        """Return a REVOKED outcome if the task has expired or was revoked, otherwise None."""
         if request.expires is not None and request.expires <= clock.now():
-            return TaskOutcome(states.REVOKED, TaskRevokedError(REASON_EXPIRED))
+            return _revoked(REASON_EXPIRED)
         if self._registry.is_revoked(request):
-            return TaskOutcome(states.REVOKED, TaskRevokedError("revoked"))
+            return _revoked("revoked")
+        attempt.start_running(in_worker_process=not in_child)
         return None
 
     def _time_limits(self, task: Task[..., Any, Any], request: Request) -> TimeLimits:
@@ -643,39 +651,17 @@ class TaskExecutor:
         )
         return self._pools.enforced_limits(task, limits)
 
+    def _runs_on_asyncio(self, task: Task[..., Any, Any]) -> bool:
+        return task.is_async and task._choose_async_library(self._app.conf) == ASYNCIO
+
     def _tracks_start(self, task: Task[..., Any, Any]) -> bool:
         tracked = task.track_started
         return bool(self._app.conf.task_track_started if tracked is None else tracked)
 
-    def _reports_start(self, task: Task[..., Any, Any]) -> bool:
-        """Return whether the task's start must be reported, as an event or a state."""
-        return self._events.task_events_enabled or self._tracks_start(task)
 
-    async def _report_start(self, task: Task[..., Any, Any], request: Request, pid: int) -> None:
-        self._events.add_task_event("started", request, pid=pid)
-        if self._tracks_start(task):
-            request.direct_reply_to = None  # a direct reply could overtake this state
-            origin = {"pid": pid, "hostname": self._hostname}
-            await self._finalizer.report_state(request, task, states.STARTED, origin)
+def _name(request: Request) -> str:
+    return f"{request.shadow or request.task}[{request.id}]"
 
-    def _attach_state_reporter(self, task: Task[..., Any, Any], request: Request) -> None:
-        """Set the callback by which the task reports states, from any thread."""
 
-        def report_in_loop(state: str, meta: object) -> None:
-            if isinstance(meta, CustomEvent):
-                self._events.add_event(meta.type, request, meta.fields)
-                return
-            with suppress(RuntimeError):  # an abandoned task may report during shutdown
-                self._nursery.start_soon(self._finalizer.report_state, request, task, state, meta)
-
-        def report_state(state: str, meta: object) -> None:
-            if state in states.PROPAGATE_STATES:
-                # Only the first final state is kept, so don't send this one yet: it would hide the
-                # task's real outcome.
-                request.failure = state, meta
-                return
-            if not isinstance(meta, CustomEvent):
-                request.direct_reply_to = None  # a direct reply could overtake this state
-            self._trio_token.run_sync_soon(report_in_loop, state, meta)
-
-        request.report_state = report_state
+def _revoked(reason: str) -> TaskOutcome:
+    return TaskOutcome(states.REVOKED, TaskRevokedError(reason))

@@ -19,7 +19,12 @@ from leveret.client import (
     PublishRefused,
 )
 from leveret.client.tracing import extracted
-from leveret.histories.records import is_history_queue
+from leveret.client.type_tags import TYPES_HEADER
+from leveret.task_protocol import clock
+from leveret.task_protocol.histories.records import is_history_queue
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.calls.chord_queue import (
     TASK_ID_HEADER,
@@ -43,22 +48,14 @@ from leveret.tasks.canvas import (
     group,
     leaf_tasks,
 )
-from leveret.tasks.config import clock
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.operations import run_steps_async
-from leveret.tasks.endpoint.result_cache import (
-    TaskMeta,
-    decoded_result,
-    describe_run,
-    state_message,
-)
-from leveret.tasks.endpoint.result_queue import RESULT_STREAM
+from leveret.tasks.endpoint.result_cache import decoded_result, describe_run, state_message
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.exceptions import ChordError, Retry
 from leveret.tasks.execution.runner import REPLACED, TaskOutcome, call_async_task, exception_to_dict
 from leveret.tasks.execution.step_errors import is_step, step_error_to_dict
 from leveret.tasks.protocol import message, serialization
-from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature, signature
 from leveret.tasks.workflows.messages import convert_result_for_destination
@@ -78,10 +75,6 @@ if TYPE_CHECKING:
     from leveret.tasks.task import Task
 
     from .direct_reply import DirectReplySender
-    from .events import EventSender
-
-PROGRESS_FIELDS_MAX: Final = 8
-"""The maximum number of keys from `update_state` metadata to include in a progress event."""
 
 RETRY_DELAY_S: Final = 0.1
 RETRY_DELAY_MAX_S: Final = 30.0
@@ -106,31 +99,35 @@ class TaskFinalizer:
         self,
         app: App,
         transport: AsyncTransport,
-        events: EventSender,
         held_messages: HeldMessages,
         direct_replies: DirectReplySender,
     ) -> None:
         self._app = app
         self._transport = transport
-        self._events = events
         self._held_messages = held_messages
         self._direct_replies = direct_replies
 
-    async def report_state(
-        self, request: Request, task: Task[..., Any, Any], state: str, value: object
-    ) -> None:
-        """Report an intermediate state to the caller and to monitors."""
-        if state != states.STARTED and self._events.task_events_enabled:
-            self._events.add_task_event(
-                "progress", request, state=state, meta=_summarize_progress(value)
-            )
+    def state_messages(
+        self, request: Request, task: Task[..., Any, Any], state: str, meta: object
+    ) -> list[OutgoingMessage]:
+        """Return the messages that store an intermediate state.
+
+        Raises:
+            TypeError, ValueError: `meta` can't be serialized.
+        """
         batch = OutgoingBatch()
+        self._add_result(batch, request, task, state, meta, is_explicit=state != states.STARTED)
+        return batch.messages
+
+    async def send_states(self, messages: list[OutgoingMessage]) -> None:
+        """Publish intermediate states. A failure is only logged, so that the task continues."""
+        batch = OutgoingBatch()
+        batch.messages += messages
         try:
-            is_explicit = state != states.STARTED
-            self._add_result(batch, request, task, state, value, is_explicit=is_explicit)
             await self._transport.send(batch)
-        except Exception as error:  # noqa: BLE001 - the task continues, and its result is still reported
-            log.warning("could not report state %s of task %s: %s", state, request.id, error)
+        except Exception as error:  # noqa: BLE001 - the task's result is still reported
+            task_id = messages[0].properties.correlation_id
+            log.warning("could not report a state of task %s: %s", task_id, error)
 
     def reply_from_thread(
         self, request: Request, task: Task[..., Any, Any], outcome: TaskOutcome
@@ -359,7 +356,8 @@ class TaskFinalizer:
     async def _submit_chord_part(self, request: Request, value: object) -> None:
         """Submit a header task's value to its chord. If it is the last one, send the body."""
         assert request.chord is not None
-        part = make_part(request, *serialization.encode(value, self._app.conf.result_serializer))
+        encoded = serialization.encode(value, self._app.conf.result_serializer)
+        part = make_part(request, *encoded, type_headers=serialization.type_headers(value, encoded))
         fail_body = partial(self._fail_chord_body, OutgoingBatch(), request)
         body = request.chord
         steps = ChordQueue(self._transport, str(request.group)).submit(
@@ -377,7 +375,8 @@ class TaskFinalizer:
         accept = serialization.content_types(conf.result_accept_content or conf.accept_content)
 
         def decode(part: Part) -> Any:
-            return serialization.decode(part.properties.content_type, part.body, accept)
+            types = part.headers.get(TYPES_HEADER)
+            return serialization.decode(part.properties.content_type, part.body, accept, types)
 
         if (failed := header.failed_part) is not None:  # it has run on a Celery worker
             meta = TaskMeta(failed.headers[TASK_ID_HEADER], states.FAILURE, decode(failed))
@@ -451,7 +450,11 @@ class TaskFinalizer:
         sig.options.setdefault("task_id", request.id)
         freeze(sig, self._app, request.reply_to)
         planned_count = len(batch.messages)
-        plan_messages(batch, sig, self._app, (), {}, options, request.chain or ())
+        nesting = {"replaced_task_nesting": options["replaced_task_nesting"]}
+        rest = [
+            {**one, "options": {**one.get("options", {}), **nesting}} for one in request.chain or ()
+        ]
+        plan_messages(batch, sig, self._app, (), {}, options, rest)
         for outgoing in batch.messages[planned_count:]:
             keep_order(request, outgoing.properties.headers or {})
             limit_blocking_delay(outgoing.properties.headers or {})
@@ -460,7 +463,8 @@ class TaskFinalizer:
         self, batch: OutgoingBatch, request: Request, outcome: TaskOutcome
     ) -> None:
         """Call a failed task's errbacks, and fail the rest of its chain and its chord."""
-        await self._call_errbacks(batch, request, request.errbacks or (), outcome)
+        if outcome.is_failure:  # as in Celery, not for a revoked task
+            await self._call_errbacks(batch, request, request.errbacks or (), outcome)
         called_errbacks: list[Any] = []
         for next_step in reversed(request.chain or ()):
             await self._fail_skipped_tasks(
@@ -610,6 +614,8 @@ class TaskFinalizer:
                 meta, *addressing, finished_attempt=attempt, run_headers=run_headers
             )
         except (TypeError, ValueError, RecursionError) as error:
+            if is_explicit:
+                raise
             # The task ran, but its value can't be serialized, so report that error instead.
             meta.status, meta.result = states.FAILURE, exception_to_dict(error)
             meta.extended = {}
@@ -634,12 +640,3 @@ def _is_reply_queue_result(outgoing: OutgoingMessage) -> bool:
     destination = outgoing.routing_key
     is_kept = destination == RESULT_STREAM or is_history_queue(destination)
     return not is_kept and "task" not in (outgoing.properties.headers or {})
-
-
-def _summarize_progress(meta: object) -> dict[str, Any]:
-    """Shorten a task's progress metadata for a monitoring event."""
-    items = list(meta.items())[:PROGRESS_FIELDS_MAX] if isinstance(meta, dict) else [("info", meta)]
-    return {
-        str(key): value if isinstance(value, int | float) else message.truncated_repr(value, 64)
-        for key, value in items
-    }

@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from leveret.client import ClientError, Properties, Unroutable
-from leveret.tasks.protocol.ids import new_id
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.names import LEASE_EXCHANGE
 
 from .batched_lookup import BatchedLookup
 from .duplicates import attempt_key, is_generated_id
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("leveret.tasks.worker")
 
-LEASE_EXCHANGE: Final = "celery.running"
 POLL_INTERVAL_S: Final = 5.0
 """The interval between checks for long-running tasks. A task that is running at two consecutive
 checks gets a lease."""

@@ -21,7 +21,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from leveret.client import Channel, ClientError, Properties, connect
-from leveret.tasks.control import REVOCATION_STREAM, STAMPS_HEADER
+from leveret.task_protocol.names import REVOCATION_STREAM
+from leveret.tasks.control import STAMPS_HEADER
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol.message import Request
 
@@ -33,8 +34,6 @@ log = logging.getLogger("leveret.tasks.worker")
 
 SUSPECTS_HEADER: Final = "suspects"
 """The header that holds a crash report, as JSON."""
-UNFINISHED_RUNS_MAX: Final = 5
-"""A task fails after it has started this many times without finishing."""
 SUSPECT_ISOLATION_S: Final = 60.0
 CULPRIT_ISOLATION_S: Final = 3600.0
 """How long all calls of a task run in their own process after one call has crashed its isolated
@@ -138,28 +137,16 @@ class CrashCounts:
         return until is not None
 
 
-class PoisonTaskGuard:
-    """Decides which tasks run in their own process because they may crash the worker.
+class SuspectReporter:
+    """Tells all workers about the tasks that may crash a process."""
 
-    It also reports such tasks to the other workers.
-    """
-
-    def __init__(self, transport: AsyncTransport, crash_counts: CrashCounts) -> None:
+    def __init__(self, transport: AsyncTransport) -> None:
         self._transport = transport
-        self._crash_counts = crash_counts
         self._rerun_reports = BatchedLookup(self._publish_reruns)
-
-    def unfinished_runs(self, request: Request) -> int:
-        """Return how often this attempt is known to have started without finishing."""
-        return self._crash_counts.unfinished_runs(attempt_key(request))
 
     async def report_rerun(self, request: Request) -> None:
         """Report to all workers that a redelivered task is starting again."""
         await self._rerun_reports.get(attempt_key(request))
-
-    def is_isolated(self, request: Request) -> bool:
-        """Return whether all calls of this request's task must run isolated."""
-        return self._crash_counts.is_isolated(request.task)
 
     async def _publish_reruns(self, runs: set[str]) -> dict[str, bool]:
         await self._transport.channel.publish(

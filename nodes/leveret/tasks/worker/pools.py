@@ -196,12 +196,14 @@ class ExecutionPools:
         *,
         terminate_signals: Mapping[str, int],
         on_start: OnStart,
+        on_loop: Callable[[], None],
         requeue_if_lost: bool = False,
         in_child: bool,
     ) -> TaskOutcome:
         """Run a task that already holds a slot, and return its outcome.
 
         terminate_signals: by task ID, the signal for the process of a task that is terminated.
+        on_loop: called when an event loop is about to start an `async def` task.
         requeue_if_lost: if its process dies, requeue the task instead of failing it.
         in_child: run it in a child process, if the worker has any.
         """
@@ -216,7 +218,7 @@ class ExecutionPools:
             )
         await on_start(os.getpid())
         if task.is_async:
-            return await run_with_time_limits(task, request, limits)
+            return await run_with_time_limits(task, request, limits, on_loop)
         if self._run_function is None:
             return await self._run_in_thread(task, request, limits)
         with trio.move_on_after(limits[0] or float("inf")):

@@ -44,7 +44,8 @@ TimeLimits = tuple[float | None, float | None]
 OnStart = Callable[[int], Awaitable[None]]
 """Called before a task starts, with the ID of the process that will run it."""
 EXIT_TIMEOUT_S: Final = 2.0
-"""How long children may take to exit, including the program's shutdown handlers."""
+"""How long children may take to exit if the worker must stop at once."""
+EXIT_POLL_INTERVAL_S: Final = 0.01
 TERMINATE_TIMEOUT_S: Final = 1.0
 """How long a terminated task may clean up before its process is killed."""
 
@@ -273,6 +274,13 @@ class ProcessPool:
                 )
                 await trio.to_thread.run_sync(process.start)
             return _ChildProcess(process, ChildPipe(os.dup(own_end.fileno()), is_blocking=False))
+
+    async def retire_all(self) -> None:
+        """Let the idle children exit, and wait for them, however long their handlers take."""
+        self.shrink_to(0)
+        for child in self._exiting_children:
+            while child.process.is_alive():  # noqa: ASYNC110 - only the fork server can wait for it
+                await trio.sleep(EXIT_POLL_INTERVAL_S)
 
     def close(self) -> None:
         """Stop all children. Idle ones get time to exit cleanly, and the rest are killed."""

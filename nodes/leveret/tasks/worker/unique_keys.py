@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 import trio
 
 from leveret.client import ClientError, ConnectionClosed
+from leveret.task_protocol import clock
 from leveret.tasks import states
-from leveret.tasks.config import clock
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.unique_keys import (
     KEY_HEADER,
@@ -23,7 +23,6 @@ from leveret.tasks.endpoint.unique_keys import (
     marker_batch,
     release_key,
 )
-from leveret.tasks.exceptions import Retry
 from leveret.tasks.execution.runner import REPLACED, TaskOutcome
 from leveret.tasks.protocol.message import Request
 
@@ -118,9 +117,9 @@ class UniqueKeyManager:
             headers.update(
                 {name: request.headers.get(name) for name in (KEY_HEADER, KEY_TTL_HEADER)}
             )
-        elif isinstance(outcome.value, Retry):
-            retry_request: Any = outcome.value.sig
-            delay_s = (retry_request.eta - clock.now()).total_seconds()
+        elif outcome.state == states.RETRY:
+            eta = getattr(outcome.value.sig, "eta", None)  # a task may raise `Retry` itself
+            delay_s = 0.0 if eta is None else (eta - clock.now()).total_seconds()
             ttl_ms = _key_ttl_ms(request) + max(int(delay_s * 1000), 0)
             try:
                 await self._transport.send(

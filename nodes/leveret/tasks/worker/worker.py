@@ -57,6 +57,7 @@ from .leases import Leases
 from .poison_tasks import publish_crash_report
 from .pools import PROCESSES, SOLO, THREADS, ExecutionPools
 from .processes import ProcessPool
+from .stalls import give_back_stalled_tasks
 from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -180,9 +181,9 @@ class Worker(WorkerState):
         signal handlers and bootsteps set up.
         """
         self.has_own_loop = True
-        celery_pool = self._pools.celery_pool
+        celery_pool = self.pools.celery_pool
         if celery_pool is None or self._processes is None:
-            self._pools.run_event_loop(main)
+            self.pools.run_event_loop(main)
             return
         steps = self._initialize()
         try:
@@ -191,7 +192,7 @@ class Worker(WorkerState):
             self._processes.start_fork_server(self.app)
             if celery_pool == SOLO:
                 signals.worker_process_init.send(None)
-            self._pools.run_event_loop(main)
+            self.pools.run_event_loop(main)
         finally:
             steps.stop()
 
@@ -208,6 +209,7 @@ class Worker(WorkerState):
         """
         steps = self._steps or self._initialize()
         self._steps = None
+        self.app.runs_tasks = True
         routes = self.app.routes
         if self.app.conf.worker_direct:
             self.queues.append(worker_direct(self.hostname))
@@ -221,14 +223,15 @@ class Worker(WorkerState):
             else self._connect
         )
         async with (
-            self._closing_child_processes(),
+            self._shutting_down(),
             self.app._open_transport(self.hostname, connect_to) as transport,
             transport.connection.channel() as task_channel,
             trio.open_nursery() as background,
         ):
+            self.events.connection = transport.connection
             leases = Leases(transport, self.registry)
             direct_replies = DirectReplySender(
-                transport, self.registry, self._prefetch, background, self._journal
+                transport, self.registry, self.prefetch, background, self._journal
             )
             if self._journal is not None:
                 self._journal.urls = self.app.broker_urls(self.app.conf.broker_write_url)
@@ -259,17 +262,11 @@ class Worker(WorkerState):
                 self._run_lifespan(),
                 trio.open_nursery() as task_nursery,
             ):
-                held_messages = HeldMessages(self._prefetch, self._notify_resized)
+                held_messages = HeldMessages(self.prefetch, self._notify_resized)
                 executor = TaskExecutor(
-                    self.app,
+                    self,
                     transport,
-                    pools=self._pools,
-                    prefetch=self._prefetch,
-                    hostname=self.hostname,
-                    nursery=task_nursery,
-                    registry=self.registry,
-                    rate_limiters=self._rate_limiters,
-                    events=self.events,
+                    task_nursery,
                     held_messages=held_messages,
                     leases=leases,
                     direct_replies=direct_replies,
@@ -278,8 +275,8 @@ class Worker(WorkerState):
                 )
                 conf = self.app.conf
                 limits = conf.task_time_limit, conf.task_soft_time_limit
-                await self._pools.warm_up(_user_tasks(self.app), limits)
-                if self._pools.sends_process_signals:
+                await self.pools.warm_up(_user_tasks(self.app), limits)
+                if self.pools.sends_process_signals:
                     signals.worker_process_init.send(None)
                 for task in self._crash_report.acknowledged_tasks:
                     task_nursery.start_soon(
@@ -297,10 +294,6 @@ class Worker(WorkerState):
                     task_nursery.cancel_scope,
                 )
             background.cancel_scope.cancel()
-        self._collector.adapt_to(0)
-        if self._pools.sends_process_signals:
-            signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
-        signals.worker_shutdown.send(self)
 
     async def _check_ordering(self, transport: AsyncTransport) -> None:
         """Raise ImproperlyConfigured if the broker would ignore an `ordered_by`."""
@@ -375,13 +368,20 @@ class Worker(WorkerState):
             fallback_library.reset(token)
 
     @asynccontextmanager
-    async def _closing_child_processes(self) -> AsyncGenerator[None]:
-        """Stop all child processes on exit."""
+    async def _shutting_down(self) -> AsyncGenerator[None]:
+        """On exit, stop all child processes, and send the signals of a requested shutdown."""
         try:
             yield
+            if self._processes is not None:
+                await self._processes.retire_all()
         finally:
             if self._processes is not None:
                 self._processes.close()
+            self._collector.adapt_to(0)
+            if self._stop_requested.is_set():
+                if self.pools.sends_process_signals:
+                    signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
+                signals.worker_shutdown.send(self)
 
     async def _consume_queues(
         self,
@@ -458,22 +458,37 @@ class Worker(WorkerState):
             consuming.start_soon(self._adapt_prefetch, channel, executor)
             consuming.start_soon(self._update_prefetch_on_resize, channel)
             consuming.start_soon(self._autoscale)
+            consuming.start_soon(
+                partial(
+                    give_back_stalled_tasks,
+                    executor.attempts,
+                    connection=transport.connection,
+                    loop=self.asyncio_loop,
+                    prefetch=self.prefetch,
+                    update_prefetch=partial(self._lower_prefetch, channel),
+                )
+            )
             task_status.started()
             if self._journal is not None:
                 self._journal.mark_ready()
             signals.worker_ready.send(self)
             log.info("%s ready.", self.hostname)  # scripts wait for this exact Celery message
             await self._stop_requested.wait()
-            signals.worker_shutting_down.send(self, sig=None, how="Warm", exitcode=0)
+            if not self._runs_prefetched:
+                executor.give_back_all()
             self._start_consuming = None
             consuming.cancel_scope.cancel()
 
     async def _update_prefetch(self, channel: Channel) -> None:
-        self.prefetch_count = self._prefetch.count
+        self.prefetch_count = self.prefetch.count
         if self.has_own_loop:
-            self._collector.adapt_to(min(self._prefetch.short_task_count, self.prefetch_count))
+            self._collector.adapt_to(min(self.prefetch.short_task_count, self.prefetch_count))
         # AMQP's prefetch count has 16 bits. Above that, use 0, which means unlimited.
         await channel.set_prefetch(self.prefetch_count if self.prefetch_count < 1 << 16 else 0)
+
+    async def _lower_prefetch(self, channel: Channel) -> None:
+        if self.prefetch.count < self.prefetch_count:
+            await self._update_prefetch(channel)
 
     async def _adapt_prefetch(self, channel: Channel, executor: TaskExecutor) -> None:
         """Adjust the prefetch count to the speed of recent tasks."""
@@ -481,7 +496,7 @@ class Worker(WorkerState):
             await executor.task_ran.wait()
             executor.task_ran = trio.Event()
             await trio.sleep(PREFETCH_UPDATE_DELAY_S)
-            if not 0.8 * self.prefetch_count <= self._prefetch.count <= 1.25 * self.prefetch_count:
+            if not 0.8 * self.prefetch_count <= self.prefetch.count <= 1.25 * self.prefetch_count:
                 await self._update_prefetch(channel)
 
     def _notify_resized(self) -> None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from leveret.tasks import signals
 from leveret.tasks.exceptions import ImproperlyConfigured
 
 from .autoscale import Autoscaler, parse_bounds
@@ -15,6 +16,7 @@ from .events import EventSender
 from .prefetch import AdaptivePrefetch
 from .rate_limiter import RateLimiter
 from .request_tracker import RequestTracker
+from .stalls import LoopProbe
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -66,19 +68,22 @@ class WorkerState:
         self.revocations_loaded = trio.Event()
         """Set once the revocations from before the worker's start have been read."""
         self._autoscaler = scaling
-        self._pools = pools
+        self.pools = pools
         self._processes = processes
-        self._rate_limiters: dict[str, RateLimiter] = {}
+        self.rate_limiters: dict[str, RateLimiter] = {}
         self._consumer_scopes: dict[str, trio.CancelScope] = {}
         self._start_consuming: Callable[[Queue], Awaitable[None]] | None = None
         """A function that starts consuming a queue. It is None while the worker is starting or
         stopping."""
         self._stop_requested = trio.Event()
+        self._runs_prefetched = True
+        """Whether a stopping worker still starts the tasks that it has received."""
         self._resized = trio.Event()
+        self.asyncio_loop = LoopProbe()
         multiplier = None
         if app.conf.is_set("worker_prefetch_multiplier"):
             multiplier = app.conf.worker_prefetch_multiplier or None
-        self._prefetch = AdaptivePrefetch(concurrency, multiplier=multiplier)
+        self.prefetch = AdaptivePrefetch(concurrency, multiplier=multiplier)
 
     @property
     def task_pids(self) -> list[int]:
@@ -86,8 +91,8 @@ class WorkerState:
 
         Child processes that a thread pool uses only for tasks with time limits are left out.
         """
-        own = [os.getpid()] if self._pools.runs_in_worker_process else []
-        if self._processes is None or not self._pools.defaults_to_processes:
+        own = [os.getpid()] if self.pools.runs_in_worker_process else []
+        if self._processes is None or not self.pools.defaults_to_processes:
             return own
         return own + self._processes.pids
 
@@ -95,7 +100,19 @@ class WorkerState:
         """Do nothing. Tests call this because Celery's worker wouldn't notice new tasks."""
 
     def stop(self) -> None:
-        """Stop consuming. `run` returns when the running tasks have finished."""
+        """Stop consuming. `run` returns when the tasks that it has received have finished."""
+        if not self._stop_requested.is_set():
+            signals.worker_shutting_down.send(self, sig=None, how="Warm", exitcode=0)
+        self._stop_requested.set()
+
+    def shut_down(self, signal_name: str | None = None, *, is_cold: bool = False) -> None:
+        """Like `stop`, but give back the tasks that haven't started.
+
+        is_cold: the caller is going to cancel `run`.
+        """
+        how = "Cold" if is_cold else "Warm"
+        signals.worker_shutting_down.send(self, sig=signal_name, how=how, exitcode=int(is_cold))
+        self._runs_prefetched = False
         self._stop_requested.set()
 
     async def add_queue(self, queue: Queue) -> bool:
@@ -124,8 +141,8 @@ class WorkerState:
 
     def resize(self, delta: int) -> None:
         """Change the concurrency by `delta`."""
-        self.concurrency = self._pools.resize(delta)
-        self._prefetch.concurrency = self.concurrency
+        self.concurrency = self.pools.resize(delta)
+        self.prefetch.concurrency = self.concurrency
         if self._processes is not None:
             self._processes.shrink_to(self.concurrency)
         self._resized.set()
@@ -144,5 +161,5 @@ class WorkerState:
         Raises:
             ImproperlyConfigured: the rate is invalid.
         """
-        self._rate_limiters.setdefault(task.name, RateLimiter(None)).set_rate(rate)
+        self.rate_limiters.setdefault(task.name, RateLimiter(None)).set_rate(rate)
         task.rate_limit = rate

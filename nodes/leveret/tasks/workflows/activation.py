@@ -14,6 +14,7 @@ import logging
 import math
 import zlib
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
@@ -21,20 +22,19 @@ import trio
 from outcome import Error, Outcome
 
 from leveret.client import ClientError
-from leveret.histories import records
-from leveret.histories.records import Record
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.endpoint.async_transport import AsyncTransport
-from leveret.tasks.endpoint.result_cache import TaskMeta
 from leveret.tasks.exceptions import WorkerLostError
 from leveret.tasks.runtime.validation import convert_arguments
 
 from . import messages
 from .attempt import ThreadRunner
-from .errors import Cancelled, Mismatch, TimedOut, UnknownRun, pause_reason
+from .errors import CANCELLED_MESSAGE, Cancelled, Mismatch, TimedOut, UnknownRun, pause_reason
 from .reader import RECORDS_PER_CHECKPOINT, DeliveredRecord, HistoryReader
 from .replay import Replay
-from .scheduler import CANCELLED_MESSAGE
 from .steps import StepExecutor
 from .writer import UNSTORABLE_ERRORS, RunWriter, to_task_meta
 
@@ -59,6 +59,11 @@ CRASH_BACKOFF_DOUBLINGS_MAX: Final = 8
 longest delay is about eight hours."""
 FORCED_CLEANUP_MS: Final = 5_000
 """How long a run may clean up after a forced cancel or its time-out."""
+OWN_RECORD_TIMEOUT_S: Final = 5.0
+"""How long a worker waits for a record that it can do without, by releasing the run."""
+KEY_CHECK_DELAY_MIN_MS: Final = 500
+KEY_CHECK_DELAY_MAX_MS: Final = 60_000
+"""The bounds of the time after which a worker checks whether a run still needs its ordered key."""
 _PROGRESS_RECORD_KINDS: Final = frozenset(
     {records.STEP_DONE, records.STEP_FAILED, records.SIGNAL, records.CANCEL}
 )
@@ -102,7 +107,7 @@ class WorkflowActivation:
         self._history_queue = run
         self._wakeups = wakeups
         self._worker = worker
-        self._writer = RunWriter(workflow.app, worker.transport, run)
+        self._writer = RunWriter(workflow.app, worker.transport, run, workflow.known_versions)
         self._replay = Replay(
             self._history, workflow.app.conf, is_strict=workflow.pauses_on_changed_arguments
         )
@@ -132,11 +137,43 @@ class WorkflowActivation:
                 reader.error = error
             finally:
                 self._replay.scheduler.close()
-            if self._is_end_reported and reader.is_loaded:
+            if self._is_end_reported and reader.is_loaded and await self._record_release():
                 await reader.remove_markers()
         if not handled_wakeups and reader.error is not None:
             raise reader.error
         return handled_wakeups or []
+
+    @property
+    def key_check_delay_ms(self) -> int | None:
+        """For how long the run keeps its `ordered_by` key, or None if the next run may start."""
+        history, now_ms = self._history, messages.now_ms()
+        if history.latest_start is None or history.end_record is not None:
+            return None
+        open_steps = self._replay.scheduler.open_steps.values()
+        is_retrying = self._pause_error is None and any(one.retry_at_ms for one in open_steps)
+        if not is_retrying and not self._workflow.is_ordered_until_end:
+            return None
+        idle_ms = now_ms - (history.events or [history.latest_start])[-1].at_ms
+        timers_ms = (one.due_ms - now_ms for one in history.events if one.due_ms > now_ms)
+        return max(min(idle_ms // 2, KEY_CHECK_DELAY_MAX_MS, *timers_ms), KEY_CHECK_DELAY_MIN_MS)
+
+    async def _record_release(self) -> bool:
+        """Record where functions may have begun unrecorded. Return False if only markers show it.
+
+        `flow.version` needs to know, because old code may have passed its line there.
+        """
+        reader, history = self.reader, self._history
+        if history.start is None or history.end_record or history.epoch != self._writer.epoch:
+            return True
+        begun = history.last_begun_position()
+        if reader.has_unrecorded_work:
+            begun = self._replay.scheduler.record_number
+        if begun == history.released_position or reader.has_lost_lock:
+            return not reader.has_lost_lock
+        with trio.move_on_after(OWN_RECORD_TIMEOUT_S), suppress(ClientError):
+            await self._writer.write(Record(records.RELEASED, after=int(begun) + 1))
+            return True
+        return False
 
     async def _continue_run(self) -> list[DeliveredRecord]:
         history = self._history
@@ -149,7 +186,7 @@ class WorkflowActivation:
             return list(self._wakeups)  # the start's own wake-up follows, and finds their records
         if await self._time_out_if_due():
             return []  # the next activation reads the record
-        if history.start.due_ms and self._wakeups_of_kind(records.START):
+        if history.start.due_ms and self._has_first_wakeup():
             await self._writer.wake_at(Record(records.TIMER), history.start.due_ms)
         if self._is_crashing_workers():
             self._pause_error = WorkerLostError(
@@ -169,6 +206,11 @@ class WorkflowActivation:
         outcome = None if self._pause_error else self._replay.scheduler.outcome
         return await self._finish_run(outcome or Error(Cancelled(CANCELLED_MESSAGE)))
 
+    def _has_first_wakeup(self) -> bool:
+        """Return whether this worker has the wake-up that the start of the run came with."""
+        start = self._history.start
+        return any(start and one.id == start.id and not one.after for one, _ in self._wakeups)
+
     def _is_before_its_turn(self) -> bool:
         """Return whether a run hasn't started, and only callers or the watchdog have woken it."""
         history = self._history
@@ -184,7 +226,7 @@ class WorkflowActivation:
         """The time until the run's time-out. It doesn't apply once an operator has stepped in."""
         history = self._history
         assert history.start is not None
-        if not history.start.due_ms or history.retry_count or history.reopen_count:
+        if not history.start.due_ms or not history.has_timeout:
             return math.inf
         if history.has_record(records.TIMEOUT):
             return math.inf
@@ -275,16 +317,19 @@ class WorkflowActivation:
                 return None
             await self._store_replay_records()
             forced_end_s = self._forced_end_in_s()
-            if replay.scheduler.outcome is not None or forced_end_s <= 0:
+            is_over = replay.scheduler.outcome is not None and not replay.waits_for_version_record
+            if is_over or forced_end_s <= 0:
                 return None
             await self._answer_queries()
             await self._ack_spare_wakeups()
-            must_read_first = await self._time_out_if_due() or replay.waits_for_own_keys_record
+            must_read_first = await self._time_out_if_due() or replay.waits_for_version_record
             now_s = trio.current_time()
             is_slice_over = now_s > started_s + TIME_SLICE_S and not steps.running_function_count
             if reader.must_release_run or (is_slice_over and self._worker.has_waiting_runs()):
                 break
-            wait_s = math.inf
+            if replay.waits_for_version_record and now_s >= last_active_s + OWN_RECORD_TIMEOUT_S:
+                break  # nothing confirms the record, so it may be lost
+            wait_s = OWN_RECORD_TIMEOUT_S
             if not must_read_first:
                 steps.start_next_actions()
                 due_ms = steps.next_timer_ms
@@ -308,8 +353,11 @@ class WorkflowActivation:
     async def _store_replay_records(self) -> None:
         """Write the version records and the new warnings that the replay has produced."""
         replay = self._replay
-        while replay.unstored_versions:
-            await self._writer.write(replay.unstored_versions.pop(0))
+        while replay.unstored_versions and not self.reader.has_lost_lock:
+            # If it came late, the next worker might have begun the steps of the old code.
+            await self._writer.write_under_lock(
+                replay.unstored_versions.pop(0), self.reader.channel
+            )
         while replay.warnings:
             warning = replay.warnings.pop(0)
             if warning.place not in self._history.warnings:
@@ -530,8 +578,7 @@ class WorkflowActivation:
             meta = to_task_meta(error)
         # Report the end again if a worker may have died before reporting it. Such a worker leaves a
         # marker record, or an unacknowledged start wake-up if it was the run's first worker.
-        is_start_unsettled = any(record.id == history.start.id for record, _ in handled_wakeups)
-        if self.reader.other_workers_markers or is_start_unsettled:
+        if self.reader.other_workers_markers or self._has_first_wakeup():
             self._is_end_reported = False
             await self._report_end(meta)
         else:

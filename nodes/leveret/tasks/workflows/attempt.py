@@ -12,7 +12,7 @@ from typing import Any
 
 import trio
 
-from leveret.histories import records
+from leveret.task_protocol.histories import records
 from leveret.tasks import signals, states
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime.async_library import (
@@ -27,8 +27,8 @@ from leveret.tasks.task import Task, task_from_function
 
 from . import calls, messages
 from .context import StepContext, running_function
-from .errors import Cancelled, TimedOut, as_exception
-from .scheduler import CANCELLED_MESSAGE, Step
+from .errors import CANCELLED_MESSAGE, Cancelled, TimedOut, as_exception
+from .scheduler import Step
 from .writer import RunWriter
 
 ThreadRunner = Callable[[Callable[[], Any]], Awaitable[Any]]

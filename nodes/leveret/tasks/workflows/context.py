@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from leveret.histories import records
+from leveret.task_protocol.histories import records
 from leveret.tasks.endpoint.result_cache import ABORTED
 from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.runtime.current import current_call

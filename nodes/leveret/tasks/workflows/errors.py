@@ -4,13 +4,20 @@ from __future__ import annotations
 
 from dataclasses import FrozenInstanceError
 from traceback import format_exception
+from typing import Final
 
-from leveret.histories.records import split_history_queue_name
+from leveret.task_protocol.histories.records import split_history_queue_name
 from leveret.tasks.exceptions import CeleryError, WorkerLostError
+
+CANCELLED_MESSAGE: Final = "the run was cancelled"
 
 
 class Cancelled(Exception):
     """Raised once in each branch when the run is cancelled, or a sibling branch has failed."""
+
+    _clean_up_error: Exception | None = None
+    """What inner branches raised after the cancel. It replaces this exception if nothing catches
+    this one."""
 
 
 class TimedOut(CeleryError, TimeoutError):
@@ -49,6 +56,19 @@ def pause_reason(error: BaseException) -> str:
     if isinstance(error, Mismatch | WorkerLostError):
         return str(error)
     return f"{error!r}\n{''.join(format_exception(error))}"
+
+
+def cancelled_despite(failure: BaseException, clean_up_error: Exception | None) -> Cancelled:
+    """Return the exception of branches that were cancelled and have failed, too."""
+    cancelled = Cancelled(CANCELLED_MESSAGE)
+    cancelled.__cause__, cancelled._clean_up_error = failure, clean_up_error
+    return cancelled
+
+
+def uncaught(error: Exception) -> Exception:
+    """Return the error that a branch or a nursery's block reports if it ends with `error`."""
+    hidden = error._clean_up_error if isinstance(error, Cancelled) else None
+    return error if hidden is None else hidden
 
 
 def as_exception(error: BaseException) -> Exception:

@@ -5,17 +5,18 @@ from __future__ import annotations
 import inspect
 import logging
 import sys
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import UTC, datetime
 from functools import cached_property, partial
 from random import Random
-from typing import Any, NoReturn, Protocol, TypeVar, overload
+from typing import Any, Final, NoReturn, Protocol, TypeVar, overload
 from uuid import UUID
 
-from leveret.client import typed_values
-from leveret.histories.records import Record
+from leveret.task_protocol.histories.records import Record
+from leveret.tasks.protocol.tagged import untag
 from leveret.tasks.runtime.runnable import RunnableTask
-from leveret.tasks.runtime.validation import convert_arguments, convert_result
+from leveret.tasks.runtime.validation import convert_arguments, convert_result, convert_to
 from leveret.tasks.signature import Signature, SignatureApp
 from leveret.tasks.support.introspection import signature_of
 
@@ -27,6 +28,7 @@ from .replay import Replay
 from .scheduler import NextKey, Step, StepKind, suspend_branch
 
 F = TypeVar("F", bound=Callable[..., object])
+KNOWN_VERSIONS_MAX: Final = 20
 
 
 class RunHandle(Protocol):
@@ -50,6 +52,8 @@ class WorkflowDefinition:
             raise ValueError(f"the name of a workflow must not contain a slash: {name!r}")
         self.function = function
         self.name = name
+        self.known_versions: deque[str] = deque(maxlen=KNOWN_VERSIONS_MAX)
+        """The names with which the code has called `flow.version` in this process."""
         self._signature = signature_of(function)
 
     def __call__(self, *_: object, **__: object) -> NoReturn:
@@ -145,9 +149,9 @@ class StepCaller:
             task = (
                 target if isinstance(target, RunnableTask) else self._workflow.app.tasks.find(name)
             )
-            return value if task is None else task._convert_result(value)
+            return untag(value)[0] if task is None else task._convert_result(value)
         function = target.function if isinstance(target, WorkflowDefinition) else target
-        return convert_result(function, value) if inspect.isroutine(function) else value
+        return convert_result(function, value) if inspect.isroutine(function) else untag(value)[0]
 
     def _workflow_named(self, name: str) -> WorkflowDefinition | None:
         found: WorkflowDefinition | None = getattr(self._workflow.app, "workflows", {}).get(name)
@@ -307,7 +311,7 @@ class Flow(StepCaller):
         step = self._new_step("signal", name, signal=signal, seconds=seconds)
         unread = self._scheduler.take_signal(signal, step.step_id)
         payload = await suspend_branch(step) if unread is None else unread.unwrap()
-        return None if payload is None else typed_values.convert(payload, as_type)
+        return None if payload is None else convert_to(payload, as_type)
 
     async def wait_until(
         self,
@@ -409,10 +413,12 @@ class Flow(StepCaller):
         """Return whether this run should use the new code of the change called `name`.
 
         The result is False if the run passed this point before the `version` call was added to the
-        code.
+        code, or may have passed it in a worker that has died.
 
         retired: no open run needs the old code any more, and the call will be removed.
         """
+        if str(name) not in self._workflow.known_versions:
+            self._workflow.known_versions.append(str(name))
         return self._replay.version(name, is_retired=retired)
 
     async def restart(self, *args: Any, **kwargs: Any) -> NoReturn:

@@ -6,11 +6,12 @@ from functools import lru_cache
 from typing import Final
 
 from leveret.amqp.fields import Value
-from leveret.histories import records
-from leveret.histories.records import Record
+from leveret.client.type_tags import TYPES_HEADER
+from leveret.task_protocol import clock
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import Record
 from leveret.tasks import states
 from leveret.tasks.calls.message_groups import ordered_headers
-from leveret.tasks.config import clock
 from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.protocol import serialization
 from leveret.tasks.routing import Queue
@@ -42,7 +43,8 @@ def set_record_value(record: Record, value: object, serializer: str) -> Record:
     Raises:
         TypeError, ValueError: the serializer can't write the value.
     """
-    record.content_type, _, record.body = serialization.encode(value, serializer)
+    record.content_type, _, record.body = encoded = serialization.encode(value, serializer)
+    record.types = serialization.type_headers(value, encoded).get(TYPES_HEADER, "")
     return record
 
 
@@ -89,6 +91,7 @@ def convert_result_for_destination(
     record = Record(
         kind, request=key, content_type=result.properties.content_type, body=result.body
     )
+    record.types = str((result.properties.headers or {}).get(TYPES_HEADER, ""))
     if kind == records.ATTEMPT_FAILED:
         return [history_message(record, run)]
     record.id, record.reason = key, records.CANCEL if state == states.REVOKED else ""

@@ -7,12 +7,12 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeVar, cast
 
 from outcome import Error, Outcome
 
-from .errors import Cancelled
-from .scheduler import CANCELLED_MESSAGE, Branch, BranchScheduler, NurseryJoin, suspend_branch
+from .errors import CANCELLED_MESSAGE, Cancelled, cancelled_despite, uncaught
+from .scheduler import CANCEL_RULE, Branch, BranchScheduler, NurseryJoin, suspend_branch
 
 F = TypeVar("F", bound=Callable[..., object])
 _coroutine_factories: set[object] = set()
@@ -41,6 +41,9 @@ class Nursery:
         self._scheduler = scheduler
         self._join = NurseryJoin()
         self._errors: list[Exception] = []
+        self._clean_up_errors: list[Exception] = []
+        """The errors that came after a cancel from outside the nursery."""
+        self._own_interrupt_count = 0
         self._branch_count = 0
         self._is_closed = False
         self._is_cancelling_block = False
@@ -69,6 +72,9 @@ class Nursery:
 
     async def __aenter__(self) -> Self:
         self._parent, self._step_id = self._scheduler.running_branch, self._scheduler.next_step_id()
+        self._earlier_interrupt_count = (
+            self._parent.interrupt_count - self._parent.is_cancel_pending
+        )
         return self
 
     async def __aexit__(
@@ -77,20 +83,32 @@ class Nursery:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        is_block_cancelled = self._is_cancelled_from_outside() and (
+            isinstance(error, Cancelled)
+            or (error is not None and isinstance(error.__context__, Cancelled))
+            or (self._is_cancelling_block and self._parent.is_cancel_pending)
+        )
         if self._is_cancelling_block:
             self._parent.is_cancel_pending = False  # the block has ended anyway
         if isinstance(error, Exception):
-            self._record_failure(error)
+            self._record_failure(uncaught(error))
         elif error is not None:
             return  # the coroutine is closed, and nobody waits any more
         if self._join.branches:
             await suspend_branch(self._join)
         self._is_closed = True
-        failures = [one for one in self._errors if not isinstance(one, Cancelled)]
-        if failures:
-            raise ExceptionGroup("one or more concurrent steps of the workflow failed", failures)
+        self._parent.interrupt_count -= self._own_interrupt_count
+        if (failure := _group_of(self._errors)) is not None:
+            is_cancelled = is_block_cancelled or self._join.is_cancelled
+            if is_cancelled and self._scheduler.follows_rule(CANCEL_RULE):
+                raise cancelled_despite(failure, _group_of(self._clean_up_errors))
+            raise failure
         if self._errors or self._join.is_cancelled:
             raise Cancelled(CANCELLED_MESSAGE)
+
+    def _is_cancelled_from_outside(self) -> bool:
+        expected = self._earlier_interrupt_count + self._own_interrupt_count
+        return self._parent.interrupt_count > expected
 
     def _on_branch_done(self, branch: Branch, outcome: Outcome[Any]) -> None:
         del self._join.branches[branch]
@@ -103,6 +121,8 @@ class Nursery:
     def _record_failure(self, error: Exception) -> None:
         is_first = not self._errors
         self._errors.append(error)
+        if self._is_cancelled_from_outside():
+            self._clean_up_errors.append(error)
         if is_first:
             for branch in list(self._join.branches):
                 self._scheduler.cancel_branch(branch)
@@ -111,7 +131,14 @@ class Nursery:
                 and self._parent is not self._scheduler.current_branch
             ):
                 self._is_cancelling_block = not self._parent.is_cancel_pending
+                self._own_interrupt_count = 1
                 self._scheduler.interrupt(self._parent)
+
+
+def _group_of(errors: list[Exception]) -> Exception | None:
+    failures = [one for one in errors if not isinstance(one, Cancelled)]
+    text = "one or more concurrent steps of the workflow failed"
+    return ExceptionGroup(text, failures) if failures else None
 
 
 class BranchGroup:
@@ -124,6 +151,8 @@ class BranchGroup:
         self._join = NurseryJoin()
         self._outcomes: dict[int, Outcome[Any]] = {}
         """The outcomes of the branches by their index, in the order in which they ended."""
+        self._clean_up_error: Exception | None = None
+        """The first failure that came after a cancel from outside the group."""
         self._is_stopping = False
         self._is_shielded = False
 
@@ -138,6 +167,8 @@ class BranchGroup:
         errors = [one.error for one in self._outcomes.values() if isinstance(one, Error)]
         failures = [one for one in errors if not isinstance(one, Cancelled)]
         if failures and not returns_exceptions:
+            if self._join.is_cancelled and self._scheduler.follows_rule(CANCEL_RULE):
+                raise cancelled_despite(failures[0], self._clean_up_error)
             raise failures[0]
         if self._join.is_cancelled or (errors and not returns_exceptions):
             raise Cancelled(CANCELLED_MESSAGE)
@@ -208,6 +239,9 @@ class BranchGroup:
     def _on_branch_done(self, index: int, branch: Branch, outcome: Outcome[Any]) -> None:
         del self._join.branches[branch]
         self._outcomes[index] = outcome
+        error = outcome.error if isinstance(outcome, Error) and self._join.is_cancelled else None
+        if self._clean_up_error is None and not isinstance(error, Cancelled):
+            self._clean_up_error = cast("Exception | None", error)
         if not self._is_stopping:
             self._on_done(branch, outcome)
         if self._waiting and not self._is_stopping and not self._join.is_cancelled:

@@ -19,10 +19,10 @@ import trio
 
 from leveret.client import AlreadySettled, Channel, ClientError, Connection, Message
 from leveret.client.deliveries import Deliveries
-from leveret.histories import records
-from leveret.histories.history import History
-from leveret.histories.records import Record
-from leveret.tasks.protocol.ids import new_id
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.ids import new_id
 
 from . import messages
 from .writer import RunWriter
@@ -74,6 +74,8 @@ class HistoryReader:
         self.other_workers_markers: list[DeliveredRecord] = []
         """The marker records left by other workers that died or lost their connections."""
         self.is_loaded = False
+        self.has_unrecorded_work = False
+        """Whether this worker may have begun a function whose outcome it couldn't record."""
         self.recent_crash_count = 0
         """The number of workers that have died recently since the run last made progress."""
         self.stop = stop
@@ -108,10 +110,14 @@ class HistoryReader:
             await self.channel.close()
 
     @property
+    def has_lost_lock(self) -> bool:
+        """Whether another worker may have the run by now."""
+        return self._channel_probe is not None and self._channel_probe.is_stale
+
+    @property
     def must_release_run(self) -> bool:
         """Whether the run must be released, because the worker is stopping or lost the lock."""
-        is_stale = self._channel_probe is not None and self._channel_probe.is_stale
-        return is_stale or self.error is not None or self.stop.is_set()
+        return self.has_lost_lock or self.error is not None or self.stop.is_set()
 
     def notify(self) -> None:
         """Wake up a pending `wait`."""
@@ -160,9 +166,16 @@ class HistoryReader:
             self.recent_crash_count += (
                 next(one for one, _ in read_records if one.kind == records.WORKER_MARKER).after > 0
             )
+        self.history.lost_workers = self._find_lost_workers()
         await self._delete_obsolete_records(read_records)
         self.is_loaded = True
         return True
+
+    def _find_lost_workers(self) -> list[Record]:
+        lost = [marker.record for marker in self.other_workers_markers]
+        if self.history.released_position is None:  # the first worker leaves no marker
+            lost.append(next((one for one in self.history.events if one.epoch), Record("")))
+        return lost
 
     async def _is_first_worker(self, wakeups: list[DeliveredRecord]) -> bool:
         """Return whether no other worker has had this run yet.

@@ -3,25 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from operator import attrgetter
 from typing import Any, Final
 
 from outcome import Error, Value
 
-from leveret.histories import records
-from leveret.histories.history import History
-from leveret.histories.records import Record
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.config.configuration import Configuration
-from leveret.tasks.endpoint.result_cache import TaskMeta, decoded_result
+from leveret.tasks.endpoint.result_cache import decoded_result
 from leveret.tasks.protocol import serialization
 
 from .errors import Mismatch
-from .scheduler import BranchScheduler, Step
+from .scheduler import RULES, BranchScheduler, Step
 
 RETIRED_VERSION: Final = "retired"
 """The flag of a version record that may be ignored once the code no longer calls `flow.version`."""
 OWN_KEYS_VERSION: Final = "leveret: own keys"
 """The name of a version record that Leveret itself writes, when a run first uses keys that earlier
 releases derive differently. Their workers then leave the run to a newer one."""
+RULES_FORMAT: Final = 3
+"""The first format of records whose writers know the scheduler's `RULES`."""
 WARNINGS_MAX: Final = 10
 """The number of steps with changed arguments that are reported for one run."""
 
@@ -34,7 +38,7 @@ class Replay:
 
     def __init__(self, history: History, conf: Configuration, *, is_strict: bool = False) -> None:
         self.history = history
-        self.scheduler = BranchScheduler()
+        self.scheduler = BranchScheduler(self._follows_rule)
         self.now_ms = 0
         """The time of the latest record."""
         self.query_handlers: dict[str, Callable[..., object]] = {}
@@ -49,8 +53,9 @@ class Replay:
             [*conf.accept_content, *(conf.result_accept_content or ())]
         )
         self._applied_count = 0
-        self._last_written_number = 0
-        """The position in the history of the last record that the run's own code wrote."""
+        self._unread_versions: set[str] = set()
+        self._last_used_position = -1
+        """The last position at which, as the history shows, the code has done something."""
 
     def decode_body(self, record: Record) -> Any:
         """Return the value in a record's body.
@@ -58,7 +63,7 @@ class Replay:
         Raises:
             ContentDisallowed, InvalidTaskError: it can't be read.
         """
-        return serialization.decode(record.content_type, record.body, self._accept)
+        return serialization.decode(record.content_type, record.body, self._accept, record.types)
 
     def start_workflow(self, function: Callable[..., Coroutine[Any, Any, Any]]) -> None:
         """Call the workflow's function with the run's arguments, once the history is read."""
@@ -66,8 +71,8 @@ class Replay:
         assert start_record is not None
         self.now_ms = start_record.at_ms
         self._own_keys_record = self.history.versions.get(OWN_KEYS_VERSION)
-        self._last_written_number = max(
-            (event.position for event in events if event.epoch), default=0
+        self._last_used_position = max(
+            (_used_position(event) for event in events if event.epoch), default=-1
         )
         args, kwargs = self.decode_body(start_record)
         self.scheduler.start_root(function(*args, **kwargs))
@@ -91,19 +96,32 @@ class Replay:
 
         The decision is made once per run.
         """
-        position = self.scheduler.record_number
         if name not in self._versions:
-            is_known = name in self.history.versions
-            # If the history has no record of this version but has later records, then old code has
-            # already passed this point.
-            is_new = not is_known and self._last_written_number <= position
-            self._versions[name] = is_known or is_new or is_retired
-            if is_new:
-                step = RETIRED_VERSION if is_retired else ""
-                self.unstored_versions.append(
-                    Record(records.VERSION, name=name, step=step, after=position)
-                )
+            # A worker that has the call stores its result before it begins another step.
+            lost = (one for one in self.history.lost_workers if not _has_version(one, name))
+            passed = max(self._last_used_position, self.history.last_begun_position(lost))
+            self._decide(name, is_new=passed < self.scheduler.record_number, is_retired=is_retired)
         return self._versions[name]
+
+    def _decide(self, name: str, *, is_new: bool, is_retired: bool = False) -> None:
+        is_known = name in self.history.versions
+        self._versions[name] = is_known or is_new or is_retired
+        if is_new and not is_known:
+            self._store_version(name, RETIRED_VERSION if is_retired else "")
+
+    def _store_version(self, name: str, flag: str = "") -> Record:
+        record = Record(records.VERSION, name=name, step=flag, after=self.scheduler.record_number)
+        self.unstored_versions.append(record)
+        self._unread_versions.add(name)
+        return record
+
+    def _follows_rule(self, name: str) -> bool:
+        """Return whether one of the scheduler's rules applies. It is a version of Leveret's own."""
+        if name not in self._versions:
+            written = (self.history.latest_start, *filter(attrgetter("epoch"), self.history.events))
+            if all(one is not None and one.format >= RULES_FORMAT for one in written):
+                self._decide(name, is_new=True)
+        return self.version(name, is_retired=False)
 
     @property
     def is_repeating(self) -> bool:
@@ -111,9 +129,9 @@ class Replay:
         return self.scheduler.record_number <= self.history.delivered_position
 
     @property
-    def waits_for_own_keys_record(self) -> bool:
-        """Whether no step may begin yet, because the next worker could derive other keys."""
-        return self._own_keys_record is not None and OWN_KEYS_VERSION not in self.history.versions
+    def waits_for_version_record(self) -> bool:
+        """Whether no step may begin yet, because the next worker could decide differently."""
+        return bool(self._unread_versions)
 
     def uses_own_keys(self) -> bool:
         """Return whether branches that start here get keys of their own.
@@ -124,8 +142,7 @@ class Replay:
         if self._own_keys_record is None and not (
             self.history.has_old_records and self.is_repeating
         ):
-            self._own_keys_record = Record(records.VERSION, name=OWN_KEYS_VERSION, after=position)
-            self.unstored_versions.append(self._own_keys_record)
+            self._own_keys_record = self._store_version(OWN_KEYS_VERSION)
         return self._own_keys_record is not None and self._own_keys_record.after <= position
 
     def _apply_record(self, record: Record) -> None:
@@ -135,7 +152,9 @@ class Replay:
         elif kind == records.CANCEL:
             scheduler.cancel(is_forced=record.name == records.FORCED_CANCEL)
         elif kind == records.VERSION:
-            is_needed = record.step != RETIRED_VERSION and record.name != OWN_KEYS_VERSION
+            self._unread_versions.discard(record.name)
+            is_own = record.name == OWN_KEYS_VERSION or record.name in RULES
+            is_needed = record.step != RETIRED_VERSION and not is_own
             if is_needed and record.name not in self._versions:
                 raise Mismatch(
                     f"the new workflow code no longer calls flow.version({record.name!r}), "
@@ -187,3 +206,15 @@ class Replay:
         if len(self.warnings) < WARNINGS_MAX:
             body = text.encode(errors="replace")
             self.warnings.append(Record(records.WARNING, place=step.step_id, body=body))
+
+
+def _used_position(written: Record) -> int:
+    """Return the last position that the code must have reached for a worker to write a record."""
+    return written.position - 1 if written.reason == records.CANCEL else written.after
+
+
+def _has_version(written: Record, name: str) -> bool:
+    """Return whether the writer of a record is known to have the code of a version."""
+    if name in RULES:
+        return written.format >= RULES_FORMAT
+    return bool(written.versions) and name in written.versions.split("\n")

@@ -15,8 +15,8 @@ import trio
 
 from leveret.client import NotFound
 from leveret.client.loops import current_loop
-from leveret.histories import records
-from leveret.histories.records import Record
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import Record
 from leveret.tasks.endpoint.operations import KeyOperation
 from leveret.tasks.exceptions import (
     OperationalError,

@@ -18,12 +18,17 @@ from typing import Any, Final, Literal
 
 from outcome import Error, Outcome, Value, capture
 
-from leveret.histories.records import Record
+from leveret.task_protocol.histories.records import Record
 
-from .errors import Cancelled, Mismatch, as_exception
+from .errors import CANCELLED_MESSAGE, Cancelled, Mismatch, as_exception, uncaught
 from .options import StepOptions
+from .unread_signals import UnreadSignals
 
-CANCELLED_MESSAGE: Final = "the run was cancelled"
+CANCEL_RULE: Final = "leveret: a cancel wins over a failure"
+SIGNAL_RULE: Final = "leveret: the oldest signal is first"
+RULES: Final = (CANCEL_RULE, SIGNAL_RULE)
+"""What earlier releases did differently. A run that has gone on without a rule must keep to that,
+or it would no longer match its history."""
 _PACKAGE_DIRECTORY: Final = str(Path(__file__).parent)
 
 
@@ -108,6 +113,8 @@ class Branch:
     """Whether to raise `Cancelled` in the branch at its next wait."""
     was_cancelled: bool = False
     """Whether the branch has been cancelled. Its clean-up steps must not be cancelled again."""
+    interrupt_count: int = 0
+    """How often a cancel, or the failure in a nursery that is still open, has hit the branch."""
     unanswered_signal: Record | None = None
     """The last signal that the branch received, until the branch answers it."""
     key: NextKey = field(default_factory=NextKey)
@@ -140,9 +147,12 @@ class BranchScheduler:
     """Runs the coroutines (branches) of a workflow run in a deterministic order.
 
     The caller executes the steps in `changed_steps`, and supplies their outcomes.
+
+    follows_rule: returns whether one of `RULES` applies. It is asked only where the rule matters.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, follows_rule: Callable[[str], bool]) -> None:
+        self.follows_rule = follows_rule
         self.open_steps: dict[str, Step] = {}
         """The steps without an outcome, by step ID."""
         self.changed_steps: OrderedDict[Step, None] = OrderedDict()
@@ -154,8 +164,9 @@ class BranchScheduler:
         """The position in the history of the record that is being applied."""
         self.current_branch: Branch | None = None
         """The branch whose code runs now."""
-        self.unread_signals: dict[str, deque[tuple[Record, object]]] = {}
-        """Signals that no branch has waited for yet, by name."""
+        self.unread_signals = UnreadSignals()
+        self._deferred_names: set[str] = set()
+        """The names whose unread signals are wanted, but wait until older ones had their turn."""
         self.signal_handlers: dict[str, SignalHandler] = {}
         self.handler_branches: dict[Branch, None] = {}
         """The branches that handle a signal or an update."""
@@ -215,15 +226,11 @@ class BranchScheduler:
 
     def deliver_signal(self, record: Record, payload: object) -> None:
         """Pass a signal to its handler or to the first branch that waits for it, or store it."""
-        step = next(iter(self._signal_waiters.get(record.name, ())), None)
-        if record.name in self.signal_handlers:
-            self._start_handler(record, payload)
+        if self._is_wanted(record.name):
+            self._hand_over(record, payload)
             self._run_ready()
-        elif step is None:
-            self.unread_signals.setdefault(record.name, deque()).append((record, payload))
         else:
-            self._branch_by_step_id[step.step_id].unanswered_signal = record
-            self.complete_step(step, Value(payload))
+            self.unread_signals.add(record, payload)
 
     def cancel(self, *, is_forced: bool) -> None:
         """Raise `Cancelled` in the run.
@@ -256,8 +263,11 @@ class BranchScheduler:
     def add_signal_handler(self, name: str, handler: SignalHandler) -> None:
         """Handle each signal of this name in a branch of its own, starting with the unread ones."""
         self.signal_handlers[name] = handler
-        for record, payload in self.unread_signals.pop(name, ()):
-            self._start_handler(record, payload)
+        unread = self.unread_signals
+        if 0 < unread.count(name) < len(unread) and self.follows_rule(SIGNAL_RULE):
+            self._deferred_names.add(name)
+        while unread.count(name) and name not in self._deferred_names:
+            self._start_handler(*unread.pop(name))
 
     @property
     def running_branch(self) -> Branch:
@@ -288,12 +298,17 @@ class BranchScheduler:
         return _awaiting_line(self._branch_by_step_id[step.step_id].coroutine)
 
     def take_signal(self, name: str, step_id: str) -> Outcome[Any] | None:
-        """Take the oldest unread signal of this name, unless the branch is being cancelled."""
-        unread = self.unread_signals.get(name)
-        if not unread or self.running_branch.is_cancel_pending:
+        """Take the oldest unread signal of this name, or return None if the branch must wait."""
+        unread = self.unread_signals
+        if not unread.count(name) or self.running_branch.is_cancel_pending:
+            return None
+        has_rivals = self._ready_branches or self._deferred_names
+        if has_rivals and not unread.is_oldest(name) and self.follows_rule(SIGNAL_RULE):
+            self._deferred_names.add(name)
+        if name in self._deferred_names:
             return None
         self._finished_step_ids.add(step_id)
-        self.running_branch.unanswered_signal, payload = unread.popleft()
+        self.running_branch.unanswered_signal, payload = unread.pop(name)
         return Value(payload)
 
     def cancel_branch(self, branch: Branch) -> None:
@@ -320,6 +335,10 @@ class BranchScheduler:
 
         A running call finishes first, because the code can only undo work that it knows about.
         """
+        branch.interrupt_count += 1
+        self._pass_on_cancel(branch)
+
+    def _pass_on_cancel(self, branch: Branch) -> None:
         awaited = branch.waiting_for
         if isinstance(awaited, NurseryJoin):
             awaited.is_cancelled = True
@@ -347,6 +366,27 @@ class BranchScheduler:
             if branch in self._live_branches:
                 self.cancel_branch(branch)
 
+    def _is_wanted(self, name: str) -> bool:
+        return name in self.signal_handlers or bool(self._signal_waiters.get(name))
+
+    def _hand_over(self, record: Record, payload: object) -> None:
+        if record.name in self.signal_handlers:
+            self._start_handler(record, payload)
+        else:
+            step = next(iter(self._signal_waiters[record.name]))
+            self._branch_by_step_id[step.step_id].unanswered_signal = record
+            self._resume(step, Value(payload))
+
+    def _hand_over_oldest_signal(self) -> bool:
+        """Hand over only one deferred signal, because its branch may end the other waits."""
+        unread = self.unread_signals
+        self._deferred_names = {
+            name for name in self._deferred_names if unread.count(name) and self._is_wanted(name)
+        }
+        if self._deferred_names:
+            self._hand_over(*unread.pop(min(self._deferred_names, key=unread.first_number)))
+        return bool(self._deferred_names)
+
     def _start_handler(self, record: Record, payload: object) -> None:
         self._handled_counts[record.name] += 1
         branch = Branch(
@@ -372,7 +412,9 @@ class BranchScheduler:
 
     def _run_ready(self) -> None:
         """Run the branches until all of them wait."""
-        while self._ready_branches or self._resume_met_condition():
+        while (
+            self._ready_branches or self._hand_over_oldest_signal() or self._resume_met_condition()
+        ):
             branch, outcome = self._ready_branches.popleft()
             self.current_branch = branch
             try:
@@ -380,7 +422,7 @@ class BranchScheduler:
             except StopIteration as end:
                 self._finish_branch(branch, Value(end.value))
             except Exception as error:  # noqa: BLE001 - raised by the user's workflow
-                self._finish_branch(branch, Error(error))
+                self._finish_branch(branch, Error(uncaught(error)))
             except (SystemExit, KeyboardInterrupt):
                 raise
             except BaseException as error:  # noqa: BLE001 - it must not stop the worker
@@ -427,7 +469,7 @@ class BranchScheduler:
             if isinstance(awaited, Step):
                 self._resume(awaited, Error(Cancelled(CANCELLED_MESSAGE)))
             else:
-                self.interrupt(branch)
+                self._pass_on_cancel(branch)
 
     def _on_root_done(self, _: Branch, outcome: Outcome[Any]) -> None:
         self._root_outcome = self._root_outcome or outcome
@@ -444,6 +486,8 @@ class BranchScheduler:
         """End the run once its function and all its signal handlers have finished."""
         if self._root_outcome is None:
             return
+        while self._hand_over_oldest_signal():
+            pass
         self.signal_handlers.clear()
         if isinstance(self._root_outcome, Error):
             self._cancel_top_branches()

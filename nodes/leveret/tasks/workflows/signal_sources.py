@@ -10,10 +10,10 @@ import trio
 
 from leveret.client import Message, MessageTooLarge, NotFound
 from leveret.client.errors import is_transient
-from leveret.histories import records
-from leveret.histories.records import Record
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.ids import new_id
 from leveret.tasks.endpoint.async_transport import AsyncTransport
-from leveret.tasks.protocol.ids import new_id
 from leveret.tasks.routing import Queue
 
 from . import messages

@@ -16,21 +16,21 @@ from typing import Any, Final, cast
 
 from leveret.client import AccessRefused, ClientError, MessageTooLarge, PreconditionFailed
 from leveret.client.tracing import continued
-from leveret.histories import records
-from leveret.histories.records import Record
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.endpoint.batch import OutgoingMessage
-from leveret.tasks.endpoint.result_cache import TaskMeta
 from leveret.tasks.execution.step_errors import brief_error_to_dict
 from leveret.tasks.protocol import message
 from leveret.tasks.signature import Signature
 
 from . import calls, messages
 from .attempt import Attempt, ThreadRunner
-from .errors import Cancelled, TimedOut, original_error
+from .errors import CANCELLED_MESSAGE, Cancelled, TimedOut, original_error
 from .reader import HistoryReader
 from .replay import Replay
-from .scheduler import CANCELLED_MESSAGE, Step
+from .scheduler import Step
 from .workflow import Run, Workflow
 from .writer import UNSTORABLE_ERRORS, RunWriter, child_cancel_id, failure_meta
 
@@ -81,7 +81,7 @@ class StepExecutor:
     def _may_have_begun(self, step: Step) -> bool:
         return (
             step.kind == "function"
-            and step.after_record_number <= self._history.delivered_position
+            and step.after_record_number <= self._history.last_begun_position()
             and step.retry_at_ms <= messages.now_ms()
             and step.step_id not in self._history.stopped_steps
         )
@@ -226,7 +226,7 @@ class StepExecutor:
         try:
             await action(step)
         except ClientError as error:
-            self.reader.error = error
+            self.reader.error, self.reader.has_unrecorded_work = error, True
         finally:
             self.running_action_count -= 1
             if self._acting_steps.pop(step):
@@ -290,8 +290,9 @@ class StepExecutor:
 
     async def _record_restart(self, step: Step) -> None:
         assert step.call is not None
-        unread = {one.id for kept in self._scheduler.unread_signals.values() for one, _ in kept}
+        unread = {one.id for one in self._scheduler.unread_signals}
         record = Record(records.RESTART, after=self._history.restart_count + 1)
+        record.reason = "" if self._history.has_timeout else records.REOPEN
         used = self._history.consumed_ids_at(step.after_record_number, unread)
         for request in list(self._history.pending_requests.values()):
             if request.kind == records.SIGNAL and request.id in used:

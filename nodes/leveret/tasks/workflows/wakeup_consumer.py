@@ -12,8 +12,8 @@ import trio
 from leveret.amqp.errors import IN_EXCLUSIVE_USE
 from leveret.client import AccessRefused, ClientError, Message, NotFound
 from leveret.client.errors import is_transient
-from leveret.histories import records
-from leveret.histories.history import History
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.history import History
 from leveret.tasks.endpoint.async_transport import AsyncTransport, is_closed
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.routing import Queue
@@ -253,9 +253,7 @@ class WakeupConsumer:
                 return
             else:
                 await self._settle_wakeups(
-                    wakeups,
-                    handled_wakeups,
-                    partial(_missing_record_delay_ms, activation.reader.history),
+                    wakeups, handled_wakeups, partial(_repeat_delay_ms, activation)
                 )
                 if not handled_wakeups:
                     await self._yield_to_other_runs(wakeups)
@@ -310,6 +308,15 @@ class WakeupConsumer:
             else:
                 await wakeup.ack()
                 return
+
+
+def _repeat_delay_ms(activation: WorkflowActivation, wakeup: records.Record) -> int | None:
+    """Return the delay after which a handled wake-up must come again, or None."""
+    # While the wake-up of its start is delayed, a run holds up the later runs of its key.
+    if wakeup.ordered_group and (delay_ms := activation.key_check_delay_ms) is not None:
+        wakeup.after = 1
+        return delay_ms
+    return _missing_record_delay_ms(activation.reader.history, wakeup)
 
 
 def _missing_record_delay_ms(history: History, wakeup: records.Record) -> int | None:

@@ -10,21 +10,29 @@ from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
-from leveret.client import NotFound, typed_values
+from leveret.client import NotFound
 from leveret.client.errors import is_transient
+from leveret.client.round_trips import refuse_changes
 from leveret.client.tracing import traceparent
-from leveret.histories import records
-from leveret.histories.history import History
-from leveret.histories.records import Record
+from leveret.client.type_tags import read_header
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.ids import new_id
 from leveret.tasks.calls.message_groups import GROUP_HEADER, group_name, ordered_headers
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.operations import KeyOperation
 from leveret.tasks.endpoint.unique_keys import check_key_option, key_value
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.protocol.ids import new_id
+from leveret.tasks.protocol import serialization
 from leveret.tasks.result import AsyncResult
 from leveret.tasks.routing import Queue
-from leveret.tasks.runtime.validation import convert_arguments, convert_result
+from leveret.tasks.runtime.validation import (
+    check_arrival,
+    convert_arguments,
+    convert_result,
+    convert_to,
+)
 from leveret.tasks.signature import Signature, SignatureApp
 from leveret.tasks.task import send_on_commit
 
@@ -67,6 +75,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         pause_on_changed_arguments: bool = False,
         fair_by: Any = None,
         ordered_by: Any = None,
+        ordered_until_end: bool = False,
     ) -> None:
         super().__init__(function, name)
         if fair_by and ordered_by:
@@ -77,7 +86,13 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         for option, key in (("fair_by", fair_by), ("ordered_by", ordered_by)):
             if key:
                 check_key_option(option, key, partial(self.function, None), name)
+        if ordered_until_end and not ordered_by:
+            raise ImproperlyConfigured(
+                f"the workflow {name} has ordered_until_end, but no key to order its runs by. Add "
+                "ordered_by"
+            )
         self.fair_by, self.ordered_by = fair_by, ordered_by
+        self.is_ordered_until_end = ordered_until_end
         if keep is not None and not 0 <= keep <= WAIT_MAX_S:
             raise ValueError(
                 f"the option 'keep' must be between 0 and {WAIT_MAX_S} seconds, not {keep}"
@@ -196,6 +211,12 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         if self.timeout_s is not None:
             start.due_ms = messages.now_ms() + round(self.timeout_s * 1000)
         messages.set_record_value(start, list(arguments), self.app.conf.task_serializer)
+        if start.types:
+            accept = frozenset({start.content_type or ""})
+            arrived = serialization.decode(start.content_type, start.body, accept, start.types)
+            check_arrival(
+                self.function, *([(None, *call[0]), call[1]] for call in (arguments, arrived))
+            )
         run = records.checked_history_queue_name(self.name, run_id)
         headers: dict[str, Any] = {}
         if self.fair_by or self.ordered_by:
@@ -284,7 +305,7 @@ class Run(Generic[T]):
         return self._typed(await self._waiter(answer, watch).wait())
 
     def _waiter(self, answer: AsyncResult[Any], watch: Record) -> ResultWaiter:
-        watch.id = answer.id
+        watch.id, answer._keeps_tags = answer.id, True
         return ResultWaiter(
             self._app, self._history_queue, answer, None if self._may_start_later else watch
         )
@@ -311,7 +332,7 @@ class Run(Generic[T]):
     ) -> Any:
         """Send a signal, and return the run's answer to it, converted to `as_type`."""
         answer = self._request(self._make_record(records.SIGNAL, name, payload), timeout)
-        return typed_values.convert(answer, as_type)
+        return convert_to(answer, as_type)
 
     async def update_async(
         self,
@@ -322,19 +343,19 @@ class Run(Generic[T]):
     ) -> Any:
         """Send an update from trio or asyncio code, and return the run's reply."""
         answer = await self._request_async(self._make_record(records.SIGNAL, name, payload))
-        return typed_values.convert(answer, as_type)
+        return convert_to(answer, as_type)
 
     def query(
         self, name: str, *args: object, timeout: float = ANSWER_TIMEOUT_S, as_type: object = Any
     ) -> Any:
         """Call a function that the run has marked with `@flow.query`, and return its value."""
         answer = self._request(self._make_record(records.QUERY, name, args), timeout)
-        return typed_values.convert(answer, as_type)
+        return convert_to(answer, as_type)
 
     async def query_async(self, name: str, *args: object, as_type: object = Any) -> Any:
         """Call one of the run's query functions from trio or asyncio code, and return its value."""
         answer = await self._request_async(self._make_record(records.QUERY, name, args))
-        return typed_values.convert(answer, as_type)
+        return convert_to(answer, as_type)
 
     def status(self, *, timeout: float = ANSWER_TIMEOUT_S) -> str:
         """Ask a worker whether the run is RUNNING or PAUSED, or ended with SUCCESS or FAILURE."""
@@ -361,9 +382,10 @@ class Run(Generic[T]):
     def _make_record(self, kind: str, name: str = "", value: object = None) -> Record:
         if not isinstance(name, str):
             raise TypeError(f"the name of a signal or a query must be a string, not {name!r}")
-        return messages.set_record_value(
-            Record(kind, new_id(), name=name), value, self._app.conf.task_serializer
-        )
+        record = Record(kind, new_id(), name=name)
+        messages.set_record_value(record, value, self._app.conf.task_serializer)
+        refuse_changes(read_header(record.types, record.body))
+        return record
 
     def _batch_for_record(self, record: Record) -> OutgoingBatch:
         batch = OutgoingBatch()
@@ -386,6 +408,7 @@ class Run(Generic[T]):
                 "backend. Create the app with backend='rpc://'"
             )
         answer: AsyncResult[Any] = self._app.AsyncResult(record.id)
+        answer._keeps_tags = True
         return answer
 
     def _request(self, record: Record, timeout: float | None) -> Any:

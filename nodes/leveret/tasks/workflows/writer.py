@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from traceback import format_exception
 from typing import Final
 
-from leveret.client import MessageTooLarge, Properties
-from leveret.histories import records
-from leveret.histories.records import Record
+from leveret.client import Channel, MessageTooLarge, Properties
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.names import (
+    RESULT_STREAM,
+    REVOCATION_STREAM,
+    REVOCATION_STREAM_ARGUMENTS,
+)
+from leveret.task_protocol.results import TASK_NAME_HEADER, TaskMeta
 from leveret.tasks import states
-from leveret.tasks.control import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.operations import KeyOperation
-from leveret.tasks.endpoint.result_cache import ABORTED, TASK_NAME_HEADER, TaskMeta, state_message
-from leveret.tasks.endpoint.result_queue import RESULT_STREAM
+from leveret.tasks.endpoint.result_cache import ABORTED, state_message
 from leveret.tasks.execution.step_errors import step_error_to_dict
 from leveret.tasks.routing import Queue
 from leveret.tasks.signature import SignatureApp
@@ -53,9 +58,16 @@ async def publish_confirmed(transport: AsyncTransport, *outgoing: OutgoingMessag
 
 
 class RunWriter:
-    """Publishes the messages of one run. `run` is the name of its history queue."""
+    """Publishes the messages of one run.
 
-    def __init__(self, app: SignatureApp, transport: AsyncTransport, run: str) -> None:
+    run: the name of its history queue.
+    versions: the names with which this worker's code is known to call `flow.version`.
+    """
+
+    def __init__(
+        self, app: SignatureApp, transport: AsyncTransport, run: str, versions: Collection[str] = ()
+    ) -> None:
+        self._versions = versions
         self.app = app
         self.run = run
         self._transport = transport
@@ -69,11 +81,21 @@ class RunWriter:
 
     async def write(self, record: Record) -> None:
         """Append a record to the history."""
-        record.epoch, record.format = self.epoch, records.RECORD_FORMAT
-        properties = record.properties(messages.now_ms())
         await self._transport.channel.publish(
-            record.body, self.run, properties=properties, mandatory=True
+            record.body, self.run, properties=self._properties(record), mandatory=True
         )
+
+    async def write_under_lock(self, record: Record, lock: Channel) -> None:
+        """Append a record through the channel that locks the run, without waiting for a confirm.
+
+        Unlike `write`, this doesn't repeat the record after a reconnect, when the lock is gone.
+        """
+        await lock.publish(record.body, self.run, properties=self._properties(record))
+
+    def _properties(self, record: Record) -> Properties:
+        record.epoch, record.format = self.epoch, records.RECORD_FORMAT
+        record.versions = "\n".join(self._versions)
+        return record.properties(messages.now_ms())
 
     async def wake_at(self, wakeup: Record, due_ms: int) -> None:
         """Publish a wake-up message that the broker delivers at `due_ms`."""

@@ -35,6 +35,9 @@ def read_replicas() -> int:
         headers = {"Authorization": f"Bearer {(account / 'token').read_text().strip()}"}
         request = urllib.request.Request(os.environ["SCALE_URL"], headers=headers)  # noqa: S310
         context = ssl.create_default_context(cafile=account / "ca.crt")
+        # Python 3.13 refuses authorities without a key usage, such as MicroK8s's. The signature
+        # and the host name are still checked.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         with urllib.request.urlopen(request, timeout=5, context=context) as reply:  # noqa: S310
             return int(json.load(reply)["spec"].get("replicas", 0))
     except OSError as error:

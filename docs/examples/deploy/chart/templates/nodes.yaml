@@ -44,6 +44,14 @@ spec:
               labelSelector:
                 matchLabels: { app: {{ .Release.Name | quote }} }
       {{- end }}
+      {{- with .Values.imagePullSecrets }}
+      imagePullSecrets:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.tolerations }}
+      tolerations:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
       containers:
         - name: node
           image: {{ .Values.image | quote }}
@@ -82,6 +90,9 @@ spec:
             - { name: data, mountPath: /var/lib/leveret }
             - { name: scripts, mountPath: /scripts, readOnly: true }
             - { name: secrets, mountPath: /secrets, readOnly: true }
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: scripts
           configMap: { name: {{ .Release.Name | quote }} }
@@ -89,6 +100,9 @@ spec:
           secret:
             secretName: {{ .Values.secret | quote }}
             items: [{ key: password, path: password }]
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:

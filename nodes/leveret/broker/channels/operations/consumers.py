@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 from weakref import WeakMethod
 
@@ -11,6 +12,7 @@ from leveret.amqp import errors
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.channels.consumer_entry import ConsumerEntry
 from leveret.broker.channels.positions import POSITION_ARGUMENT, POSITION_NAME_MAX, PositionHeader
+from leveret.broker.labels import MessageLabels
 from leveret.broker.queues.messages import (
     Attach,
     Cancel,
@@ -35,7 +37,7 @@ from leveret.broker.stream_keys import (
     STREAM_KEYS_FORMAT,
     parse_key_query,
 )
-from leveret.broker.vhost_ids import add_vhost_id_command, find_epoch, find_vhost_id
+from leveret.broker.vhost_ids import add_vhost_id_command, find_vhost_id
 from leveret.broker.wire_types import wire_type
 from leveret.consensus import Durability
 
@@ -67,6 +69,11 @@ if TYPE_CHECKING:
 
 RECONNECT_ARGUMENT: Final = "x-leveret-comes-back"
 """The consumer argument that marks an exclusive consumer as returning after a lost connection."""
+RECONNECT_WAITS_S: Final = (0.1,) * 30
+"""The delays between a returning exclusive consumer's attempts to attach.
+
+A client notices a silent node sooner than the queue's leader, which still counts the old
+consumer."""
 FORMAT_POLL_INTERVAL_S: Final = 0.05
 
 
@@ -117,7 +124,9 @@ async def consume(
             if argument in arguments:
                 raise invalid_argument_error(argument, queue, where=where)
     position_header = None
-    if isinstance(header_name := arguments.get(POSITION_ARGUMENT), str):
+    if isinstance(header_name := arguments.get(POSITION_ARGUMENT), str) and (
+        stream is None or stream.key_query is None
+    ):
         position_header = await _position_header(channel, queue, header_name)
     consumer = LocalConsumer(
         number=channel.services.directory.next_consumer_number(),
@@ -134,6 +143,8 @@ async def consume(
     if stream is None:
         wanted = Durability.parse(arguments.get("x-durability"))
         consumer.durability = wanted if queue.shard > 0 else Durability.WRITTEN
+        if wanted is Durability.WRITTEN:
+            position_header = None  # see `_position_header`
     consumer.selector = selector
     consumer.get_unacked_sequences = WeakMethod(channel.delivery_handler.sequences_held_by)
     consumer.timeout_ms = _parse_consumer_timeout(arguments, where=where)
@@ -150,8 +161,10 @@ async def consume(
     if channel.ack_handler.shared_prefetch is not None:
         channel.ack_handler.shared_prefetch.add_consumer(entry)
     try:
-        is_reconnecting = arguments.get(RECONNECT_ARGUMENT) is True
-        await _attach_consumer(channel, queue, consumer, is_reconnecting=is_reconnecting)
+        if arguments.get(RECONNECT_ARGUMENT) is True:
+            await _reattach_exclusive_consumer(channel, queue, consumer)
+        else:
+            await _attach_consumer(channel, queue, consumer, is_reconnecting=False)
     except ExclusiveUseConflict:
         channel.delivery_handler.remove_consumer(tag)
         raise errors.access_refused(
@@ -175,11 +188,19 @@ async def _position_header(channel: ChannelState, queue: Queue, name: str) -> Po
     vhost_id = find_vhost_id(services.catalog.model, queue.vhost)
     if vhost_id is None:  # the virtual host was just deleted
         return None
-    model = services.catalog.model
-    return PositionHeader(
-        name[:POSITION_NAME_MAX],
-        lambda: f"{vhost_id}{find_epoch(model, queue.vhost, vhost_id)}.{queue.uid}",
-    )
+    labels = MessageLabels(services.directory, queue.uid, services.random_bytes)
+    return PositionHeader(name[:POSITION_NAME_MAX], f"{vhost_id}.{queue.uid}", labels)
+
+
+async def _reattach_exclusive_consumer(
+    channel: ChannelState, queue: Queue, consumer: LocalConsumer
+) -> None:
+    """Register a consumer whose predecessor on the client's old connection may still be there."""
+    for wait_s in RECONNECT_WAITS_S:
+        with suppress(ExclusiveUseConflict):
+            return await _attach_consumer(channel, queue, consumer, is_reconnecting=True)
+        await trio.sleep(wait_s)
+    return await _attach_consumer(channel, queue, consumer, is_reconnecting=True)
 
 
 async def _attach_consumer(

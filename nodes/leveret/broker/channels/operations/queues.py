@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from msgspec.structs import asdict
 
@@ -17,7 +17,7 @@ from leveret.broker.arguments import (
     decode_arguments,
     with_default_queue_type,
 )
-from leveret.broker.queues.messages import GetCounts, Purge, QueueFailed
+from leveret.broker.queues.messages import GetCounts, Purge, QueueFailed, QueueGone
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import (
     DeclareQueue,
@@ -34,6 +34,7 @@ from .names import (
     encode_name_suffix,
     lookup_queue,
     no_queue_error,
+    owns_queue,
     resolve_queue_name,
     strip_newlines,
 )
@@ -41,6 +42,7 @@ from .requests import (
     change_catalog,
     find_existing,
     find_or_raise,
+    request_from_leader,
     request_unless_deleted,
     submit_queue_declaration,
     sync_catalog,
@@ -49,6 +51,10 @@ from .requests import (
 if TYPE_CHECKING:
     from leveret.amqp.fields import Value
     from leveret.broker.channels.state import ChannelState
+
+HOME_PROBE_S: Final = 0.25
+"""How long to wait for each answer when checking whether a transient queue's node is alive."""
+HOME_PROBES_MAX: Final = 10
 
 
 async def declare_queue_passively(
@@ -97,6 +103,10 @@ async def declare_queue(
     if name.startswith(RESERVED_PREFIX):
         raise errors.access_refused(f"queue name '{name}' contains reserved prefix 'amq.*'")
     current = await find_existing(channel, lambda: lookup_queue(channel, name))
+    if current is not None and await _is_left_behind(channel, current):
+        await check_permission(channel, "queue", name, "configure")
+        await delete_queue(channel, current)
+        current = None
     known = channel.services.catalog.model.vhost(vhost)
     table = with_default_queue_type(
         arguments,
@@ -131,7 +141,7 @@ async def declare_queue(
             encode_table(table),
             channel.services.directory.node,
             channel.services.directory.boot,
-            channel.connection.session.number if exclusive else 0,
+            channel.connection.session.queue_owner if exclusive else 0,
         )
         result = await submit_queue_declaration(channel, _prefer_local_shard(channel, command))
         current = cast("Queue", result.entity)
@@ -151,6 +161,29 @@ async def declare_queue(
     _check_same_arguments(current, table)
     channel.last_declared_queue = name
     return current, False
+
+
+async def _is_left_behind(channel: ChannelState, queue: Queue) -> bool:
+    """Return whether a reconnected client needs a new queue, because `queue` is about to go."""
+    session = channel.connection.session
+    if session.login_count < 2:
+        return False
+    if queue.exclusive:
+        return session.is_same_client(queue.owner) and not owns_queue(channel, queue)
+    if queue.shard or not queue.auto_delete:
+        return False
+    # The client may have noticed the silence of the queue's node a little sooner than this node.
+    for _ in range(HOME_PROBES_MAX):
+        if channel.services.directory.logs.is_home_silent(queue):
+            return True
+        try:
+            await request_from_leader(channel, queue, GetCounts(), within_s=HOME_PROBE_S)
+        except errors.AmqpError:
+            continue
+        except QueueGone:
+            pass
+        break
+    return False
 
 
 def _check_same_arguments(queue: Queue, requested: Mapping[str, object]) -> None:

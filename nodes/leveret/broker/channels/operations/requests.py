@@ -30,7 +30,7 @@ from leveret.catalog.commands import (
     Refusal,
 )
 from leveret.catalog.model import Entity, Queue
-from leveret.histories.records import is_history_queue
+from leveret.task_protocol.histories.records import is_history_queue
 
 from .names import owns_queue
 

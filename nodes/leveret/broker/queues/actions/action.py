@@ -6,10 +6,11 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, TypeVar
 
 from leveret.actors import Request
+from leveret.broker.queues.leader.queue_leader import QueueLeader
+from leveret.broker.queues.leader.stream_leader import StreamLeader, UnpackingUnfinished
 
 if TYPE_CHECKING:
-    from leveret.broker.queues.leader.queue_leader import QueueLeader
-    from leveret.broker.queues.leader.stream_leader import StreamLeader
+    from leveret.broker.queues.leader.base import Leader
 
 R = TypeVar("R")
 
@@ -27,6 +28,17 @@ class LeaderAction(Request[R], ABC):
 
     The request can fail with `NotLeader`, `QueueGone` or `NotForStreams`.
     """
+
+    def run(self, leader: Leader) -> None:
+        """Run the action in the way that suits the kind of queue."""
+        match leader:
+            case QueueLeader():
+                self.execute(leader)
+            case StreamLeader():
+                try:
+                    self.execute_on_stream(leader)
+                except UnpackingUnfinished as unfinished:
+                    leader.retry_action(self, unfinished.cursor)
 
     @abstractmethod
     def execute(self, leader: QueueLeader) -> None:

@@ -4,11 +4,13 @@ Within a shard, one log entry removes the messages from one queue and adds them 
 reach another log, they are published with the source queue as an idempotent publisher, and then
 settled. The move is recorded along with the leader's fencing token (see `operator_actions`). If the
 leader fails, its successor repeats the move with the same sequence numbers, and the destination
-drops the duplicates.
+drops the duplicates. A rolled-back source uses numbers again, so the publisher's ID includes a
+random label, which is recorded with the move. No leader uses another's label for a new move.
 """
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
@@ -119,8 +121,16 @@ class FindDeadLetterSources(LeaderAction[DeadLetterSources]):
 class MoveMessages(LeaderAction[MoveResult]):
     """Moves up to `MOVE_MESSAGES_MAX` messages to another queue, or to this queue's tail."""
 
-    def __init__(self, destination: int, count: int, selection: MoveSelection = NEXT_READY) -> None:
+    def __init__(
+        self,
+        destination: int,
+        count: int,
+        selection: MoveSelection = NEXT_READY,
+        *,
+        random_bytes: Callable[[int], bytes],
+    ) -> None:
         super().__init__()
+        self._random_bytes = random_bytes
         self._destination = destination
         self._count = min(count, MOVE_MESSAGES_MAX)
         self._choice = selection
@@ -145,7 +155,7 @@ class MoveMessages(LeaderAction[MoveResult]):
         if not chosen:
             self.reply(MoveResult(0, is_full=False))
             return
-        _MoveTask(leader, destination, chosen, self).start()
+        _MoveTask(leader, destination, chosen, self).start(self._random_bytes)
 
 
 class MoveBatch(PublishBatch):
@@ -159,6 +169,7 @@ class MoveBatch(PublishBatch):
     def __init__(
         self,
         source: int,
+        label: str,
         first: int,
         records: list[bytes],
         on_complete: Callable[[MoveBatch], None],
@@ -173,7 +184,7 @@ class MoveBatch(PublishBatch):
             mandatory=False,
             first_confirm=1,
             # The space avoids clashes: a client's publisher ID can't contain one.
-            publisher_sequence=PublisherSequence(f"move {source}", first - 1),
+            publisher_sequence=PublisherSequence(f"move {source} {label}".rstrip(), first - 1),
         )
         self.records = records
         self.size_bytes = sum(map(len, records))
@@ -210,19 +221,21 @@ class _MoveTask:
         self._sequences = chosen
         self._action = action
         self._was_redelivered = {
-            sequence: leader.messages.is_redelivered(sequence) for sequence in chosen
+            sequence: leader.messages.ready.is_redelivered(sequence) for sequence in chosen
         }
         self._delayed: set[int] = set()
         self._removal_trace = leader.settler.prepare_removal_trace(chosen, to=destination.uid)
 
-    def start(self) -> None:
+    def start(self, random_bytes: Callable[[int], bytes]) -> None:
         leader, destination = self._leader, self._destination
         self._delayed = withdraw_messages(leader, self._sequences)
         if destination.is_in_same_log:
             acquire_fencing_token(leader, self._move_within_shard, self._fail)
         else:
             bounds = [bound for pair in to_ranges(self._sequences) for bound in pair]
-            acquire_fencing_token(leader, self._publish, self._fail, (destination.uid, bounds))
+            label = leader.move_label(random_bytes)
+            pending = (destination.uid, bounds, label) if label else (destination.uid, bounds)
+            acquire_fencing_token(leader, partial(self._publish, label), self._fail, pending)
 
     def _fail(self, error: Exception) -> None:
         self._action.fail(error if isinstance(error, QueueGone) else MoveInterrupted())
@@ -267,10 +280,15 @@ class _MoveTask:
                 self._leader.is_running_action = False
                 self._fail(QueueGone() if reply == machine.GONE else MoveInterrupted())
 
-    def _publish(self, fencing_token: int, moved_before: int) -> None:
+    def _publish(self, label: str, fencing_token: int, moved_before: int) -> None:
         numbered = list(enumerate(self._sequences, moved_before + 1))
         _publish_and_settle(
-            self._leader, self._destination, numbered, self._on_published, fencing_token
+            self._leader,
+            self._destination,
+            numbered,
+            self._on_published,
+            fencing_token,
+            label=label,
         )
 
     def _on_published(self, count: int | None) -> None:
@@ -305,37 +323,41 @@ class _MoveTask:
         return len(rest)
 
 
-def resume_move(leader: QueueLeader) -> None:
-    """Finish a move that an earlier leader left unfinished, then release its fencing token."""
-    state = leader.state
-    fencing_token = state.fencing_token
-    if state.move_intent is not None:
-        uid, before, bounds = state.move_intent
-        sequences = [
-            s
-            for low, high in zip(bounds[::2], bounds[1::2], strict=True)
-            for s in range(low, high + 1)
-        ]
-        numbered = list(enumerate(sequences, before + 1))
-        left = [s for s in sequences if state.locate(s) is not None]
-        destination = leader.move_destination(uid)
-        if left and destination is not None:
-            leader.is_running_action = True
-            leader.scan_new_messages()
-            delayed = withdraw_messages(leader, left)
+class ResumeMove(LeaderAction[None]):
+    """Finishes a move that an earlier leader left unfinished, then releases its fencing token."""
 
-            def done(_: int | None) -> None:
-                leader.is_running_action = False
-                rest = [s for s in left if state.locate(s) is not None]
-                leader.messages.restore_to_delayed(delayed.intersection(rest))
-                leader.messages.restore_to_ready(
-                    (s for s in rest if s not in delayed), delivered=False
-                )
-                leader.schedule_flush()
+    def execute(self, leader: QueueLeader) -> None:
+        """Start on it. There is no reply, because the queue's own actor asks for this."""
+        state = leader.state
+        fencing_token = state.fencing_token
+        if state.move_intent is not None:
+            uid, before, bounds = state.move_intent[:3]
+            label = "".join(state.move_intent[3:])
+            sequences = [
+                s
+                for low, high in zip(bounds[::2], bounds[1::2], strict=True)
+                for s in range(low, high + 1)
+            ]
+            numbered = list(enumerate(sequences, before + 1))
+            left = [s for s in sequences if state.locate(s) is not None]
+            destination = leader.move_destination(uid)
+            if left and destination is not None:
+                leader.is_running_action = True
+                leader.scan_new_messages()
+                delayed = withdraw_messages(leader, left)
 
-            _publish_and_settle(leader, destination, numbered, done, fencing_token)
-            return
-    leader.submit(machine.release_fence(leader.uid, fencing_token), lambda _: None)
+                def done(_: int | None) -> None:
+                    leader.is_running_action = False
+                    rest = [s for s in left if state.locate(s) is not None]
+                    leader.messages.restore_to_delayed(delayed.intersection(rest))
+                    leader.messages.restore_to_ready(
+                        (s for s in rest if s not in delayed), delivered=False
+                    )
+                    leader.schedule_flush()
+
+                _publish_and_settle(leader, destination, numbered, done, fencing_token, label=label)
+                return
+        leader.submit(machine.release_fence(leader.uid, fencing_token), lambda _: None)
 
 
 def _scan_dead_letter_sources(leader: QueueLeader, after: int) -> Iterator[tuple[int, str | None]]:
@@ -362,7 +384,7 @@ def _scan_dead_letter_sources(leader: QueueLeader, after: int) -> Iterator[tuple
 
 def _select_messages(leader: QueueLeader, count: int, selection: MoveSelection) -> list[int]:
     leader.scan_new_messages()
-    ready: Iterable[int] = leader.messages.ready_in_order()
+    ready: Iterable[int] = leader.messages.ready.in_order()
     if selection.sequences is not None:
         ready = select_ready_or_delayed(leader, selection.sequences)
     elif selection.origin is not None:
@@ -387,6 +409,8 @@ def _publish_and_settle(
     numbered: Sequence[tuple[int, int]],
     on_done: Callable[[int | None], None],
     fencing_token: int,
+    *,
+    label: str,
 ) -> None:
     """Publish messages to the destination, remove the stored ones, and release the fencing token.
 
@@ -417,7 +441,7 @@ def _publish_and_settle(
     ]
     for group in _consecutive_groups(located):
         records = [mark_delay_elapsed(leader.read_record(location)) for _, _, location in group]
-        batch = MoveBatch(leader.uid, group[0][0], records, on_complete)
+        batch = MoveBatch(leader.uid, label, group[0][0], records, on_complete)
         batches[batch] = [sequence for _, sequence, _ in group]
     if not batches:
         leader.submit(machine.release_fence(leader.uid, fencing_token), lambda _: on_done(0))

@@ -55,7 +55,7 @@ class ObserveQueue(LeaderAction[QueueObservation]):
                 left=state.next_sequence - 1 - state.live_count,
                 is_paused=state.is_paused,
                 ready=messages.ready_count,
-                delayed=messages.delayed_count,
+                delayed=len(messages.timers.delayed),
                 held=leader.unacked,
                 consumers=dispatcher.subscribed_count,
                 unread=len(full) - len(at_limit),

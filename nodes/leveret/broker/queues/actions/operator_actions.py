@@ -20,6 +20,7 @@ from .action import LeaderAction, NotLeader
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from leveret.broker.queues.leader.base import Leader
     from leveret.broker.queues.leader.queue_leader import QueueLeader
     from leveret.broker.queues.leader.stream_leader import StreamLeader
 
@@ -46,7 +47,7 @@ class SetPaused(LeaderAction[bool]):
         """Pause or resume a stream, as `execute` does for a queue."""
         self._pause(leader)
 
-    def _pause(self, leader: QueueLeader | StreamLeader) -> None:
+    def _pause(self, leader: Leader) -> None:
         if leader.state.is_paused == self._is_paused:
             self.reply(False)
             return
@@ -76,7 +77,7 @@ class CancelDelayed(LeaderAction[int]):
         leader.scan_new_messages()
         messages = leader.messages
         if self._sequence is None:
-            chosen = messages.next_delayed(CANCEL_MESSAGES_MAX)
+            chosen = messages.timers.next_delayed(CANCEL_MESSAGES_MAX)
         else:
             chosen = [self._sequence] if messages.is_delayed(self._sequence) else []
         if not chosen:

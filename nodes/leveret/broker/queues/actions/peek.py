@@ -65,7 +65,7 @@ class PeekMessages(LeaderAction["list[PeekedMessage]"]):
         """Reply at once with the messages."""
         leader.scan_new_messages()
         if self._only_delayed:
-            first_due = leader.messages.next_delayed(self._offset + self._count)
+            first_due = leader.messages.timers.next_delayed(self._offset + self._count)
             chosen = list(enumerate(first_due))[self._offset :]
         else:
             first = leader.state.nth_live(self._offset)
@@ -124,7 +124,7 @@ def peek_message(
         status = "ready"
     record = Record(leader.read_record(location))
     return describe_record(position, sequence, status, record, body_bytes)._replace(
-        redelivered=messages.is_redelivered(sequence),
+        redelivered=messages.ready.is_redelivered(sequence),
         returns=state.requeue_counts.get(sequence, 0),
         due_ms=state.attribute("due", sequence) if status == "delayed" else 0,
         expires_ms=state.attribute("deadline", sequence),
@@ -164,9 +164,9 @@ class CountDelayed(LeaderAction[tuple[int, list[int]]]):
     def execute(self, leader: QueueLeader) -> None:
         """Reply at once. The times are in milliseconds since 1970."""
         leader.scan_new_messages()
-        first = leader.messages.next_delayed(self._count)
+        first = leader.messages.timers.next_delayed(self._count)
         times = [leader.state.attribute("due", sequence) for sequence in first]
-        self.reply((leader.messages.delayed_count, times))
+        self.reply((len(leader.messages.timers.delayed), times))
 
     def execute_on_stream(self, leader: StreamLeader) -> None:
         """Reply with 0, because a stream has no delayed messages."""

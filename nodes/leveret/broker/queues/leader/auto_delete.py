@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
@@ -32,15 +33,26 @@ class AutoDeleter:
         context: QueueContext,
     ) -> None:
         self._uid = uid
-        self.features = features
+        self._features = features
         self._dispatcher = dispatcher
         self._log = log
         self._context = context
         self.last_used_ms = log.now_ms()
         """When a client last used the queue."""
-        self.grace_ends_ms: int | None = None
+        self._grace_ends_ms: float = math.inf
         """The time at which the queue is deleted if it still has no consumer."""
         self._is_auto_delete_deferred = False
+        self.deadline_ms: float = 0
+        """When `on_deadline` should be called next. Using the queue doesn't move it."""
+
+    def set_features(self, features: QueueFeatures) -> None:
+        """Apply new features. The queue's idle time restarts."""
+        self._features = features
+        self.on_consumers_changed()
+
+    def on_consumers_changed(self) -> None:
+        """Restart the idle time, and look at the consumers at the next flush."""
+        self.last_used_ms, self.deadline_ms = self._log.now_ms(), 0
 
     @contextmanager
     def defer_auto_delete(self) -> Iterator[None]:
@@ -56,15 +68,15 @@ class AutoDeleter:
 
     def start_grace_period(self) -> None:
         """Delete the queue soon, unless it has a consumer by then."""
-        self.grace_ends_ms = self._log.now_ms() + GRACE_PERIOD_MS
+        self._grace_ends_ms, self.deadline_ms = self._log.now_ms() + GRACE_PERIOD_MS, 0
 
     def on_consumer_left(
         self, subscribed_before: int, on_done: Callable[[object], None] | None = None
     ) -> None:
         """Delete an auto-delete queue if its last consumer has just left, then call `on_done`."""
-        self.last_used_ms = self._log.now_ms()
+        self.on_consumers_changed()
         if (
-            self.features.auto_delete
+            self._features.auto_delete
             and subscribed_before
             and not self._dispatcher.subscribed_count
         ):
@@ -75,18 +87,17 @@ class AutoDeleter:
         if on_done is not None:
             on_done(None)
 
-    def delete_if_expired(self, now_ms: int) -> int | None:
-        """Delete the queue if it has expired. Return when to check again."""
+    def on_deadline(self, now_ms: int) -> None:
+        """Delete the queue if it has expired."""
         if self._dispatcher.subscribed_count:
-            self.grace_ends_ms = None
-            return None
-        expires_ms = self.features.expires_ms
-        ends = self.grace_ends_ms, None if expires_ms is None else self.last_used_ms + expires_ms
-        ends_ms = min((end for end in ends if end is not None), default=None)
-        if ends_ms is None or ends_ms > now_ms:
-            return ends_ms
-        self._context.delete_queue(self._uid, _ignore)
-        return now_ms + DELETE_RETRY_DELAY_MS
+            self.deadline_ms = self._grace_ends_ms = math.inf
+            return
+        self.deadline_ms = self._grace_ends_ms
+        if (expires_ms := self._features.expires_ms) is not None:
+            self.deadline_ms = min(self.deadline_ms, self.last_used_ms + expires_ms)
+        if self.deadline_ms <= now_ms:
+            self.deadline_ms = now_ms + DELETE_RETRY_DELAY_MS
+            self._context.delete_queue(self._uid, _ignore)
 
 
 def _ignore(_: object) -> None:

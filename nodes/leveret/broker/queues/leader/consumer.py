@@ -41,6 +41,7 @@ class Consumer:
         "default_timeout_ms",
         "exclusive",
         "held_messages",
+        "is_parked",
         "key",
         "newest_delivered",
         "no_ack",
@@ -99,6 +100,8 @@ class Consumer:
         self.unwritten_bytes = 0
         self.paused = False
         """Whether the consumer's channel has reached its own prefetch limit."""
+        self.is_parked = False
+        """Whether the consumer has no credit, and has left the round robin until it has some."""
         self.reads_ahead = False
         """Whether the consumer's node buffers messages beyond the consumer's prefetch limit."""
         self.read_ahead_limit = 0

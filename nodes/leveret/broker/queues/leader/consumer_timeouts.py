@@ -6,6 +6,7 @@ any message could be overdue. A new leader counts from the time when the consume
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterable
 from typing import Final
 
@@ -25,24 +26,23 @@ class ConsumerTimeouts:
         If it is None, the default of the consumer's node applies.
         """
         self._queue_timeout_ms = queue_timeout_ms
-        self.next_check_ms: int | None = None
-        """When `find_overdue` should be called next, or None if no consumer has a timeout."""
+        self.deadline_ms: float = math.inf
+        """When `find_overdue` should be called next."""
 
     def set_queue_timeout(
         self, queue_timeout_ms: int | None, consumers: Iterable[Consumer], now_ms: int
     ) -> None:
         """Change the queue's default timeout."""
         self._queue_timeout_ms = queue_timeout_ms
-        self.next_check_ms = None
+        self.deadline_ms = math.inf
         for consumer in consumers:
-            self.add_consumer(consumer, now_ms)
+            self.add_consumer(consumer, min(consumer.held_messages.values(), default=now_ms))
 
     def add_consumer(self, consumer: Consumer, now_ms: int) -> None:
         """Schedule a check for a new consumer."""
         timeout_ms = self._timeout_of(consumer)
         if timeout_ms:
-            due_ms = now_ms + timeout_ms
-            self.next_check_ms = min(self.next_check_ms or due_ms, due_ms)
+            self.deadline_ms = min(self.deadline_ms, now_ms + timeout_ms)
 
     def find_overdue(
         self, consumers: Collection[Consumer], now_ms: int
@@ -51,7 +51,7 @@ class ConsumerTimeouts:
 
         Return an empty list if no check is due yet.
         """
-        if self.next_check_ms is None or now_ms < self.next_check_ms:
+        if now_ms < self.deadline_ms:
             return []
         late: list[tuple[Consumer, list[int]]] = []
         times: list[int] = []
@@ -74,7 +74,7 @@ class ConsumerTimeouts:
                         if since + timeout_ms > now_ms
                     )
                 )
-        self.next_check_ms = min(times, default=None)
+        self.deadline_ms = min(times, default=math.inf)
         return late
 
     def _timeout_of(self, consumer: Consumer) -> int:

@@ -8,18 +8,19 @@ more. So even a large backlog costs little and blocks nothing.
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
-from typing import Final, cast
+from typing import Any, Final, cast
 from weakref import WeakMethod
 
 from leveret.actors import Pacer, Ref, tell
 from leveret.amqp.editing import HEADER_BYTES_MAX
-from leveret.broker.publishing.batch import ConnectionMessage
-from leveret.broker.queues.dead_letters import DeadLetter, DeadLetterReason
+from leveret.broker.publishing.batch import ConnectionMessage, PublishBatch
+from leveret.broker.queues.dead_letters import DeadLetter, DeadLetterCopy, DeadLetterReason
 from leveret.broker.queues.features import QueueFeatures
-from leveret.broker.queues.interfaces import QueueContext, QueueLog, read_record
+from leveret.broker.queues.interfaces import QueueActorState, QueueContext, QueueLog, read_record
 from leveret.broker.queues.messages import LeaderEvent, ResumeWork
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.storage import DamagedEntry
@@ -41,7 +42,10 @@ RETRY_DELAY_MS: Final = 1_000
 RETRY_MESSAGES_MAX: Final = 32
 """The maximum number of dead letters that are republished per retry interval."""
 WARNING_INTERVAL_MS: Final = 60_000
-"""The minimum time between log warnings about waiting dead letters."""
+"""The minimum time between a queue's log warnings of one kind."""
+
+_UNUSED: Final[deque[Any]] = deque()
+"""Stands in until a queue's first dead letter, because even an empty deque is large."""
 
 
 class DeadLetterer:
@@ -66,14 +70,14 @@ class DeadLetterer:
         self._ref = ref
         self._drop_messages = WeakMethod(drop)  # avoid a reference cycle with the leader
         self._annotations = annotations
-        self._to_publish: deque[tuple[int, DeadLetterReason]] = deque()
+        self._to_publish: deque[tuple[int, DeadLetterReason]] = _UNUSED
         """The messages that were taken out of delivery and still have to be published as dead
         letters."""
         self.in_flight = 0
         """The number of published dead letters that haven't completed."""
         self._retrying: set[int] = set()
         """The dead letters that are being retried."""
-        self._awaiting_retry: deque[tuple[int, DeadLetterReason, int]] = deque()
+        self._awaiting_retry: deque[tuple[int, DeadLetterReason, int]] = _UNUSED
         """The dead letters that wait for a retry, as (sequence number, reason, body size).
 
         The size is 0 if the queue doesn't track body sizes."""
@@ -81,18 +85,14 @@ class DeadLetterer:
         self._stored_in_queues: dict[int, frozenset[str]] = {}
         """For each dead letter that some queues refused, the names of the queues that did store
         it."""
-        self.next_retry_ms: int | None = None
-        """When `poll` should be called for the next retry, or None if nothing is waiting."""
+        self._next_retry_ms: float = math.inf
+        self.deadline_ms: float = math.inf
+        """When `on_deadline` should be called next."""
         self._last_warning_ms: int | None = None
         self._pacer = Pacer()
         self._is_deferred = False
         """Whether the pacer has deferred publishing so that other clients are served."""
         self._is_resumed = False
-
-    @property
-    def needs_poll(self) -> bool:
-        """Whether `poll` may have work to do."""
-        return self._is_resumed or self.next_retry_ms is not None
 
     @property
     def retained_size(self) -> tuple[int, int]:
@@ -115,6 +115,8 @@ class DeadLetterer:
 
     def dead_letter(self, sequences: Iterable[int], reason: DeadLetterReason) -> None:
         """Dead-letter messages that were taken out of delivery, as the in-flight limit allows."""
+        if self._to_publish is _UNUSED:
+            self._to_publish, self._awaiting_retry = deque(), deque()
         self._to_publish.extend((sequence, reason) for sequence in sequences)
         self._publish_pending()
 
@@ -139,18 +141,18 @@ class DeadLetterer:
             self._retry_oldest(2)
         self._publish_pending()
 
-    def poll(self, now_ms: int) -> int | None:
-        """Retry some waiting dead letters if it is time. Return when to poll next."""
+    def on_deadline(self, now_ms: int) -> None:
+        """Continue after a pause, or retry some waiting dead letters."""
         if self._is_resumed:
             self._is_deferred = self._is_resumed = False
             self._publish_pending()
-        if self.next_retry_ms is not None and self.next_retry_ms <= now_ms:
-            self.next_retry_ms = now_ms + RETRY_DELAY_MS
+        if self._next_retry_ms <= now_ms:
+            self._next_retry_ms = now_ms + RETRY_DELAY_MS
             self._retry_oldest(RETRY_MESSAGES_MAX)
             self._publish_pending()
         if not self._awaiting_retry and not self._retrying:
-            self.next_retry_ms = None
-        return self.next_retry_ms
+            self._next_retry_ms = math.inf
+        self.deadline_ms = self._next_retry_ms
 
     def _retry_oldest(self, count: int) -> None:
         for _ in range(min(count, len(self._awaiting_retry))):
@@ -166,8 +168,8 @@ class DeadLetterer:
         self._awaiting_retry.append((sequence, reason, body_bytes))
         self._awaiting_retry_bytes += body_bytes
         now_ms = self._log.now_ms()
-        if self.next_retry_ms is None:
-            self.next_retry_ms = now_ms + RETRY_DELAY_MS
+        self._next_retry_ms = min(self._next_retry_ms, now_ms + RETRY_DELAY_MS)
+        self.deadline_ms = min(self.deadline_ms, self._next_retry_ms)
         if is_refused and (
             self._last_warning_ms is None or now_ms - self._last_warning_ms >= WARNING_INTERVAL_MS
         ):
@@ -184,7 +186,7 @@ class DeadLetterer:
             )
 
     def _resume(self) -> None:
-        self._is_resumed = True
+        self._is_resumed, self.deadline_ms = True, 0
         tell(self._ref, ResumeWork())
 
     def _publish_pending(self) -> None:
@@ -257,23 +259,75 @@ class DeadLetterer:
             drop(lost)
 
 
-def dead_letter_refused_publishes(
+def complete_dead_letter(
+    letter: DeadLetter,
+    sender: DeadLetterer | None,
+    features: QueueFeatures,
+    context: QueueContext,
+    actor_state: QueueActorState,
+) -> None:
+    """Handle a dead letter that has come back to its source queue with its outcome.
+
+    sender: that of the queue's leader, if it is on this node.
+    """
+    if letter.cycle_count:
+        _count_cycles(letter, features, context.now_ms(), actor_state)
+    if letter.is_unroutable:
+        if context.park_dead_letter(features.vhost, letter):
+            return
+        context.recorder.on_unroutable(features.vhost, letter)
+    if letter.sequence is None:
+        return
+    if not letter.is_refused:
+        actor_state.pending_acks.append(letter.sequence)
+        context.dead_letter_counts[letter.reason] += 1
+    if sender is not None:
+        sender.on_complete(letter)
+    if letter.owner is not sender:
+        actor_state.orphaned_dead_letters = max(actor_state.orphaned_dead_letters - 1, 0)
+
+
+def _count_cycles(
+    letter: DeadLetter, features: QueueFeatures, now_ms: int, actor_state: QueueActorState
+) -> None:
+    actor_state.dead_letter_cycle_count += letter.cycle_count
+    if now_ms >= actor_state.last_cycle_warning_ms + WARNING_INTERVAL_MS:
+        actor_state.last_cycle_warning_ms = now_ms
+        log.warning(
+            "dropped dead letters that were caught in a cycle: they would have passed through "
+            "the same queues forever",
+            extra={
+                "queue": features.name,
+                "vhost": features.vhost,
+                "exchange": letter.exchange,
+                "dropped": actor_state.dead_letter_cycle_count,
+            },
+        )
+
+
+def on_queue_full(
     uid: int,
-    records: Iterable[bytes],
+    batch: PublishBatch,
+    refused: Iterable[int],
+    *,
     features: QueueFeatures,
     context: QueueContext,
     ref: Ref[LeaderEvent],
 ) -> None:
-    """Dead-letter the messages that a full queue refused (reject-publish-dlx)."""
+    """Dead-letter the messages at the positions `refused`, if the queue asks for that."""
+    # A message that stays in its source queue would be dead-lettered at each attempt.
+    stays = batch.is_queue_move or (
+        isinstance(batch, DeadLetterCopy) and batch.dead_letter.sequence is not None
+    )
     name = features.dead_letter_exchange
-    exchange = None if name is None else context.exchange(features.vhost, name)
-    if name is None:
+    if name is None or features.overflow != "reject-publish-dlx" or stays:
         return
-    for record in records:
+    exchange = context.exchange(features.vhost, name)
+    for at in refused:
         letter = DeadLetter(
             uid,
             None,
-            record,
+            batch.records[at],
             ref=cast("Ref[ConnectionMessage]", ref),
             features=features,
             reason="maxlen",

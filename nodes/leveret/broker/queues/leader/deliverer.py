@@ -7,6 +7,7 @@ Spec: docs/decisions/0007-redelivered-is-a-replicated-watermark.md.
 
 from __future__ import annotations
 
+import itertools
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
@@ -15,13 +16,15 @@ from leveret.actors import tell
 from leveret.amqp.delivery import with_header
 from leveret.amqp.fields import Long
 from leveret.broker.queues import protocol
+from leveret.broker.queues.group_headers import FENCING_TOKEN_HEADER
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.replicated import machine
 
 from .delivery_sender import read_records
+from .timers import DUE_WATERMARK_STEP_MS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from leveret.actors import Ref
     from leveret.broker.queues.interfaces import QueueLog
@@ -57,8 +60,10 @@ class Deliverer:
         self._read_ahead = read_ahead
         self._log = log
         self._ref = ref
+        self.fencing_tokens: Iterator[int] = itertools.count(1)
         self.is_advancing_watermark = False
         """Whether a command that advances the delivery watermark is pending in the log."""
+        self._is_advancing_due_watermark = False
         self._watermark_callbacks: list[Callable[[], None]] = []
         self.deferred_requests: list[Callable[[], None]] = []
         """The requests, such as basic.get, that wait until read-ahead messages have been
@@ -91,7 +96,7 @@ class Deliverer:
         ):
             notice = protocol.ActiveConsumerChanged(consumer.activation_stamp)
             self._sender.send_reply(consumer.key[0], consumer.attachment, notice)
-        if messages.should_advance_watermark() and dispatcher.subscribed_count:
+        if messages.order.should_advance_watermark() and dispatcher.subscribed_count:
             self.advance_watermark()
 
     def call_after_recall(self, callback: Callable[[], None]) -> None:
@@ -110,17 +115,31 @@ class Deliverer:
             self.is_advancing_watermark = True
             messages = self._messages
             command = machine.advance_watermark(
-                messages.state.uid, messages.next_watermark(), messages.next_to_clear()
+                messages.state.uid, *messages.order.next_watermark()
             )
             self._log.submit(command, lambda _: None)
         if on_applied is not None:
             self._watermark_callbacks.append(on_applied)
 
+    def advance_due_watermark(self) -> None:
+        """Let the log know that the delayed messages of the next moments may be delivered."""
+
+        def on_applied(_: object) -> None:
+            self._is_advancing_due_watermark = False
+            self._messages.timers.on_due_watermark_applied()
+            tell(self._ref, ResumeWork())
+
+        if not self._is_advancing_due_watermark:
+            self._is_advancing_due_watermark = True
+            until_ms = self._log.now_ms() + DUE_WATERMARK_STEP_MS
+            self._log.submit(
+                machine.advance_due_watermark(self._messages.state.uid, until_ms), on_applied
+            )
+
     def on_watermark_applied(self, *, is_leader: bool) -> None:
         """Resume the requests that waited for the watermark, which the log has now applied."""
         self.is_advancing_watermark = False
-        if self._messages.groups is not None:
-            self._messages.groups.resume_skipped()
+        self._messages.order.on_watermark_applied()
         waiting, self._watermark_callbacks = self._watermark_callbacks, []
         # If there is a new leader, the clients send their requests to it again.
         for resume in waiting if is_leader else ():
@@ -136,6 +155,7 @@ class Deliverer:
         state, records = self._messages.state, self.read_deliveries(deliveries)
         if (
             self._messages.features.tracks_delivery_count
+            or self._messages.groups is not None
             or state.notes
             or self._annotations.recent_notes
         ):
@@ -148,7 +168,7 @@ class Deliverer:
         )
 
     def read_deliveries(self, deliveries: Sequence[Delivery]) -> list[bytes | memoryview]:
-        """Read messages from the log, and add their annotations and delivery counts."""
+        """Read messages from the log, and add annotations, delivery counts and fencing tokens."""
         state, records = self._messages.state, read_records(self._log, deliveries)
         if state.notes or self._annotations.recent_notes:
             merged = partial(self._annotations.merge_into, state)
@@ -157,4 +177,9 @@ class Deliverer:
             for at, delivery in enumerate(deliveries):
                 count = state.requeue_counts.get(delivery.sequence, 0)
                 records[at] = with_header(records[at], DELIVERY_COUNT_HEADER, Long(count))
+        if (groups := self._messages.groups) is not None:
+            for at, delivery in enumerate(deliveries):
+                if groups.is_ordered(delivery.sequence):
+                    token = Long(next(self.fencing_tokens))
+                    records[at] = with_header(records[at], FENCING_TOKEN_HEADER, token)
         return records

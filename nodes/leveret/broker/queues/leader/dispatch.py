@@ -1,7 +1,7 @@
 """Chooses the consumer for each ready message, on the queue's leader.
 
 Consumers take turns, and those with the highest priority are served first. The order of the
-messages comes from `tracker`. A new leader starts without consumers, so they have to reattach.
+messages comes from `order`. A new leader starts without consumers, so they have to reattach.
 """
 
 from __future__ import annotations
@@ -13,10 +13,8 @@ from itertools import takewhile
 from operator import attrgetter, is_not
 from typing import Final
 
-from leveret.broker.queues.features import DEFAULT_FEATURES, QueueFeatures
-from leveret.broker.queues.replicated.state import QueueState
-
 from .consumer import WINDOW_BYTES, Consumer, ConsumerKey, Delivery
+from .limits import BURST_MAX
 from .single_active import SingleActiveConsumer
 from .tracker import MessageTracker
 
@@ -29,14 +27,18 @@ MESSAGE_COST_BYTES: Final = 1024
 """The fixed cost of each message, which counts toward `DISPATCH_ROUND_BYTES` along with its
 size."""
 
+PARKING_CONSUMERS_MIN: Final = 64
+"""In a round robin of this size, consumers without credit are parked, so that a round doesn't grow
+with the number of busy consumers."""
+
 _unwritten_bytes_of: Final = attrgetter("unwritten_bytes")
 
 
 class Dispatcher:
     """Keeps the consumers of one queue, and assigns the ready messages to them."""
 
-    def __init__(self, state: QueueState, *, features: QueueFeatures = DEFAULT_FEATURES) -> None:
-        self.messages = MessageTracker(state, features=features)
+    def __init__(self, messages: MessageTracker) -> None:
+        self.messages = messages
         self._subscribed: dict[Consumer, None] = {}
         self._round_robins: dict[int, OrderedDict[Consumer, None]] = {}
         """The subscribed consumers of each priority, in the order in which they are served.
@@ -64,14 +66,25 @@ class Dispatcher:
                 # position.
                 consumer.newest_delivered = left.newest_delivered
             self._subscribed[consumer] = None
-            if consumer.priority not in self._round_robins:
-                self._round_robins[consumer.priority] = OrderedDict()
-                self._round_robins = dict(sorted(self._round_robins.items(), reverse=True))
-            self._round_robins[consumer.priority][consumer] = None
+            self._join_round_robin(consumer)
+
+    def _join_round_robin(self, consumer: Consumer) -> None:
+        if consumer.priority not in self._round_robins:
+            self._round_robins[consumer.priority] = OrderedDict()
+            self._round_robins = dict(sorted(self._round_robins.items(), reverse=True))
+        self._round_robins[consumer.priority][consumer] = None
+
+    def unpark(self, consumer: Consumer) -> None:
+        """Let a consumer take its turn again, because it may have credit."""
+        if consumer.is_parked:
+            consumer.is_parked = False
+            self._join_round_robin(consumer)
 
     def unsubscribe(self, consumer: Consumer) -> None:
         """Stop delivering to a consumer. It keeps the messages that it holds."""
         if consumer in self._subscribed:
+            self.unpark(consumer)
+            self.messages.unparked.pop(consumer, None)
             del self._subscribed[consumer], self._round_robins[consumer.priority][consumer]
             if not self._round_robins[consumer.priority]:
                 del self._round_robins[consumer.priority]
@@ -102,10 +115,21 @@ class Dispatcher:
     @property
     def wants_messages(self) -> bool:
         """Whether no message is ready, although a consumer of priority 0 or more has room."""
-        return not self.messages.ready_count and any(
+        return not self.messages.ready.count and any(
             one.priority >= 0 and one.available_credit() and not one.read_ahead_count
             for one in self._subscribed
         )
+
+    def idle_credit(self) -> int:
+        """Return how many messages the consumers would take now, up to `BURST_MAX`."""
+        credit = 0
+        for consumers in () if self.messages.state.is_paused else self._eligible_consumers():
+            for one in filter(Consumer.available_credit, consumers):
+                is_limited = one.prefetch and not one.no_ack
+                credit += one.prefetch - len(one.held_messages) if is_limited else BURST_MAX
+                if credit >= BURST_MAX:
+                    return BURST_MAX
+        return max(credit, 0)
 
     def has_exclusive_consumer(self) -> bool:
         """Return whether the queue has an exclusive consumer."""
@@ -116,6 +140,8 @@ class Dispatcher:
         """Record that deliveries were written to a consumer's socket, which frees room for more."""
         consumer.unwritten_count -= count
         consumer.unwritten_bytes -= size_bytes
+        if consumer.is_parked:
+            self.unpark(consumer)
 
     def dispatch(
         self, can_send_to: Callable[[int], bool] = lambda _: True
@@ -126,12 +152,13 @@ class Dispatcher:
 
         can_send_to: returns whether a node may be sent deliveries now.
         """
-        messages = self.messages
+        messages, ready = self.messages, self.messages.ready
         self.has_more_to_dispatch = False
         is_in_order = not messages.selections and messages.groups is None
-        ready_max = messages.state.next_sequence - messages.cursor + len(messages.returned_heap)
+        ready_max = messages.state.next_sequence - ready.cursor + len(ready.returned_heap)
         if not is_in_order:
-            messages.prepare_selections()
+            messages.selections.start_round()
+            ready.skip_removed()
         # The single active consumer must be chosen even while the queue is empty.
         elif ready_max <= 0 and not messages.features.single_active_consumer:
             return []
@@ -139,24 +166,36 @@ class Dispatcher:
         self._left_bytes = DISPATCH_ROUND_BYTES
         for consumers in self._eligible_consumers():
             credits_left: dict[Consumer, int] = {}
+            busy: list[Consumer] = []
+            consumer_count, wanted = len(consumers), ready_max
+            if not is_in_order:
+                is_countable = consumer_count >= PARKING_CONSUMERS_MIN and not messages.selections
+                wanted = ready.count if is_countable else consumer_count
             for consumer in consumers:
-                if 0 < consumer.prefetch <= len(consumer.held_messages) - consumer.read_ahead_limit:
-                    continue  # This check is inlined, because thousands of consumers may be busy.
-                if (room := consumer.available_credit()) and can_send_to(consumer.key[0]):
+                # The first check is inlined, because many consumers may be busy.
+                if 0 < consumer.prefetch <= len(
+                    consumer.held_messages
+                ) - consumer.read_ahead_limit or not (room := consumer.available_credit()):
+                    busy += (consumer,)
+                elif can_send_to(consumer.key[0]):
                     credits_left[consumer] = room
-                    if is_in_order and len(credits_left) >= ready_max:
+                    if len(credits_left) >= wanted:
                         break  # the others wouldn't get a message
+            if consumer_count >= PARKING_CONSUMERS_MIN:
+                for consumer in busy[: consumer_count - 1]:  # A round robin is never empty.
+                    consumer.is_parked = True
+                    del self._round_robins[consumer.priority][consumer]
             rotation, last = deque(credits_left), None
             if not messages.selections:
                 last = self._deal_batches(rotation, credits_left, assigned)
             has_more = (
                 not is_in_order
-                or messages.returned_heap
-                or messages.cursor < messages.state.next_sequence
+                or ready.returned_heap
+                or ready.cursor < messages.state.next_sequence
             )
             if credits_left and has_more:
                 last = self._deal_singly(rotation, credits_left, assigned) or last
-            if last is not None and len(consumers) > 1:
+            if last is not None and consumer_count > 1:
                 self._rotate_past(last)
             if credits_left or not has_more or self._left_bytes <= 0:
                 break  # nothing is left for lower priorities
@@ -174,13 +213,13 @@ class Dispatcher:
         assigned: dict[Consumer, list[Delivery]],
     ) -> Consumer | None:
         """Deal out fresh messages like cards, many rounds at once. Return who got the last one."""
-        messages, last = self.messages, None
-        while rotation and self._left_bytes > 0 and messages.cursor < messages.state.next_sequence:
+        messages, ready, last = self.messages, self.messages.ready, None
+        while rotation and self._left_bytes > 0 and ready.cursor < messages.state.next_sequence:
             # The batch is so small that nobody can exceed a limit before its last message.
             step, half_bytes = len(rotation), self._left_bytes // 2
             count_max = step * min(map(credits_left.__getitem__, rotation))
             room_bytes = WINDOW_BYTES - max(map(_unwritten_bytes_of, rotation))
-            batch = messages.take_fresh_batch(
+            batch = messages.order.take_fresh_batch(
                 min(count_max, half_bytes // MESSAGE_COST_BYTES or 1), min(room_bytes, half_bytes)
             )
             if not batch:
@@ -211,11 +250,11 @@ class Dispatcher:
     ) -> Consumer | None:
         """Deal out messages that have to be chosen one by one. Return who got the last one."""
         messages, last = self.messages, None
-        deliverable = messages.iter_deliverable()
+        deliverable = messages.order.iter_deliverable()
         while credits_left and self._left_bytes > 0:
             selection = rotation[0].selection
             delivery = (
-                messages.next_selector_match(selection) if selection else next(deliverable, None)
+                messages.order.next_match(selection) if selection else next(deliverable, None)
             )
             if delivery is None:
                 if not messages.selections:
@@ -234,6 +273,10 @@ class Dispatcher:
 
     def _eligible_consumers(self) -> Iterable[Collection[Consumer]]:
         """Return the consumers that may get messages, by priority: all, or the active one."""
+        if unparked := self.messages.unparked:
+            for consumer in unparked:
+                self.unpark(consumer)
+            unparked.clear()
         if not self.messages.features.single_active_consumer:
             return self._round_robins.values()
         active = self.single_active.active

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
 from itertools import islice
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -29,6 +29,7 @@ from leveret.broker.queues.group_headers import (
 )
 from leveret.broker.queues.replicated.arrivals import SECOND_MS, ArrivalTimes
 
+from .heaps import RANK_SHIFT, SEQUENCE_MASK, prune
 from .incremental import STEP_MESSAGES_MAX
 
 if TYPE_CHECKING:
@@ -50,8 +51,6 @@ SKIPPED_GROUPS_MAX: Final = 500
 UPCOMING_ROUNDS: Final = 4
 """A limited group's upcoming messages are this many times its limit, or its rate per second."""
 
-_RANK_SHIFT: Final = 56
-_SEQUENCE_MASK: Final = (1 << _RANK_SHIFT) - 1
 _FIRST_RANK: Final = 256
 """The rank of a message with `x-group-first`, which is above all priorities."""
 
@@ -63,9 +62,7 @@ class TrackedMessages(Protocol):
     features: QueueFeatures
     selections: SelectorRegistry
     now_ms: int
-
-    def is_ready(self, sequence: int) -> bool:
-        """Return whether a live message is ready for delivery."""
+    is_ready: Callable[[int], bool]
 
     def is_delayed(self, sequence: int) -> bool:
         """Return whether a live message is delayed and not yet due."""
@@ -83,7 +80,7 @@ class MessageGroup(msgspec.Struct, eq=False):
     """The number of live messages."""
     occupied: int = 0
     heap: list[int] = msgspec.field(default_factory=list)
-    """The ready messages, as sequence numbers minus their shifted rank. Some may be stale."""
+    """The ready messages, ranked by priority. See `heaps`."""
     line: OrderedDict[MessageGroup, None] | None = None
     """The line in which the group waits for its turn, or None if it may not be served now."""
     is_new: bool = True
@@ -131,6 +128,8 @@ class GroupScheduler:
         """When this leader first saw the messages."""
         self._occupying: set[int] = set()
         self._first_in_group: set[int] = set()
+        self._ready_retries: set[int] = set()
+        """The ready messages among `_first_in_group`, and some that were ready earlier."""
         self._turns_by_priority: dict[int, _Turns] = {0: _Turns()}
         """Sorted by descending priority."""
         self._skipped: OrderedDict[MessageGroup, None] = OrderedDict()
@@ -173,6 +172,8 @@ class GroupScheduler:
             if options.is_first:
                 self._first_in_group.add(sequence)
             if messages.is_ready(sequence):
+                if options.is_first:
+                    self._ready_retries.add(sequence)
                 is_ranked = has_ranks or options.is_first
                 heappush(group.heap, self._heap_key(group, sequence) if is_ranked else sequence)
             elif not messages.is_delayed(sequence) or self._blocks_while_delayed(group, sequence):
@@ -199,12 +200,17 @@ class GroupScheduler:
         is_retry = sequence in self._messages.state.requeue_counts
         return group.limit == 1 and (is_retry or sequence in self._first_in_group)
 
+    def is_ordered(self, sequence: int) -> bool:
+        """Return whether a message's group delivers one message at a time."""
+        group = self._group_of.get(sequence)
+        return group is not None and group.limit == 1
+
     def _heap_key(self, group: MessageGroup, sequence: int) -> int:
         if sequence in self._first_in_group:
-            return sequence - (_FIRST_RANK << _RANK_SHIFT)
+            return sequence - (_FIRST_RANK << RANK_SHIFT)
         if group.limit == 1 or not self._messages.features.max_priority:
             return sequence
-        return sequence - (self._messages.state.attribute("priority", sequence) << _RANK_SHIFT)
+        return sequence - (self._messages.state.attribute("priority", sequence) << RANK_SHIFT)
 
     # Choosing the next message
 
@@ -218,16 +224,16 @@ class GroupScheduler:
             else:
                 return None
             group = turns.next_group()
-            sequence = group.heap[0] & _SEQUENCE_MASK
+            sequence = group.heap[0] & SEQUENCE_MASK
             # With only one turn per round, ungrouped messages would starve among many groups.
             ungrouped = self.by_name.get(b"")
             if (
                 ungrouped is not None
                 and turns.is_ungrouped_due
                 and (ungrouped.line is turns.new or ungrouped.line is turns.old)
-                and ungrouped.heap[0] & _SEQUENCE_MASK < sequence
+                and ungrouped.heap[0] & SEQUENCE_MASK < sequence
             ):
-                group, sequence = ungrouped, ungrouped.heap[0] & _SEQUENCE_MASK
+                group, sequence = ungrouped, ungrouped.heap[0] & SEQUENCE_MASK
             if messages.is_ready(sequence) and messages.state.is_live(sequence):
                 return sequence
             heappop(group.heap)
@@ -267,7 +273,7 @@ class GroupScheduler:
         sequences: list[int] = []
         for group in groups:
             if len(group.heap) == 1:
-                sequences.append(group.heap[0] & _SEQUENCE_MASK)
+                sequences.append(group.heap[0] & SEQUENCE_MASK)
                 continue
             share = count // len(groups) or 1
             if group is ungrouped:
@@ -279,7 +285,7 @@ class GroupScheduler:
             heap, keys, stop = group.heap, [], len(sequences) + share
             while heap and len(sequences) < stop:
                 keys.append(heappop(heap))
-                if self._is_waiting(sequence := keys[-1] & _SEQUENCE_MASK):
+                if self._is_waiting(sequence := keys[-1] & SEQUENCE_MASK):
                     sequences.append(sequence)
             for key in keys:
                 heappush(heap, key)
@@ -290,7 +296,7 @@ class GroupScheduler:
         group = self._group_of.get(sequence)
         if group is None or group.line is None:
             return False
-        return group.heap[0] & _SEQUENCE_MASK == sequence and self._messages.is_ready(sequence)
+        return group.heap[0] & SEQUENCE_MASK == sequence and self._messages.is_ready(sequence)
 
     def _schedule(self, group: MessageGroup) -> None:
         """Put a group into the right line, or take it out if it may not be served now."""
@@ -308,7 +314,7 @@ class GroupScheduler:
             0 < group.limit <= group.occupied or group.name in (messages.state.paused_groups or ())
         ):
             while heap:
-                sequence = heap[0] & _SEQUENCE_MASK
+                sequence = heap[0] & SEQUENCE_MASK
                 if sequence in self._group_of and messages.is_ready(sequence):
                     line = self._line_for(group, sequence)
                     break
@@ -347,6 +353,12 @@ class GroupScheduler:
         """Return whether the removal of one of these messages may let its group continue."""
         groups = set(map(self._group_of.get, sequences))
         return any(group and (group.limit or group.options.rate_threshold) for group in groups)
+
+    def ready_retries(self) -> set[int]:
+        """Return the ready messages that have the header `x-group-first`."""
+        is_live = self._messages.state.is_live
+        self._ready_retries = {s for s in self._ready_retries if self._is_waiting(s) and is_live(s)}
+        return self._ready_retries
 
     def is_paused(self, name: bytes) -> bool:
         """Return whether an operator has paused a group."""
@@ -401,6 +413,8 @@ class GroupScheduler:
         """Put a requeued or due message at its original position in its group."""
         if (group := self._group_of.get(sequence)) is not None:
             self._vacate(group, sequence)
+            if sequence in self._first_in_group:
+                self._ready_retries.add(sequence)
             heappush(group.heap, self._heap_key(group, sequence))
             self._schedule(group)
 
@@ -427,10 +441,10 @@ class GroupScheduler:
                     del self.by_name[group.name]
         if self._first_in_group:
             self._first_in_group.difference_update(removed)
+            self._ready_retries.difference_update(removed)
         for group in changed:
             if len(group.heap) > 2 * group.count:
-                group.heap = [key for key in group.heap if self._is_waiting(key & _SEQUENCE_MASK)]
-                heapify(group.heap)
+                prune(group.heap, group.count, self._group_of.__contains__)
             self._schedule(group)
 
     def on_pause_changed(self, name: bytes) -> None:
@@ -451,9 +465,9 @@ class GroupScheduler:
     # Rates
 
     @property
-    def next_timer_ms(self) -> int | None:
-        """When `fire_timers` should be called next, or None if no group waits for its rate."""
-        return self._timers[0][0] if self._timers else None
+    def deadline_ms(self) -> float:
+        """When `fire_timers` should be called next."""
+        return self._timers[0][0] if self._timers else math.inf
 
     def fire_timers(self) -> None:
         """Serve the groups again whose rate allows another start."""
@@ -471,18 +485,18 @@ class GroupScheduler:
         group = self.by_name.get(name)
         if group is None:
             return []
-        ready = filter(self._is_waiting, (key & _SEQUENCE_MASK for key in group.heap))
+        ready = filter(self._is_waiting, (key & SEQUENCE_MASK for key in group.heap))
         retries = filter(self._messages.is_delayed, self._occupying)
         return sorted({*ready, *(one for one in retries if self._group_of[one] is group)})
 
     def waited_ms(self, group: MessageGroup) -> int:
         """Return how long a group's oldest ready message has waited, give or take a second."""
         heap = group.heap
-        while heap and group.line is None and not self._is_waiting(heap[0] & _SEQUENCE_MASK):
+        while heap and group.line is None and not self._is_waiting(heap[0] & SEQUENCE_MASK):
             heappop(heap)
         if not heap:
             return 0
         # The next message is the oldest one, unless some have a rank.
-        oldest = heap[0] if heap[0] > 0 else min(key & _SEQUENCE_MASK for key in heap)
+        oldest = heap[0] if heap[0] > 0 else min(key & SEQUENCE_MASK for key in heap)
         arrived_ms = self._arrivals.latest_arrival_time_ms(oldest) - SECOND_MS
         return max(self._messages.now_ms - arrived_ms, 0)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, Protocol
+
+import msgspec
 
 from leveret.actors import Ref
 from leveret.broker.queues.interfaces import QueueContext, TimerHandle
@@ -15,19 +16,11 @@ STEP_MESSAGES_MAX: Final = 2_000
 """The maximum number of messages handled in one step or one command. A step takes up to 5 ms."""
 
 
-class _Job:
-    __slots__ = ("on_done", "position", "sequences", "work")
-
-    def __init__(
-        self,
-        work: Callable[[Sequence[int]], None],
-        sequences: Sequence[int],
-        on_done: Callable[[], None] | None,
-    ) -> None:
-        self.work = work
-        self.sequences = sequences
-        self.on_done = on_done
-        self.position = 0
+class _Job(msgspec.Struct):
+    work: Callable[[Sequence[int]], None]
+    sequences: Sequence[int]
+    on_done: Callable[[], None] | None
+    position: int = 0
 
 
 class IncrementalWork:
@@ -38,7 +31,7 @@ class IncrementalWork:
     """
 
     def __init__(self) -> None:
-        self.pending_jobs: deque[_Job] = deque()
+        self.pending_jobs: list[_Job] = []
         """The jobs that haven't finished."""
         self._remaining_in_step = STEP_MESSAGES_MAX
         """The number of messages that may still be handled before the next `step`."""
@@ -74,7 +67,7 @@ class IncrementalWork:
             self._remaining_in_step -= len(part)
             job.work(part)
             if job.position >= len(job.sequences):
-                self.pending_jobs.popleft()
+                self.pending_jobs.pop(0)
                 if job.on_done is not None:
                     job.on_done()
 
@@ -89,7 +82,7 @@ class PendingRequeues:
     def __init__(self) -> None:
         self._submitted = 0
         self._applied = 0
-        self._waiting: deque[tuple[int, Callable[[], None]]] = deque()
+        self._waiting: list[tuple[int, Callable[[], None]]] = []
         """Callbacks, each with the number of commands that must be applied first."""
 
     def on_submitted(self) -> None:
@@ -100,7 +93,7 @@ class PendingRequeues:
         """Record that the next requeue was applied, and run the callbacks that waited for it."""
         self._applied += 1
         while self._waiting and self._waiting[0][0] <= self._applied:
-            self._waiting.popleft()[1]()
+            self._waiting.pop(0)[1]()
 
     def when_applied(self, callback: Callable[[], None]) -> None:
         """Call `callback` once all requeues submitted so far are applied, possibly at once."""
@@ -108,6 +101,14 @@ class PendingRequeues:
             callback()
         else:
             self._waiting.append((self._submitted, callback))
+
+
+class TimedPart(Protocol):
+    """A part of a leader that has work to do at a certain time."""
+
+    @property
+    def deadline_ms(self) -> float:
+        """When the leader must flush next for this part's sake, or infinity."""
 
 
 class WakeTimer:
@@ -121,7 +122,7 @@ class WakeTimer:
         self.due_ms = math.inf
         """When the timer fires, or infinity if it isn't set."""
 
-    def wake_no_later_than(self, time_ms: int, now_ms: int) -> None:
+    def wake_no_later_than(self, time_ms: float, now_ms: int) -> None:
         """Make sure that the leader is woken by `time_ms`."""
         if self.due_ms <= time_ms:
             return

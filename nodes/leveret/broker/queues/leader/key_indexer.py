@@ -5,12 +5,20 @@ the log in batches. Look-ups also search the batches that the log hasn't applied
 continues where the replicated index ends.
 
 A message's key is its correlation ID. Messages in chunks of the stream protocol have no key.
+
+A tombstone stays for a while, so that readers learn of the deletion. It is also indexed under the
+hash of the empty key, which lets any leader find the oldest one.
+
+A look-up *pins* the messages that it hasn't reached yet, so that compaction spares them. If it had
+to chase their replacements instead, a fast publisher could keep it from ever ending.
 """
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections import deque
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -20,13 +28,13 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import Properties, raw_correlation_id
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.replicated import machine
-from leveret.broker.queues.replicated.key_index import hash_key
+from leveret.broker.queues.replicated.key_index import BUCKET_COUNT, hash_key
 from leveret.broker.queues.replicated.state import Location, QueueState
 from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.consensus import Durability
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Collection, Iterator
 
     from leveret.actors import Ref
     from leveret.amqp.fields import Table
@@ -47,6 +55,7 @@ STEPS_BEFORE_YIELD_MAX: Final = 2_000
 STEP_BYTES: Final = 256
 """The amount of work that the pacer assumes for reading one message's key."""
 COMMIT_POLL_INTERVAL_MS: Final = 10
+TOMBSTONE_HASH: Final = hash_key(b"")
 _SEQUENCES_PER_FETCH: Final = 64
 _DELETE_HEADER_BYTES: Final = DELETE_HEADER.encode()
 
@@ -70,7 +79,22 @@ class KeyedMessage(NamedTuple):
     @property
     def is_tombstone(self) -> bool:
         """Whether the message deletes its key."""
-        return _DELETE_HEADER_BYTES in self.header and self.headers.get(DELETE_HEADER) is True
+        if _DELETE_HEADER_BYTES not in self.header:
+            return False
+        value = self.headers.get(DELETE_HEADER)
+        # STOMP and MQTT have only strings.
+        return value is True or (isinstance(value, str) and value.lower() == "true")
+
+
+@dataclass(eq=False)
+class Pin:
+    """The messages that a look-up still has to read: those from `start` up to `stop`."""
+
+    start: int
+    stop: int
+    hashes: Collection[int]
+    """The hashes of its keys, or nothing for all keys."""
+    spared_hashes: set[int] = field(default_factory=set)
 
 
 class _PendingCommand(NamedTuple):
@@ -96,6 +120,16 @@ class KeyIndexer:
         """The first message that look-ups can't find yet."""
         self.compacts = False
         """Whether a message replaces the earlier ones with its key."""
+        self._tombstone_ms: int | None = None
+        """How long tombstones stay, or None if the cluster's format doesn't keep them."""
+        self._tombstones_checked_until = 0
+        self._next_tombstone_ms: float = 0
+        """When the oldest tombstone is to be removed."""
+        self._pins: dict[Pin, None] = {}
+        self._hashes_to_compact: set[int] = set()
+        self._is_compacting = False
+        self._buckets_to_compact: list[int] = []
+        """The parts of the index that may have replaced messages, from before this leader."""
         self._added: dict[int, list[int]] = {}
         """The sequence numbers for the next command that extends the index, by hash."""
         self._batch_count = self._batch_bytes = 0
@@ -116,7 +150,37 @@ class KeyIndexer:
         if state.keys is None:
             self._close_batch()  # so that later leaders keep the index up to date, too
 
+    def configure(self, *, compacts: bool, tombstone_ms: int | None) -> None:
+        """Apply the stream's settings. Compaction also covers the messages that are indexed."""
+        if compacts != self.compacts:
+            self.compacts, self._is_caught_up = compacts, False
+            self._buckets_to_compact = [*range(BUCKET_COUNT)] if compacts else []
+            for added in self._unapplied_batches():
+                self._hashes_to_compact.update(added)
+        if tombstone_ms != self._tombstone_ms:
+            self._tombstone_ms, self._next_tombstone_ms = tombstone_ms, 0
+
     # Look-ups
+
+    def pin(self, start: int, hashes: Collection[int]) -> Pin:
+        """Keep compaction from removing the messages from `start` on that are indexed now."""
+        pin = Pin(start, self.next_sequence, hashes)
+        self._pins[pin] = None
+        return pin
+
+    def unpin(self, pin: Pin) -> None:
+        """End a look-up, and catch up on the compaction that it has held back."""
+        del self._pins[pin]
+        if pin.spared_hashes:
+            self._hashes_to_compact |= pin.spared_hashes
+            self._is_caught_up = False
+            tell(self._ref, ResumeWork())
+
+    @property
+    def has_replaced_messages(self) -> bool:
+        """Whether a compacted stream may still have several messages of one key."""
+        is_behind = self._is_compacting or self._hashes_to_compact or self._buckets_to_compact
+        return self.compacts and bool(is_behind or any(pin.spared_hashes for pin in self._pins))
 
     def read(self, sequence: int) -> KeyedMessage | None:
         """Return a message, or None if it has been removed."""
@@ -180,9 +244,12 @@ class KeyIndexer:
         """Index new messages for one time slice, and return the hashes of their keys."""
         self._state = state
         backlog = state.next_sequence - self.next_sequence
-        has_work = backlog > 0 or not self._is_caught_up
+        now_ms = self._log.now_ms()
+        has_work = backlog > 0 or not self._is_caught_up or self._next_tombstone_ms <= now_ms
         if has_work and not self._is_deferred and len(self._pending) < PENDING_COMMANDS_MAX:
             self._run_time_slice(STEP_BYTES * min(backlog + 1, STEPS_BEFORE_YIELD_MAX))
+        if now_ms < self._next_tombstone_ms < math.inf:
+            self._timer.wake_no_later_than(int(self._next_tombstone_ms), now_ms)
         if not self._pending:
             self._close_removals()
         self._submit_committed()
@@ -222,31 +289,114 @@ class KeyIndexer:
                     self._close_batch()
                 yield
             self.next_sequence = stop
-            self._is_caught_up = stop == self._state.next_sequence
+            yield from self._compact_old_messages()
+            yield from self._expire_tombstones()
+            self._is_caught_up = stop == self._state.next_sequence and not (
+                self._hashes_to_compact or self._buckets_to_compact
+            )
             yield
 
     def _index_message(self, sequence: int, message: KeyedMessage) -> Iterator[None]:
         key_hash, is_tombstone = hash_key(message.key), message.is_tombstone
-        if not is_tombstone:
-            # Add it before removing the earlier ones, so that the key never seems to be absent.
-            self._added.setdefault(key_hash, []).append(sequence)
-            self._new_hashes.add(key_hash)
-            self.next_sequence = sequence + 1
-        if is_tombstone or self.compacts:
-            for earlier in self.candidates(key_hash, 0, sequence):
-                candidate = self.read(earlier)
-                if candidate is not None and candidate.key == message.key:
-                    self._remove(key_hash, earlier)
-                yield
+        is_kept = not is_tombstone or self._tombstone_ms is not None
         if is_tombstone:
-            # Remove it last, so that the next leader can finish an interrupted deletion.
+            # Index it last, so that the next leader can finish an interrupted deletion.
+            yield from self._remove_earlier(key_hash, sequence, message.key, spares_pinned=False)
+        if not is_kept:
             self._remove(key_hash, sequence)
+            return
+        self._added.setdefault(key_hash, []).append(sequence)
+        self._new_hashes.add(key_hash)
+        self.next_sequence = sequence + 1
+        if is_tombstone:
+            if key_hash != TOMBSTONE_HASH:
+                self._added.setdefault(TOMBSTONE_HASH, []).append(sequence)
+            if self._next_tombstone_ms == math.inf:
+                self._next_tombstone_ms = 0
+        elif self.compacts:
+            # It was added first, so that the key never seems to be absent.
+            yield from self._remove_earlier(key_hash, sequence, message.key, spares_pinned=True)
+
+    def _remove_earlier(
+        self, key_hash: int, sequence: int, key: bytes, *, spares_pinned: bool
+    ) -> Iterator[None]:
+        for earlier in self.candidates(key_hash, 0, sequence):
+            candidate = self.read(earlier)
+            if (
+                candidate is not None
+                and candidate.key == key
+                and not (spares_pinned and self._spare(key_hash, earlier, sequence))
+            ):
+                self._remove(key_hash, earlier)
+                if candidate.is_tombstone:
+                    self._remove(TOMBSTONE_HASH, earlier)
+            yield
+
+    def _spare(self, key_hash: int, sequence: int, replacement: int) -> bool:
+        """Return whether a look-up needs a message, because it won't reach the replacement."""
+        for pin in self._pins:
+            is_wanted = not pin.hashes or key_hash in pin.hashes
+            if is_wanted and pin.start <= sequence < pin.stop <= replacement:
+                pin.spared_hashes.add(key_hash)
+                return True
+        return False
+
+    def _compact_old_messages(self) -> Iterator[None]:
+        """Remove some replaced messages that were spared, or indexed without compaction."""
+        keys = self._state.keys
+        if not self.compacts:
+            self._hashes_to_compact.clear()
+        elif keys is None:
+            self._buckets_to_compact.clear()
+        for _ in range(BATCH_MESSAGES_MAX):
+            if self._hashes_to_compact:
+                self._is_compacting = True
+                yield from self._compact(self._hashes_to_compact.pop())
+                self._is_compacting = False
+            elif self._buckets_to_compact and keys is not None:
+                self._hashes_to_compact.update(keys.repeated_hashes(self._buckets_to_compact.pop()))
+            else:
+                return
+            yield
+
+    def _compact(self, key_hash: int) -> Iterator[None]:
+        newest: dict[bytes, int] = {}
+        for sequence in self.candidates(key_hash, 0, self.next_sequence):
+            message = self.read(sequence)
+            if message is not None and hash_key(message.key) == key_hash:
+                earlier, newest[message.key] = newest.get(message.key), sequence
+                if earlier is not None and not self._spare(key_hash, earlier, sequence):
+                    self._remove(key_hash, earlier)
+            yield
+
+    def _expire_tombstones(self) -> Iterator[None]:
+        """Remove the tombstones whose time is over, and note when the next one's is."""
+        now_ms, arrivals = self._log.now_ms(), self._state.arrivals
+        if self._next_tombstone_ms > now_ms:
+            return
+        start = self._tombstones_checked_until
+        for sequence in self.candidates(TOMBSTONE_HASH, start, self.next_sequence):
+            message = self.read(sequence)
+            if message is not None and message.is_tombstone and self._tombstone_ms is not None:
+                assert arrivals is not None
+                end_ms = arrivals.latest_arrival_time_ms(sequence) + self._tombstone_ms
+                if end_ms > now_ms:
+                    self._next_tombstone_ms = end_ms
+                    return
+                self._remove(hash_key(message.key), sequence)
+                self._remove(TOMBSTONE_HASH, sequence)
+            if self._tombstone_ms is not None:
+                self._tombstones_checked_until = sequence + 1
+            yield
+        self._next_tombstone_ms = math.inf
 
     def _remove(self, key_hash: int, sequence: int) -> None:
         for added in self._unapplied_batches():
             sequences = added.get(key_hash, [])
-            if sequence in sequences:
-                sequences.remove(sequence)
+            if (at := bisect_left(sequences, sequence)) < len(sequences) and sequences[
+                at
+            ] == sequence:
+                del sequences[at]
         self._removing.add(sequence)
         self._removed.setdefault(key_hash, []).append(sequence)
         self._removed_count += 1

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from leveret.broker.stream_keys import KeyQuery
 
-    from .key_indexer import KeyedMessage, KeyIndexer
+    from .key_indexer import KeyedMessage, KeyIndexer, Pin
 
 END_MARKER: Final = encode_record(
     encode_route("", ""), Properties(headers={END_HEADER: True}).encode(0), b""
@@ -40,8 +40,13 @@ SKIPPED_PER_STEP_MAX: Final = 16
 class KeySearch:
     """One consumer's progress through the messages that match its query."""
 
-    def __init__(self, query: KeyQuery, start: int, indexer: KeyIndexer) -> None:
-        """Search from sequence number `start` on."""
+    def __init__(self, query: KeyQuery, start: int, indexer: KeyIndexer, *, resumes: bool) -> None:
+        """Search from sequence number `start` on.
+
+        resumes: the consumer may know earlier messages, so it needs the stored tombstones, too.
+        """
+        self._hides_tombstones = not resumes
+        self._pin: Pin | None = None
         self._query = query
         self._indexer = indexer
         self._position = start
@@ -60,8 +65,6 @@ class KeySearch:
             for value in values
         ]
         """Every matching message has one of these in its encoded properties."""
-        self._missing_keys = set(self._keys)
-        """The requested keys that have no matching message yet."""
         self._is_idle = False
         self.required_end: int | None = None
         """The stream's end when the consumer arrived, or None until the log has confirmed it."""
@@ -97,10 +100,10 @@ class KeySearch:
 
     def _search_forever(self) -> Iterator[Delivery | None]:
         self._changed_hashes = set(self.hashes)
+        self._pin = self._indexer.pin(self._position, self.hashes)
         yield from self._search_round(is_first=True)
-        # Compaction may have replaced a message before the search reached it.
-        while self._indexer.compacts and self._may_have_missed_keys():
-            yield from self._search_round()
+        self.close()
+        self._hides_tombstones = False
         yield Delivery(-self._position, _END_MARKER_LOCATION, redelivered=False)
         while True:
             self._is_idle = True
@@ -108,10 +111,11 @@ class KeySearch:
             self._is_idle = False
             yield from self._search_round()
 
-    def _may_have_missed_keys(self) -> bool:
-        if self._keys:
-            return not self._changed_hashes.isdisjoint(map(hash_key, self._missing_keys))
-        return self._has_new_messages
+    def close(self) -> None:
+        """Let compaction remove the messages that the search hasn't reached."""
+        if self._pin is not None:
+            self._indexer.unpin(self._pin)
+            self._pin = None
 
     def _search_round(self, *, is_first: bool = False) -> Iterator[Delivery | None]:
         """Yield the matches among the messages that are indexed now."""
@@ -124,13 +128,15 @@ class KeySearch:
             if self._keys
             else indexer.sequences(start, stop)
         )
-        last_entry = 0
+        last_entry, only_newest = 0, self._query.only_newest or indexer.has_replaced_messages
         for sequence in sequences:
+            if self._pin is not None:
+                self._pin.start = sequence
             message = indexer.read(sequence)
             if message is None:
                 yield None
             elif self._matches(message):
-                if self._query.only_newest:
+                if only_newest:
                     is_newest = yield from self._is_newest(sequence, message.key, stop)
                     # Read it again, because it may have been removed during a pause.
                     message = indexer.read(sequence) if is_newest else None
@@ -166,7 +172,8 @@ class KeySearch:
         is_named = key in self._keys if self._keys else bool(key)
         if not is_named or not key.startswith(self._query.prefix):
             return False
-        self._missing_keys.discard(key)
+        if message.is_tombstone:
+            return not self._hides_tombstones
         if not self._headers:
             return True
         # Searching the bytes is much faster than decoding the table.

@@ -11,13 +11,17 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Final
+from operator import sub
+from typing import Final, NamedTuple
 
 from leveret.amqp.delivery import Record
 from leveret.broker.queues.interfaces import QueueLog, read_record
 from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.admission import Presumed
 from leveret.broker.queues.replicated.state import QueueState
 
+BURST_MAX: Final = 20_000
+"""How far a burst may exceed a length limit while it is on its way to idle consumers."""
 MEASURE_MESSAGES_MAX: Final = 1_000
 """The maximum number of messages whose body sizes are measured for one command.
 
@@ -90,14 +94,21 @@ class BodySizeMeasurer:
         self._on_measured()
 
 
+class _Report(NamedTuple):
+    exempt_count: int
+    body_bytes: int
+    credit: int
+    seen: Presumed
+
+
 class LimitExemption:
     """Replicates how many messages and bytes don't count toward a queue's length limit."""
 
     def __init__(self, uid: int, log: QueueLog) -> None:
         self._uid = uid
         self._log = log
-        self._pending_update: tuple[int, int] | None = None
-        """The last submitted (count, bytes), until the log has applied it."""
+        self._pending_update: _Report | None = None
+        """The last submitted report, until the log has applied it."""
         self.being_removed: set[int] = set()
         """The messages whose removal has been submitted to the log but not yet applied."""
         self._removed_since_update = 0
@@ -112,22 +123,37 @@ class LimitExemption:
     def _on_removed(self, sequences: Sequence[int], _: object) -> None:
         self.being_removed.difference_update(sequences)
 
-    def update(self, state: QueueState, count: int, body_bytes: int) -> None:
-        """Replicate the number and size of the exempt messages, if they have changed.
+    def update(self, state: QueueState, count: int, body_bytes: int, credit: int | None) -> None:
+        """Replicate the exempt messages and the consumers' credit, if they have changed.
 
         The arguments must exclude the messages in `being_removed`.
+
+        credit: None if the cluster's format doesn't have it.
         """
-        exempt = max(count, 0), body_bytes
-        known, removed = (state.exempt_count, state.exempt_bytes), len(self.being_removed)
+        seen = state.presumed or Presumed()
+        report = _Report(max(count, 0), body_bytes, credit or 0, seen)
+        known = _Report(state.exempt_count, state.exempt_bytes, state.credit, seen)
+        if state.credit and state.credit_term != self._log.term:
+            known = known._replace(body_bytes=-1)  # An earlier leader's report must be replaced.
+        removed = len(self.being_removed)
         if self._pending_update is not None:
             known, removed = self._pending_update, self._removed_since_update
-        # Removing a message also lowers the replicated exempt count, so allow for pending removals.
-        if exempt != (max(known[0] - removed, 0), known[1]):
-            self._pending_update, self._removed_since_update = exempt, 0
-            self._log.submit(
-                machine.exempt_from_limit(self._uid, *exempt), partial(self._on_applied, exempt)
+        # Predict the replicated values. Removals lower the exempt count, and presumptions raise it.
+        since = Presumed(*map(sub, seen, known.seen))
+        known_credit = max(known.credit - since.credit, 0)
+        if (
+            report.exempt_count != max(known.exempt_count + since.messages - removed, 0)
+            or report.body_bytes != known.body_bytes + since.body_bytes
+            or (report.credit != known_credit and min(report.credit, known_credit) < BURST_MAX // 2)
+        ):
+            self._pending_update, self._removed_since_update = report, 0
+            command = (
+                machine.exempt_from_limit(self._uid, report.exempt_count, body_bytes)
+                if credit is None
+                else machine.report_room(self._uid, *report, self._log.term)
             )
+            self._log.submit(command, partial(self._on_applied, report))
 
-    def _on_applied(self, exempt: tuple[int, int], _: object) -> None:
-        if self._pending_update == exempt:
+    def _on_applied(self, report: _Report, _: object) -> None:
+        if self._pending_update is report:
             self._pending_update = None

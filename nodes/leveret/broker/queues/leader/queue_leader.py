@@ -1,8 +1,10 @@
 """The leader of a queue, which exists as long as this node leads the queue.
 
-It handles the requests of all nodes, follows the log, and runs the timers. Its parts do the rest:
+It handles the requests of all nodes, follows the log, and wakes up at the earliest deadline of its
+parts. They do the rest:
 
 tracker     knows which messages are ready, held, delayed or settling
+order       chooses the next message: by arrival, by priority, or by group
 groups      lets message groups take turns, within their limits
 dispatch    chooses the consumer for each ready message
 deliverer   reads the messages and sends them
@@ -11,85 +13,93 @@ settler     drops, dead-letters and purges messages
 
 from __future__ import annotations
 
-import math
+from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
 
 from leveret.actors import tell
 from leveret.broker.publishing.lag import BACKLOG_MAX, ConsumerLag
 from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
+from leveret.broker.queues.leases import LapseBarrier
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.labels import LabelMaker
 from leveret.broker.queues.replicated.ranges import split_for_peer_message, to_ranges
 from leveret.broker.queues.replicated.state import QueueState
 
 from .auto_delete import AutoDeleter
+from .base import Leader
 from .consumer import Consumer, ConsumerKey
 from .consumer_timeouts import ConsumerTimeouts
 from .deliverer import Deliverer
-from .delivery_sender import DeliverySender
 from .dispatch import Dispatcher
-from .incremental import STEP_MESSAGES_MAX, IncrementalWork, PendingRequeues, WakeTimer
-from .limits import BodySizeMeasurer
+from .incremental import STEP_MESSAGES_MAX, IncrementalWork, PendingRequeues
+from .limits import BURST_MAX, BodySizeMeasurer
 from .read_ahead import ReadAhead
 from .requeue_sample import RequeueSample
 from .settler import Settler
 from .single_active import REATTACH_GRACE_MS
+from .tracker import MessageTracker
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from leveret.actors import Ref
     from leveret.broker.queues.features import QueueFeatures
-    from leveret.broker.queues.interfaces import MoveDestination, QueueContext, QueueLog
-    from leveret.broker.queues.messages import LeaderEvent
+    from leveret.broker.queues.interfaces import MoveDestination, QueueActorState
     from leveret.broker.queues.replicated.state import Location
     from leveret.storage import DamagedEntry
 
-    from .delivery_sender import LocalDeliverCallback, LocalReplyCallback
+    from .dead_letterer import DeadLetterer
+    from .incremental import TimedPart
 
 
-class QueueLeader:
+_deadline_of: Final = attrgetter("deadline_ms")
+
+
+class QueueLeader(Leader):
     """The leader of a queue that isn't a stream. It assigns messages to consumers."""
 
-    def __init__(
-        self,
-        uid: int,
-        features: QueueFeatures,
-        *,
-        log: QueueLog,
-        context: QueueContext,
-        ref: Ref[LeaderEvent],
-        deliver_locally: LocalDeliverCallback,
-        reply_locally: LocalReplyCallback,
-    ) -> None:
-        """Start leading queue `uid` from its current replicated state.
+    __slots__ = (
+        "_annotations",
+        "_background_parts",
+        "_body_measurer",
+        "_claimed_sequences",
+        "_deliverer",
+        "_gets_awaiting_acks",
+        "_has_replicated_state",
+        "_lapse_barrier",
+        "_lapses",
+        "_may_read_ahead",
+        "_move_labels",
+        "_pending_requeues",
+        "_read_ahead",
+        "_requeues_before_successor",
+        "_state",
+        "_timed_parts",
+        "_timeouts",
+        "auto_deleter",
+        "dead_letterer",
+        "dispatcher",
+        "incremental_work",
+        "is_running_action",
+        "lag",
+        "messages",
+        "requeue_sample",
+        "settler",
+    )
 
-        ref: the queue's actor.
-        """
-        self.uid = uid
-        self._features = features
-        self._log = log
-        self._context = context
-        self._ref = ref
-        self._sender = DeliverySender(
-            uid,
-            context=context,
-            ref=ref,
-            deliver_locally=deliver_locally,
-            reply_locally=reply_locally,
-        )
-        self.leader_epoch, self.term = log.leader_epoch, log.term
-        self.trusted_handoff_term: int | None = None
-        """The Raft term whose leader's handoff report this leader may trust, or None."""
-        state = log.queue_state(uid)
+    lag: ConsumerLag
+    dead_letterer: DeadLetterer
+
+    def _create_parts(self) -> None:
+        uid, features, log, context = self.uid, self._features, self._log, self._context
+        ref, state = self._ref, log.queue_state(uid)
         self._has_replicated_state = state is not None
         self._state = QueueState(uid) if state is None else state
-        self.dispatcher = Dispatcher(self._state, features=features)
-        self.messages = self.dispatcher.messages
-        self.messages.read_entry = log.read
-        self.messages.can_clear = lambda: context.cluster_format() >= machine.SET_GROUPS_FORMAT
+        self.messages = MessageTracker(self._state, features, log, context.cluster_format)
+        self.dispatcher = Dispatcher(self.messages)
         self.messages.scan_new_messages(log.now_ms())
         self.lag = ConsumerLag()
         self.requeue_sample = RequeueSample()
@@ -104,13 +114,23 @@ class QueueLeader:
         )
         # The queue has delivered before, so give the previously active consumer time to reattach.
         if features.single_active_consumer and self._state.delivery_watermark > 1:
-            self.dispatcher.single_active.grace_until_ms = log.now_ms() + REATTACH_GRACE_MS
+            self.dispatcher.single_active.deadline_ms = log.now_ms() + REATTACH_GRACE_MS
         self._timeouts = ConsumerTimeouts(features.consumer_timeout_ms)
         self.auto_deleter = AutoDeleter(uid, features, self.dispatcher, log=log, context=context)
         self._body_measurer = BodySizeMeasurer(uid, log, self.messages.forget_body_sizes)
         if features.max_length_bytes is not None:
             self._body_measurer.start(self._state)
-        self._timer = WakeTimer(context, ref)
+        self._background_parts = (
+            self.dead_letterer,
+            self.auto_deleter,
+            self.dispatcher.single_active,
+        )
+        """The timed parts that run after the deliveries of a flush."""
+        self._timed_parts: tuple[TimedPart, ...] = (
+            self._timeouts,
+            self._read_ahead,
+            *self._background_parts,
+        )
         self.incremental_work = IncrementalWork()
         """Long jobs, such as a purge, that run in steps so that other queues aren't blocked."""
         self._pending_requeues = PendingRequeues()
@@ -120,18 +140,47 @@ class QueueLeader:
         """The unacknowledged messages reported for consumers whose `Attach` hasn't arrived yet."""
         self._gets_awaiting_acks: list[tuple[list[int], Callable[[], None]]] = []
         """The basic.get requests that wait until the log has removed some acknowledged messages."""
+        self._lapses = context.lapses
+        self._lapse_barrier = LapseBarrier(
+            context.lapses, log.barrier, partial(tell, ref, ResumeWork())
+        )
+        """After a lapse, another node may lead."""
         self.is_running_action = False
         """Whether an operator action is running. Only one can run at a time."""
+        self._move_labels = LabelMaker()
 
     @property
     def state(self) -> QueueState:
         """The queue's replicated state."""
         return self._state
 
+    @contextmanager
+    def taking_over(self, actor_state: QueueActorState) -> Iterator[None]:
+        """Don't auto-delete the queue at once, because its consumers may still reattach."""
+        self._deliverer.fencing_tokens = actor_state.delivery_tokens
+        if actor_state.had_consumer:
+            self.auto_deleter.start_grace_period()
+        with self.auto_deleter.defer_auto_delete():
+            yield
+
+    def stop(self, actor_state: QueueActorState) -> list[protocol.ToLeader]:
+        """Stop leading. Report what was never delivered, and where the consumers are."""
+        actor_state.orphaned_dead_letters += self.dead_letterer.in_flight
+        return [
+            *super().stop(actor_state),
+            protocol.UndeliveredFrom(self.term, self.messages.ready.first_undelivered),
+            protocol.ConsumerNodes(sorted({node for node, _ in self.dispatcher.consumers})),
+        ]
+
     @property
-    def is_current(self) -> bool:
-        """Whether leadership hasn't changed since this leader was started."""
-        return self.leader_epoch == self._log.leader_epoch
+    def subscribed_count(self) -> int:
+        """The number of subscribed consumers."""
+        return self.dispatcher.subscribed_count
+
+    @property
+    def wants_messages(self) -> bool:
+        """Whether no message is ready, although a consumer of priority 0 or more has room."""
+        return self.dispatcher.wants_messages
 
     @property
     def is_idle(self) -> bool:
@@ -144,8 +193,8 @@ class QueueLeader:
         """Whether nothing waits for acknowledgements, so that they need no flush."""
         messages = self.messages
         return not (
-            messages.cursor < self._state.next_sequence
-            or messages.returned_heap
+            messages.ready.cursor < self._state.next_sequence
+            or messages.ready.returned_heap
             or messages.has_attributes
             or self._features.limit is not None
             or self.incremental_work.pending_jobs
@@ -187,11 +236,8 @@ class QueueLeader:
         now_ms = messages.now_ms = self._log.now_ms()
         self.incremental_work.step()
         if has_attributes:
-            # Expire before scanning, so that a new message can be delivered however short its TTL
-            # is.
-            self.settler.dead_letter_or_drop(messages.fire_timers(now_ms), "expired")
-            messages.scan_new_messages(now_ms)
-        if (self._timeouts.next_check_ms or math.inf) <= now_ms:
+            self._expire_and_scan(now_ms)
+        if self._timeouts.deadline_ms <= now_ms:
             self._expire_consumers(now_ms)
         if self._may_read_ahead:
             self._read_ahead.update(
@@ -204,42 +250,63 @@ class QueueLeader:
                 self._deliverer.deferred_requests = []
                 for get in gets:
                     get()
+                if has_attributes:  # They may have requeued expired messages.
+                    self._expire_and_scan(now_ms)
             self._deliverer.dispatch()
-            if has_attributes:
-                self.settler.dead_letter_or_drop(messages.fire_timers(now_ms), "expired")
+        if has_attributes or features.limit is not None:
+            self._enforce_limits(now_ms)
         # If messages are dropped or skipped, the cursor doesn't show how fast the consumers are.
         skips_messages = has_attributes or features.drops_head or messages.selections
         if (
             not skips_messages
-            and self._state.next_sequence - messages.cursor > BACKLOG_MAX
+            and self._state.next_sequence - messages.ready.cursor > BACKLOG_MAX
             and dispatcher.subscribed_count
         ):
-            self.lag.update(self._state.next_sequence, messages.cursor)
+            self.lag.update(self._state.next_sequence, messages.ready.cursor)
         elif self.lag.is_behind:
             self.lag.clear()
         if features.max_length_bytes is not None:
             self._body_measurer.step(self._state)
-        excess = messages.withdraw_excess() if features.drops_head else ()
-        if excess:
-            self.settler.dead_letter_or_drop(excess, "maxlen")
-        if features.publish_limit is not None and self._has_replicated_state:
-            self.settler.update_limit_exemption()
-        if (
-            has_attributes
-            or features.expires_ms is not None
-            or self.auto_deleter.grace_ends_ms is not None
-            or self.dead_letterer.needs_poll
-            or dispatcher.single_active.grace_until_ms > now_ms
-            or (self._timeouts.next_check_ms or math.inf) < self._timer.due_ms
-            or (self._may_read_ahead and self._read_ahead.next_update_ms is not None)
-        ):
-            self._run_timers()
-        if (
-            self.incremental_work.pending_jobs
-            or messages.is_catching_up
-            or len(excess) == STEP_MESSAGES_MAX
-        ):
+        deadline_ms = min(map(_deadline_of, self._timed_parts))
+        if has_attributes or deadline_ms < self._timer.due_ms or deadline_ms <= now_ms:
+            self._run_timers(now_ms)
+        if self.incremental_work.pending_jobs or messages.is_catching_up:
             self.schedule_flush()
+
+    def _expire_and_scan(self, now_ms: int) -> None:
+        self.settler.dead_letter_or_drop(self.messages.fire_timers(now_ms), "expired")
+        self.messages.scan_new_messages(now_ms)
+
+    def _enforce_limits(self, now_ms: int) -> None:
+        """Apply TTLs and length limits to the messages that the consumers haven't taken."""
+        features, messages, settler = self._features, self.messages, self.settler
+        is_behind = self._is_behind_consumers()
+        if messages.has_attributes:
+            messages.timers.start_new_timers(now_ms, is_behind=is_behind)
+            if not self.is_busy:
+                settler.dead_letter_or_drop(messages.fire_timers(now_ms), "expired")
+            if messages.timers.needs_due_watermark:
+                self._deliverer.advance_due_watermark()
+        if features.limit is None or messages.is_catching_up:
+            return
+        if is_behind and messages.ready.count <= (features.max_length or 0) + BURST_MAX:
+            return
+        if not features.drops_head:
+            settler.update_limit_exemption(self.dispatcher.idle_credit())
+        elif excess := messages.withdraw_excess():
+            settler.dead_letter_or_drop(excess, "maxlen")
+            if len(excess) == STEP_MESSAGES_MAX:
+                self.schedule_flush()
+
+    def _is_behind_consumers(self) -> bool:
+        """Return whether a consumer has room for a message that waits only for this leader."""
+        if not self.dispatcher.subscribed_count:
+            return False
+        return (
+            self.is_busy
+            or self.dispatcher.has_more_to_dispatch
+            or (self._deliverer.is_advancing_watermark and self._waits_for_watermark())
+        ) and self.dispatcher.idle_credit() > 0
 
     @property
     def is_busy(self) -> bool:
@@ -249,6 +316,7 @@ class QueueLeader:
             or self._requeues_before_successor > 0
             or self.messages.is_catching_up
             or (self._may_read_ahead and self._read_ahead.is_recalling)
+            or (self._lapses.is_watching and self._lapse_barrier.is_closed())
         )
 
     def scan_new_messages(self) -> None:
@@ -263,22 +331,14 @@ class QueueLeader:
         """
         if features.max_length_bytes is not None and self._features.max_length_bytes is None:
             self._body_measurer.start(self._state)
-        self._features = self.auto_deleter.features = features
+        self._features = features
+        self.auto_deleter.set_features(features)
         self.messages.set_features(features)
         if features.groups or self._state.paused_groups is not None:
             self.scan_new_messages()  # Requests that arrive before the flush must obey the groups.
-        self.auto_deleter.last_used_ms = now_ms = self._log.now_ms()
-        consumers = self.dispatcher.consumers.values()
+        consumers, now_ms = self.dispatcher.consumers.values(), self._log.now_ms()
         self._timeouts.set_queue_timeout(features.consumer_timeout_ms, consumers, now_ms)
         self.dead_letterer.set_features(features)
-
-    def on_timer(self) -> None:
-        """Record that the leader's timer has fired. The caller flushes afterwards."""
-        self._timer.on_fired()
-
-    def on_congestion_timer(self) -> None:
-        """Record that congested nodes should be retried. The caller flushes afterwards."""
-        self._sender.on_congestion_timer()
 
     # Requeues and timers
 
@@ -323,21 +383,13 @@ class QueueLeader:
             )
             self.schedule_flush()
 
-    def _run_timers(self) -> None:
-        """Run the timed work that is due, and set the timer for the next deadline."""
-        now_ms = self._log.now_ms()
-        times = [
-            self.messages.next_timer_ms,
-            self._timeouts.next_check_ms,
-            self._read_ahead.next_update_ms,
-            self.dead_letterer.poll(now_ms),
-            self.auto_deleter.delete_if_expired(now_ms),
-        ]
-        if self.dispatcher.single_active.grace_until_ms > now_ms:
-            times.append(self.dispatcher.single_active.grace_until_ms)
-        next_ms = min((time for time in times if time is not None), default=None)
-        if next_ms is not None:
-            self._timer.wake_no_later_than(next_ms, now_ms)
+    def _run_timers(self, now_ms: int) -> None:
+        """Run the background work that is due, and set the timer for the next deadline."""
+        for part in self._background_parts:
+            if part.deadline_ms <= now_ms:
+                part.on_deadline(now_ms)
+        deadline_ms = min(map(_deadline_of, (self.messages, *self._timed_parts)))
+        self._timer.wake_no_later_than(deadline_ms, now_ms)
 
     def _expire_consumers(self, now_ms: int) -> None:
         """Cancel consumers that missed their ack timeout, and requeue the overdue messages."""
@@ -356,11 +408,17 @@ class QueueLeader:
     # Deliveries
 
     def _dispatch_before_request(self) -> None:
-        """Serve waiting consumers before a get, count or purge sees the ready messages."""
+        """Deliver, expire and drop messages before a get, count or purge sees the ready ones."""
+        messages = self.messages
+        now_ms = messages.now_ms = self._log.now_ms()
+        if (has_attributes := messages.has_attributes) and not messages.is_catching_up:
+            self._expire_and_scan(now_ms)
         if self.dispatcher.subscribed_count and not self.is_busy:
             self._deliverer.dispatch()
+        if has_attributes or self._features.drops_head:
+            self._enforce_limits(now_ms)
 
-    def advance_watermark_with_publishes(self) -> None:
+    def before_publishes(self) -> None:
         """Advance the delivery watermark a little early, along with a batch of publishes.
 
         The two commands then share a log entry, which saves a disk sync.
@@ -368,23 +426,21 @@ class QueueLeader:
         if (
             self.is_current
             and self.dispatcher.subscribed_count
-            and self.messages.should_advance_watermark(soon=True)
+            and self.messages.order.should_advance_watermark(soon=True)
         ):
             self._deliverer.advance_watermark()
 
     # Methods for operator actions
 
-    def submit(self, command: bytes, done: Callable[[object], None]) -> None:
-        """Submit a command for this queue to the log."""
-        self._log.submit(command, done)
-
     def move_destination(self, uid: int) -> MoveDestination | None:
         """Return queue `uid` as a destination for a move, or None if it doesn't exist."""
         return self._context.move_destination(self.uid, uid)
 
-    def schedule_flush(self) -> None:
-        """Schedule another flush of this leader."""
-        tell(self._ref, ResumeWork())
+    def move_label(self, random_bytes: Callable[[int], bytes]) -> str:
+        """Return the label for the numbers of a new move, or "" if the cluster can't store it."""
+        if self._context.cluster_format() < machine.LABEL_FORMAT:
+            return ""
+        return self._move_labels.current(self._context.now_ms(), random_bytes)
 
     def report_damaged_entry(self, error: DamagedEntry) -> None:
         """Report a damaged log entry to the queue's actor from outside that actor."""
@@ -402,6 +458,17 @@ class QueueLeader:
             self._read_ahead.on_settled(node, len(sequences))
         self.incremental_work.run(self.messages.mark_acked, sequences)
 
+    def track_removal(self, sequences: Sequence[int]) -> Callable[[object], None]:
+        """Note that the next command removes these messages. Return the callback for its reply."""
+        if self._features.publish_limit is None:
+            return lambda _: None
+        return self.settler.limit_exemption.track_removal(sequences)
+
+    def awaits_removal(self, sequences: Sequence[int]) -> bool:
+        """Return whether the next message of a group waits for the removal of one of these."""
+        groups = self.messages.groups
+        return groups is not None and groups.awaits_removal(sequences)
+
     def handle_message(self, node: int, message: protocol.ToLeader) -> None:
         """Handle a message from the queue's actor on `node`."""
         match message:
@@ -415,7 +482,12 @@ class QueueLeader:
                 consumer = self.dispatcher.consumers.get((node, message.consumer))
                 if consumer is not None:
                     requeue = partial(self._requeue, consumer, delivered=message.delivered)
-                    self.incremental_work.run(requeue, message.sequences)
+                    run = partial(self.incremental_work.run, requeue, message.sequences)
+                    if isinstance(message, protocol.RequeueInOrder):
+                        self._read_ahead.recall_before_requeue(consumer)
+                        self._deliverer.call_after_recall(run)
+                    else:
+                        run()
             case protocol.SeenByClient():
                 consumer = self.dispatcher.consumers.get((node, message.consumer))
                 if consumer is not None:
@@ -438,6 +510,7 @@ class QueueLeader:
                 consumer = self.dispatcher.consumers.get((node, message.consumer))
                 if consumer is not None:
                     consumer.prefetch, consumer.paused = message.prefetch, message.paused
+                    self.dispatcher.unpark(consumer)
                     # The channel now has a channel-wide prefetch limit, which rules out read-ahead.
                     consumer.reads_ahead = False
             case protocol.EnableReadAhead():
@@ -460,10 +533,11 @@ class QueueLeader:
                     partial(self.auto_deleter.on_consumer_left, subscribed_before, lambda _: done())
                 )
             case protocol.Attach():
-                self.auto_deleter.last_used_ms = self.messages.now_ms = self._log.now_ms()
+                self.auto_deleter.on_consumers_changed()
+                self.messages.now_ms = self.auto_deleter.last_used_ms
                 self._attach_consumer(node, message)
             case protocol.Get():
-                self._mark_used_and_expire()
+                self.auto_deleter.last_used_ms = self._log.now_ms()
                 holder = self._basic_get_consumer((node, message.consumer), no_ack=message.no_ack)
                 take = partial(self._handle_get, holder, message.request)
                 self._pending_requeues.when_applied(
@@ -479,25 +553,16 @@ class QueueLeader:
                     if consumer.key[1] not in known:
                         self._remove_consumer(consumer)
             case protocol.UndeliveredFrom() if message.term == self.trusted_handoff_term:
-                self.messages.lower_watermark(message.first_undelivered)
+                self.messages.ready.lower_watermark(message.first_undelivered)
             case protocol.GetCounts():
-                self._mark_used_and_expire()
-                self._dispatch_before_request()
+                self.auto_deleter.last_used_ms = self._log.now_ms()
                 self._pending_requeues.when_applied(partial(self._handle_count, node, message))
             case protocol.Purge():
-                self._mark_used_and_expire()
-                self._dispatch_before_request()
+                self.auto_deleter.last_used_ms = self._log.now_ms()
                 purge = partial(self._purge, node, message.request)
                 self._pending_requeues.when_applied(
                     partial(self._deliverer.call_after_recall, purge)
                 )
-
-    def _mark_used_and_expire(self) -> None:
-        """Record that the queue is in use, and remove expired messages before they are seen."""
-        now_ms = self.auto_deleter.last_used_ms = self.messages.now_ms = self._log.now_ms()
-        if self.messages.has_attributes and not self.messages.is_catching_up:
-            self.messages.scan_new_messages(now_ms)
-            self.settler.dead_letter_or_drop(self.messages.fire_timers(now_ms), "expired")
 
     def _attach_consumer(self, node: int, message: protocol.Attach) -> None:
         key = node, message.consumer
@@ -543,7 +608,7 @@ class QueueLeader:
                 partial(self.messages.requeue, known), list(known.held_messages)
             )
         done = partial(self._sender.send_reply, node, message.request, protocol.Done())
-        if self.messages.ready_count and self.messages.should_advance_watermark():
+        if self.messages.ready.count and self.messages.order.should_advance_watermark():
             # Reply after the watermark has moved: clients expect ready messages right after
             # consume-ok.
             self._deliverer.advance_watermark(done)
@@ -551,7 +616,13 @@ class QueueLeader:
             done()
 
     def _handle_count(self, node: int, message: protocol.GetCounts) -> None:
-        ready = self.messages.ready_count + self._read_ahead.buffered_count
+        if (
+            self._lapses.is_watching and self._lapse_barrier.is_closed()
+        ):  # The reply renews a lease.
+            self._deliverer.deferred_requests.append(partial(self._handle_count, node, message))
+            return
+        self._dispatch_before_request()
+        ready = self.messages.ready.count + self._read_ahead.buffered_count
         if isinstance(message, protocol.CountMatches):
             consumer = self.dispatcher.consumers.get((node, message.consumer))
             if consumer is not None and consumer.selection is not None:
@@ -572,24 +643,27 @@ class QueueLeader:
         if holder is None:
             holder = Consumer(key, prefetch=0, no_ack=no_ack, exclusive=False)
             self.dispatcher.add_consumer(holder, is_subscribed=False)
+            if not no_ack:
+                self._timeouts.add_consumer(holder, self._log.now_ms())
         return holder
 
     def _handle_get(self, holder: Consumer, request: int, *, awaits_acks: bool = True) -> None:
         key, no_ack = holder.key, holder.no_ack
         if self.dispatcher.consumers.get(key) is not holder:
             return  # The channel closed or reattached while this request was waiting.
+        self._dispatch_before_request()
         if self.is_busy:
             self._deliverer.deferred_requests.append(partial(self._handle_get, holder, request))
             return
-        self._dispatch_before_request()
-        delivery = None if self._state.is_paused else self.messages.assign_for_basic_get(holder)
+        delivery = None if self._state.is_paused else self.messages.order.next_for_get()
         if delivery is not None:
+            delivery = self.messages.assign(holder, delivery)
             self.dispatcher.on_written(holder, 1, delivery.location.size)
             (record,) = self._deliverer.read_deliveries((delivery,))
             # Drop the message only after reading it, because a log may discard it at once.
             if no_ack:
                 self.settler.drop((delivery.sequence,))
-            ready = self.messages.ready_count
+            ready = self.messages.ready.count
             got = protocol.GetOk(delivery.sequence, delivery.redelivered, record, ready)
             self._sender.send_reply(key[0], request, got)
         elif self._waits_for_watermark():
@@ -603,12 +677,7 @@ class QueueLeader:
 
     def _waits_for_watermark(self) -> bool:
         """Return whether only the watermark kept basic.get from finding a message."""
-        messages = self.messages
-        if self._state.is_paused:
-            return False
-        if messages.groups is None:
-            return messages.ready_count > 0
-        return messages.groups.has_skipped or messages.groups.next_sequence() is not None
+        return not self._state.is_paused and self.messages.order.has_next()
 
     def _resume_gets(self) -> None:
         waiting, self._gets_awaiting_acks = self._gets_awaiting_acks, []
@@ -619,6 +688,7 @@ class QueueLeader:
                 self._deliverer.deferred_requests.append(get)
 
     def _purge(self, node: int, request: int) -> None:
+        self._dispatch_before_request()
         reply = partial(self._sender.send_reply, node, request)
         self.settler.purge(self.incremental_work, lambda count: reply(protocol.Purged(count)))
 

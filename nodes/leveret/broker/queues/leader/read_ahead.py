@@ -11,6 +11,7 @@ not flagged as redelivered.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
@@ -29,6 +30,7 @@ READ_AHEAD_INTERVAL_MS: Final = 100
 """The interval over which a consumer's ack rate is measured to size its read-ahead.
 
 If the consumer acknowledges nothing for one interval, the leader takes the extra messages back."""
+REQUEUE_IN_ORDER_FORMAT: Final = 7
 READ_AHEAD_MAX: Final = 1_000
 """The maximum number of messages sent beyond a consumer's prefetch. `WINDOW_BYTES` limits their
 size."""
@@ -47,20 +49,14 @@ class ReadAhead:
         self._interval_start_ms = 0
         self._settled_in_interval = 0
         """The number of messages that the consumer has settled in the current interval."""
+        self.deadline_ms: float = math.inf
+        """When `update` should be called next."""
 
     @property
     def buffered_count(self) -> int:
         """The number of messages buffered at the consumer's node, which count as ready."""
         reader = self._recalled_consumer if self.is_recalling else self._consumer
         return 0 if reader is None else reader.read_ahead_count
-
-    @property
-    def next_update_ms(self) -> int | None:
-        """When `update` should be called next, or None if nothing is read ahead."""
-        reader = self._consumer
-        if reader is None or reader is self._recalled_consumer or not reader.read_ahead_count:
-            return None
-        return self._interval_start_ms + READ_AHEAD_INTERVAL_MS
 
     def on_settled(self, node: int, count: int) -> None:
         """Record that consumers on `node` settled `count` messages."""
@@ -83,6 +79,7 @@ class ReadAhead:
             return
         reader.read_ahead_limit = min(self._acks_per_interval(passed_ms), READ_AHEAD_MAX)
         self._interval_start_ms, self._settled_in_interval = now_ms, 0
+        self.deadline_ms = now_ms + READ_AHEAD_INTERVAL_MS
         if not reader.read_ahead_limit:
             self.recall()
 
@@ -97,7 +94,7 @@ class ReadAhead:
 
         Return whether some haven't come back yet.
         """
-        reader = self._consumer
+        reader, self.deadline_ms = self._consumer, math.inf
         if reader is not None:
             reader.read_ahead_limit = 0
             if reader.read_ahead_count and reader is not self._recalled_consumer:
@@ -106,6 +103,14 @@ class ReadAhead:
                     reader.key[0], reader.attachment, protocol.ReturnReadAheadMessages()
                 )
         return self.is_recalling
+
+    def recall_before_requeue(self, consumer: Consumer) -> None:
+        """Answer `RequeueInOrder`, whether or not the consumer's node has extra messages."""
+        consumer.read_ahead_limit = 0
+        if consumer.read_ahead_count:
+            self._recalled_consumer = consumer
+        notice = protocol.ReturnReadAheadMessages()
+        self._sender.send_reply(consumer.key[0], consumer.attachment, notice)
 
     @property
     def is_recalling(self) -> bool:
@@ -123,6 +128,8 @@ class ReadAheadBuffer:
         self._prefetch = prefetch
         self._unacked_sequences = set(held)
         self._buffered: deque[Deliver] = deque()
+        self.requeued: list[int] = []
+        """The requeued messages that keep their slots until the leader's recall has arrived."""
 
     def add(self, message: Deliver) -> None:
         """Buffer a delivery from the leader."""

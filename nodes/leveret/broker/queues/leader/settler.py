@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.admission import ADMISSION_FORMAT
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.storage import DamagedEntry
 
@@ -46,7 +47,7 @@ class Settler:
         self._messages = messages
         self._log = log
         self._context = context
-        self._limit_exemption = LimitExemption(self._uid, log)
+        self.limit_exemption = LimitExemption(self._uid, log)
         self.annotations = MessageAnnotations(log, context)
         self.dead_letterer = DeadLetterer(
             messages.state,
@@ -82,9 +83,13 @@ class Settler:
 
     def drop(self, sequences: Sequence[int], durability: Durability | None = None) -> None:
         """Remove messages through the log. The default durability is the queue's."""
+        if self._messages.features.max_length_bytes is not None:
+            self._messages.mark_settling(sequences)
         command = machine.settle(self._uid, to_ranges(sequences))
         durability = durability or self._messages.features.durability
-        self._log.submit(command, self.track_removal(sequences), durability)
+        is_limited = self._messages.features.publish_limit is not None
+        on_removed = self.limit_exemption.track_removal(sequences) if is_limited else lambda _: None
+        self._log.submit(command, on_removed, durability)
 
     def _purge_ranges(self, ranges: list[Range]) -> int:
         """Remove withdrawn messages without visiting each of them. Return their number."""
@@ -95,12 +100,6 @@ class Settler:
             self._log.submit(machine.settle(self._uid, ranges), lambda _: None, durability)
         return sum(high - low + 1 for low, high in ranges)
 
-    def track_removal(self, sequences: Sequence[int]) -> Callable[[object], None]:
-        """Note that the next command removes these messages. Return the callback for its reply."""
-        if self._messages.features.publish_limit is None:
-            return lambda _: None
-        return self._limit_exemption.track_removal(sequences)
-
     def reject(self, consumer: Consumer, sequences: Iterable[int]) -> None:
         """Dead-letter or drop messages that `consumer` holds and has rejected."""
         self.dead_letter_or_drop(
@@ -109,7 +108,7 @@ class Settler:
 
     def reject_ready(self, sequences: Sequence[int]) -> None:
         """Dead-letter or drop ready messages that were rejected under an earlier leader."""
-        ready = self._messages.ready_among(list(dict.fromkeys(sequences)))
+        ready = self._messages.ready.among(list(dict.fromkeys(sequences)))
         self._messages.withdraw(ready)
         self.dead_letter_or_drop(ready, "rejected")
 
@@ -130,19 +129,22 @@ class Settler:
         self._messages.restore_to_delayed(waiting)
         self._messages.restore_to_ready(to_requeue, delivered=True)
 
-    def update_limit_exemption(self) -> None:
-        """Tell all replicas how many messages and bytes are exempt from the length limit."""
+    def update_limit_exemption(self, credit: int) -> None:
+        """Tell all replicas what is exempt from the length limit, and what consumers would take."""
         state, messages, being_removed = (
             self._messages.state,
             self._messages,
-            self._limit_exemption.being_removed,
+            self.limit_exemption.being_removed,
         )
         kept, kept_bytes = self.dead_letterer.retained_size
+        retries = messages.ready_retries()
         body_bytes = 0
         if messages.features.max_length_bytes is not None:
             body_bytes = messages.unready_bytes(without=being_removed) - kept_bytes
-        count = state.live_count - messages.ready_count - kept - len(being_removed)
-        self._limit_exemption.update(state, count, body_bytes)
+            body_bytes += sum(state.attribute("body", one) for one in retries)
+        count = state.live_count - messages.ready_count + len(retries) - kept - len(being_removed)
+        has_credit = self._context.cluster_format() >= ADMISSION_FORMAT
+        self.limit_exemption.update(state, count, body_bytes, credit if has_credit else None)
 
     def purge(
         self,
@@ -162,7 +164,7 @@ class Settler:
                 if ranges is not None:
                     counts.append(self._purge_ranges(ranges))
                     return
-            ready = self._messages.ready_among(sequences)
+            ready = self._messages.ready.among(sequences)
             delayed = list(filter(self._messages.is_delayed, sequences)) if only else []
             if removed := sorted(ready + delayed) if delayed else ready:
                 self._messages.withdraw(ready)
@@ -171,19 +173,14 @@ class Settler:
                 self.prepare_removal_trace(removed).report("purged")
                 self.drop(removed)
 
-        def on_stored(_: object) -> None:
-            self._messages.forget_purged()
-            reply(sum(counts))
-
         def on_done() -> None:
-            self._messages.forget_purged()
             # An empty command acts as a barrier, because it is applied after the last removal.
             if any(counts):
-                self._log.submit(machine.settle(self._uid, ()), on_stored)
+                self._log.submit(machine.settle(self._uid, ()), lambda _: reply(sum(counts)))
             else:
                 reply(0)
 
-        returned, fresh = self._messages.purge_candidates() if only is None else ((), only)
+        returned, fresh = self._messages.ready.purge_candidates() if only is None else ((), only)
         incremental_work.run(remove, returned)
         incremental_work.run(remove, fresh, on_done)
 

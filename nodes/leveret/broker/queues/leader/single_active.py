@@ -11,6 +11,7 @@ consumer.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import Final
 
@@ -24,8 +25,8 @@ class SingleActiveConsumer:
     """Chooses which consumer is active on a queue with `x-single-active-consumer`."""
 
     def __init__(self) -> None:
-        self.grace_until_ms = 0
-        """Until this time, only the previously active consumer can be chosen."""
+        self.deadline_ms: float = math.inf
+        """If it is set, then until this time, only the previously active consumer can be chosen."""
         self.active: Consumer | None = None
         self._changed_consumers: list[Consumer] = []
         self._last_activation_stamp = 0
@@ -45,7 +46,7 @@ class SingleActiveConsumer:
             known = max(candidates, key=_activation_stamp)
             if known.activation_stamp:
                 return self._activate(known, now_ms)
-            if now_ms < self.grace_until_ms:
+            if now_ms < self.deadline_ms < math.inf:
                 return None
         best = max(candidates, key=_priority)  # the first one wins a tie
         if active is None:
@@ -57,6 +58,10 @@ class SingleActiveConsumer:
         active.activation_stamp = 0
         self._changed_consumers.append(active)
         return self._activate(best, now_ms)
+
+    def on_deadline(self, _now_ms: int) -> None:
+        """Stop waiting for the previously active consumer."""
+        self.deadline_ms = math.inf
 
     def take_changes(self) -> list[Consumer]:
         """Return the consumers that became active or inactive since the last call."""

@@ -26,30 +26,31 @@ from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.messages import LeaderTimerFired, ResumeWork
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.state import QueueState
-from leveret.broker.stream_keys import STREAM_KEYS_FORMAT
+from leveret.broker.stream_arguments import UNREACHABLE_SEQUENCE
+from leveret.broker.stream_keys import STREAM_KEYS_FORMAT, TOMBSTONES_FORMAT
 from leveret.consensus import Durability
 
+from .base import Leader
 from .chunk_unpacker import UNPACK_STEP_BYTES, ChunkCursor, ChunkUnpacker
 from .consumer import WINDOW_BYTES, Consumer, Delivery
-from .delivery_sender import DeliverySender, read_records
+from .delivery_sender import read_records
+from .dispatch import PARKING_CONSUMERS_MIN
 from .filters import FilterValueCache
-from .incremental import WakeTimer
 from .key_indexer import STEP_BYTES, KeyIndexer
 from .key_search import END_MARKER, KeySearch
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
 
     from leveret.actors import Ref
     from leveret.broker.queues.features import QueueFeatures
-    from leveret.broker.queues.interfaces import QueueContext, QueueLog, StreamLog
-    from leveret.broker.queues.messages import LeaderEvent
+    from leveret.broker.queues.interfaces import QueueContext, StreamLog
     from leveret.broker.queues.replicated.chunks import AllowedUserId
     from leveret.broker.stream_arguments import StartPosition, StreamFilter
     from leveret.broker.stream_keys import KeyQuery
 
     from .consumer import ConsumerKey
-    from .delivery_sender import DeliveryBatch, LocalDeliverCallback, LocalReplyCallback
+    from .delivery_sender import DeliveryBatch
 
 SKIPPED_BEFORE_YIELD_MAX: Final = 1_000
 """The maximum number of messages that a consumer's filter may skip before the actor yields."""
@@ -119,63 +120,37 @@ class StreamReader(Consumer):
         slow."""
 
 
-class StreamLeader:
+class StreamLeader(Leader):
     """Serves a stream's consumers and enforces its retention, on the node that leads it."""
 
-    unacked: Final = 0
-    """Always 0, because consuming doesn't take messages out of a stream."""
+    _log: StreamLog
 
-    def __init__(
-        self,
-        uid: int,
-        features: QueueFeatures,
-        *,
-        log: QueueLog,
-        context: QueueContext,
-        ref: Ref[LeaderEvent],
-        deliver_locally: LocalDeliverCallback,
-        reply_locally: LocalReplyCallback,
-    ) -> None:
-        """Start leading stream `uid`. `ref` is the queue's actor."""
-        self.uid = uid
-        assert features.stream is not None
-        self._retention = features.stream
-        self._log = cast("StreamLog", log)
-        self._context = context
-        self._ref = ref
-        self._sender = DeliverySender(
-            uid,
-            context=context,
-            ref=ref,
-            deliver_locally=deliver_locally,
-            reply_locally=reply_locally,
-        )
-        self.leader_epoch = log.leader_epoch
+    def _create_parts(self) -> None:
+        assert self._features.stream is not None
+        self._retention = self._features.stream
         self._readers: dict[ConsumerKey, StreamReader] = {}
         self._active_readers: dict[ConsumerKey, StreamReader] = {}
         """The readers in the order of their turns, without those that wait for their keys."""
+        self._caught_up_readers: dict[ConsumerKey, StreamReader] = {}
+        """The readers that wait for the message `_awaited_sequence`, if there are many."""
+        self._awaited_sequence = 0
         self._readers_by_hash: dict[int, dict[StreamReader, KeySearch]] = {}
         self._pending_filters: dict[ConsumerKey, StreamFilter] = {}
         """The filters of consumers that are about to attach."""
         self._unpacker = ChunkUnpacker(
-            log, partial(_convert_stream_message, context, features.name)
+            self._log, partial(_convert_stream_message, self._context, self._features.name)
         )
         self._filter_values = FilterValueCache(self._unpacker)
         self._truncating_through = 0
         """The last sequence number that the most recent retention command removes."""
         self._next_to_expire: int | None = None
         """The oldest message, if the timer is set to fire by the time that it expires."""
-        self._timer = WakeTimer(context, ref)
         self._indexer: KeyIndexer | None = None
 
     @property
     def state(self) -> QueueState:
         """The stream's replicated state."""
         return self._log.queue_state(self.uid) or QueueState(self.uid)
-
-    def submit(self, command: bytes, done: Callable[[object], None]) -> None:
-        """Submit a command for this stream to the log."""
-        self._log.submit(command, done)
 
     def records_from(self, start: int, cursor: ChunkCursor) -> Iterator[tuple[int, memoryview]]:
         """Yield (sequence number, stored message) from sequence number `start` on.
@@ -214,14 +189,6 @@ class StreamLeader:
             size_bytes > timed_bytes_min and is_time_slice_used_up()
         )
 
-    @property
-    def is_current(self) -> bool:
-        """Whether leadership hasn't changed since this leader was started."""
-        return self.leader_epoch == self._log.leader_epoch
-
-    def on_applied(self, effects: Iterable[machine.Effect]) -> None:
-        """Do nothing, because `flush` reads the replicated state directly."""
-
     def set_features(self, features: QueueFeatures) -> None:
         """Apply new retention limits. The caller flushes afterwards."""
         assert features.stream is not None
@@ -231,12 +198,8 @@ class StreamLeader:
 
     def on_timer(self) -> None:
         """Record that the leader's timer has fired. The caller flushes afterwards."""
-        self._timer.on_fired()
+        super().on_timer()
         self._next_to_expire = None
-
-    def on_congestion_timer(self) -> None:
-        """Record that congested nodes should be retried. The caller flushes afterwards."""
-        self._sender.on_congestion_timer()
 
     def flush(self) -> None:
         """Deliver new messages to the readers, and enforce retention."""
@@ -253,6 +216,11 @@ class StreamLeader:
     def _deliver(self, state: QueueState) -> None:
         """Deliver one round of messages to the readers that have credit, round-robin."""
         left, served, active = ROUND_MESSAGES_MAX, [], self._active_readers
+        if self._awaited_sequence != state.next_sequence:
+            self._awaited_sequence = state.next_sequence
+            active |= self._caught_up_readers
+            self._caught_up_readers = {}
+        is_crowded = len(active) >= PARKING_CONSUMERS_MIN
         for reader in list(active.values()):
             if not self._sender.can_send_to(reader.key[0]):
                 continue
@@ -260,6 +228,11 @@ class StreamLeader:
                 deliveries = self._deliver_by_key(reader, reader.key_search)
                 if reader.key_search.waits_for_keys:
                     del active[reader.key]
+            elif is_crowded and reader.position >= state.next_sequence:
+                del active[reader.key]
+                if reader.position < UNREACHABLE_SEQUENCE:
+                    self._caught_up_readers[reader.key] = reader
+                continue
             elif deliveries := self._next_deliveries(reader, state):
                 self._sender.deliver(reader, deliveries, self._make_delivery_batch)
             if deliveries:
@@ -318,8 +291,10 @@ class StreamLeader:
 
     def _remove_reader(self, key: ConsumerKey) -> None:
         self._active_readers.pop(key, None)
+        self._caught_up_readers.pop(key, None)
         reader = self._readers.pop(key, None)
         if reader is not None and reader.key_search is not None:
+            reader.key_search.close()
             for key_hash in reader.key_search.hashes:
                 del self._readers_by_hash[key_hash][reader]
                 if not self._readers_by_hash[key_hash]:
@@ -340,7 +315,8 @@ class StreamLeader:
             )
             reader.held_messages.update(dict.fromkeys(message.held, 0))
             if isinstance(message, protocol.AttachByKey):
-                self._start_key_search(reader, message.query)
+                resumes = message.start[0] != "first" and position > 1
+                self._start_key_search(reader, message.query, resumes=resumes)
         self._sender.send_reply(node, message.request, protocol.StreamAttached(position))
 
     def _resolve_start(self, start: StartPosition) -> int:
@@ -436,15 +412,19 @@ class StreamLeader:
                 self._timer.wake_no_later_than(now_ms + FORMAT_POLL_INTERVAL_MS, now_ms)
                 return
         indexer = self._get_or_create_indexer()
-        indexer.compacts = self._retention.compacts
+        keeps_tombstones = self._context.cluster_format() >= TOMBSTONES_FORMAT
+        indexer.configure(
+            compacts=self._retention.compacts,
+            tombstone_ms=self._retention.tombstone_ms if keeps_tombstones else None,
+        )
         for key_hash in indexer.advance(state):
             for reader, search in self._readers_by_hash.get(key_hash, {}).items():
                 search.on_indexed(key_hash)
                 self._active_readers[reader.key] = reader
 
-    def _start_key_search(self, reader: StreamReader, query: KeyQuery) -> None:
+    def _start_key_search(self, reader: StreamReader, query: KeyQuery, *, resumes: bool) -> None:
         search = reader.key_search = KeySearch(
-            query, reader.position, self._get_or_create_indexer()
+            query, reader.position, self._get_or_create_indexer(), resumes=resumes
         )
         for key_hash in search.hashes:
             self._readers_by_hash.setdefault(key_hash, {})[reader] = search

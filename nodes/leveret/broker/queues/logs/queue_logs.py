@@ -102,6 +102,12 @@ class QueueLogs:
         leader = self.shards[queue.shard].leader
         return leader == self.node or leader in self._links.up_nodes
 
+    def is_home_silent(self, queue: Queue) -> bool:
+        """Return whether the queue is transient, and its node has stopped answering."""
+        return self.may_be_lost(queue) or (
+            not queue.shard and queue.home in self._links.overdue_nodes
+        )
+
     def may_be_lost(self, queue: Queue) -> bool:
         """Return whether the queue is transient and the node that stores it is unreachable."""
         return not (queue.shard or self.is_home_node(queue) or queue.home in self._links.up_nodes)
@@ -129,17 +135,19 @@ class QueueLogs:
     def _reply(self, node: int, uid: int, number: int, reply: object) -> None:
         self._send(node, uid, CommandApplied(number, reply))
 
-    def on_link_changed(self, node: int, uid: int, *, is_up: bool) -> None:
-        """Notify a transient queue's log of a link change, if `node` stores that queue."""
-        log = self._transient_logs.get(uid)
-        if isinstance(log, RemoteTransientLog) and log.home == node:
+    def on_link_changed(self, node: int, *, is_up: bool) -> None:
+        """Notify the logs of the transient queues that `node` stores of a link change."""
+        for log in self._remote_logs(node):
             log.on_link_changed(is_up=is_up)
 
     def confirm_waiting_publishes(self, node: int) -> None:
         """Confirm the fan-out publishes that wait for queues on an unresponsive node."""
-        for log in list(self._transient_logs.values()):
-            if isinstance(log, RemoteTransientLog) and log.home == node:
-                log.confirm_waiting_publishes()
+        for log in self._remote_logs(node):
+            log.confirm_waiting_publishes()
+
+    def _remote_logs(self, node: int) -> list[RemoteTransientLog]:
+        logs = self._transient_logs.values()
+        return [log for log in logs if isinstance(log, RemoteTransientLog) and log.home == node]
 
     def remove(self, uid: int) -> None:
         """Forget the log of a deleted transient queue."""

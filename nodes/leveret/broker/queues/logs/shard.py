@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Iterable, KeysView
+from itertools import filterfalse
 from typing import Protocol
 
+from leveret.actors.pacing import PacedQueue
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.model import CatalogModel
@@ -37,6 +39,10 @@ class ReplicatedGroup(Protocol):
     @property
     def configuration(self) -> Configuration:
         """The group's members."""
+
+    @property
+    def full_nodes(self) -> Container[int]:
+        """The nodes whose replicas may be paused, because their disks are full."""
 
     def submit(
         self,
@@ -121,8 +127,9 @@ class Shard:
 
     @property
     def replicas(self) -> Collection[int]:
-        """The nodes that have a replica of the shard."""
-        return self._group.configuration.voters.keys()
+        """The nodes that have a replica of the shard, and room to keep it up to date."""
+        group = self._group
+        return [node for node in group.configuration.voters if node not in group.full_nodes]
 
     @property
     def streams_with_groups(self) -> Collection[int]:
@@ -172,12 +179,9 @@ class Shard:
 
     def drop_deleted_queues(self, model: CatalogModel) -> None:
         """Drop the queues that the catalog deleted while this shard had no leader."""
-        if self.is_leader:
-            for uid in list(self._machine.queues):
-                # If this node's catalog hasn't reached the uid yet, the queue is new rather than
-                # deleted.
-                if uid < model.next_queue_uid and model.queue_by_uid(uid) is None:
-                    self.drop_queue(uid)
+        # If this node's catalog hasn't reached a uid yet, the queue is new rather than deleted.
+        known = filter(model.next_queue_uid.__gt__, self._machine.queues)
+        PacedQueue(self.drop_queue).extend(filterfalse(model.queue_uids().__contains__, known))
 
     def _on_group_role_changed(self) -> None:
         self.leader_epoch += 1

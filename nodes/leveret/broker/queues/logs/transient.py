@@ -95,6 +95,10 @@ class LocalTransientLog:
         if effects:
             self._on_applied(effects)
 
+    def barrier(self, done: Callable[[], None]) -> None:
+        """Call `done` at once, because there is no replica that could be behind."""
+        done()
+
     def queue_state(self, uid: int) -> QueueState | None:
         """Return the queue's state; None before its first message."""
         return self._machine.queues.get(uid)
@@ -268,6 +272,10 @@ class RemoteTransientLog:
         self._in_doubt_callbacks, self._sent, self._unsent = [], {}, []
         for done in pending:
             done(GONE)
+
+    def barrier(self, done: Callable[[], None]) -> None:
+        """Call `done` at once, because there is no replica that could be behind."""
+        done()
 
     def queue_state(self, uid: int) -> QueueState | None:
         """Return None, because only the home node has the queue's state."""

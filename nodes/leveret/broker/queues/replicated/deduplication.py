@@ -85,6 +85,11 @@ class DeduplicationTable:
     def __len__(self) -> int:
         return len(self._by_publisher)
 
+    def has(self, publisher: str, number: int) -> bool:
+        """Return whether the publisher's message with this number has been stored."""
+        numbers = self._by_publisher.get(publisher)
+        return numbers is not None and bisect_right(numbers.bounds, number) % 2 == 1
+
     def add(self, publisher: str, first: int, stop: int, stamp_ms: int) -> list[Span]:
         """Record a publisher's sequence numbers, and return the ranges that aren't duplicates.
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from array import array
-from typing import TYPE_CHECKING, NamedTuple
+from itertools import accumulate
+from typing import TYPE_CHECKING, Final, NamedTuple
 
+from .admission import MessageKind, Presumed
 from .deduplication import DeduplicationTable
 from .ranges import to_ranges
 
@@ -15,6 +17,8 @@ if TYPE_CHECKING:
 
     from .deduplication import Span
     from .state import AttributeColumns, QueueState, Range
+
+_LIMIT_ATTRIBUTES: Final = ("body", "due", "deadline")
 
 
 class PublisherRange(NamedTuple):
@@ -57,6 +61,7 @@ class IncomingMessages:
         """Append messages until the queue is full. Return how many were stored or were duplicates.
 
         Appending stops at the first message that doesn't fit, so that later ones can't overtake it.
+        Moves use this, and so did publishes before format 7.
         """
         bodies = self.attributes.get("body")
         done = 0
@@ -70,6 +75,51 @@ class IncomingMessages:
                     self._append_spans(queue, [[done, done + 1]])
                 done += 1
         return done
+
+    def admit(
+        self,
+        queue: QueueState,
+        publisher_ranges: Iterable[PublisherRange],
+        limit: LengthLimit,
+        kinds: bytes,
+        term: int,
+    ) -> list[int]:
+        """Append each message that fits, as `admission` describes. Return the other positions."""
+        if term > queue.credit_term:
+            queue.credit = 0  # The consumers may have gone with their leader.
+        refused: list[int] = []
+        presumed_count, presumed_bytes, used_credit = queue.presumed or Presumed()
+        unset = (0,) * len(self._sizes)
+        bodies, dues, deadlines = (self.attributes.get(name, unset) for name in _LIMIT_ATTRIBUTES)
+        offsets = list(accumulate(self._sizes, initial=self._offset))
+        numbers = (
+            (one.publisher, number)
+            for one in publisher_ranges
+            for number in range(one.first, one.stop)
+        )
+        for at, (publisher, number) in enumerate(numbers):
+            if queue.deduplication is not None and queue.deduplication.has(publisher, number):
+                continue
+            if kinds[at] != MessageKind.RETRY and _is_full(queue, limit, bodies[at]):
+                refused.append(at)
+                continue
+            if publisher:
+                queue.deduplication = queue.deduplication or DeduplicationTable()
+                queue.deduplication.add(publisher, number, number + 1, self._stamp_ms)
+            columns = {name: column[at : at + 1] for name, column in self.attributes.items()}
+            queue.append(self._entry, offsets[at], self._sizes[at : at + 1], columns)
+            if kinds[at] == MessageKind.ORDINARY and queue.credit and not dues[at]:
+                queue.credit -= 1
+                used_credit += 1
+            elif not (
+                kinds[at] == MessageKind.RETRY or dues[at] or deadlines[at] == self._stamp_ms
+            ):
+                continue  # It will be ready.
+            queue.exempt_count += 1
+            queue.exempt_bytes += bodies[at]
+            presumed_count, presumed_bytes = presumed_count + 1, presumed_bytes + bodies[at]
+        queue.presumed = Presumed(presumed_count, presumed_bytes, used_credit)
+        return refused
 
     def _new_spans(
         self, queue: QueueState, publisher_ranges: Iterable[PublisherRange]

@@ -10,6 +10,8 @@ from __future__ import annotations
 import zlib
 from array import array
 from bisect import bisect_left
+from itertools import compress
+from operator import eq
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -76,6 +78,8 @@ class KeyIndex:
                 high = bisect_left(bucket, (base | sequences[-1]) + 1)
                 gone = {base | one for one in sequences}
                 bucket[low:high] = array("Q", [one for one in bucket[low:high] if one not in gone])
+                if not bucket:
+                    del self._buckets[number]
 
     def sweep(self, removed_count: int, first_sequence: int) -> None:
         """Drop some entries of messages before `first_sequence`, in proportion to the removals."""
@@ -108,6 +112,12 @@ class KeyIndex:
         bucket = self._buckets.get(number, _NO_ENTRIES)
         at = bisect_left(bucket, base + stop) - 1
         return bucket[at] - base if at >= 0 and bucket[at] > base else None
+
+    def repeated_hashes(self, number: int) -> list[int]:
+        """Return the hashes in bucket `number` that have more than one entry."""
+        rests = [one >> _SEQUENCE_BITS for one in self._buckets.get(number, _NO_ENTRIES)]
+        repeated = dict.fromkeys(compress(rests, map(eq, rests, rests[1:])))
+        return [rest * BUCKET_COUNT + number for rest in repeated]
 
     def to_wire(self) -> list[object]:
         """Return the index as plain values for a snapshot; equal indexes give equal values."""

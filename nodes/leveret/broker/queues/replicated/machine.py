@@ -2,7 +2,8 @@
 
 It is deterministic, and handles any input. The same commands give the same state, replies and
 effects on every replica. Time comes only from the entry's timestamp. Invalid input gets an error
-reply, so an exception here is a bug and stops the node.
+reply, so an exception here is a bug. `consensus.state.applier` then logs it, undoes the command and
+skips it.
 
 A command is the `<I` length of its head, the head (a MessagePack array), and raw bytes. `bounds` is
 a flat list of inclusive ranges, [first, last, …]. The heads are:
@@ -31,7 +32,8 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
 - ``(EXEMPT, uid, count, bytes)``: set how much of the queue doesn't count toward its limit.
 - ``(PAUSE, uid, is_paused)``: pause or resume deliveries.
 - ``(FENCE, uid, pending_move)``: issue a new fencing token. `pending_move` is the destination's uid
-  and the bounds that a successor must finish moving. None keeps the recorded move.
+  and the bounds that a successor must finish moving, with a label from format 7 on. None keeps the
+  recorded move.
 - ``(UNFENCE, uid, token)``: release the fence.
 - ``(CANCEL, uid, token, bounds)``: remove these messages, if the token is current.
 - ``(MOVE, uid, token, bounds, destination, attributes, limit)``: likewise, and append them to
@@ -44,6 +46,15 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
   index. Needs format 5.
 - ``(SET_GROUPS, uid, [[name, is_paused]])``: turn message groups on, and pause or resume these
   groups. Needs format 6.
+- ``(LABEL, uid, label, first)``: give this label to all messages that have none, and reply
+  ("labels", spans) with the labels from message `first` on (see `labels`). Needs format 7.
+- ``(ADMIT, uid, sizes, publishers, origins, attributes, limit, kinds, term)``: like
+  ENQUEUE_ATTRIBUTES, but judge each message by itself (see `admission`). Reply ("refused",
+  positions) unless all fit. Needs format 7.
+- ``(REPORT_ROOM, uid, count, bytes, credit, presumed, term)``: like EXEMPT, with the consumers'
+  credit, and the presumptions that the leader has seen. Needs format 7.
+- ``(ADVANCE_DUE_WATERMARK, uid, time)``: permit the delivery of delayed messages that are due
+  before `time`. Needs format 7.
 
 The commands of the stream protocol are in `stream_commands`.
 
@@ -55,30 +66,39 @@ from __future__ import annotations
 import struct
 import sys
 from array import array
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from heapq import heappop, heappush
 from itertools import chain, compress
-from operator import ne
-from typing import Any, Final
+from operator import ne, sub
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import msgpack
 
+from leveret.actors.pacing import Steps, run_at_once
 from leveret.broker.queues.features import DelayedRetry, LengthLimit
 from leveret.consensus import Command, join_lazily
 from leveret.storage import NewerFormat
 
 from . import stream_commands
+from .admission import Presumed
 from .arrivals import ArrivalTimes
 from .incoming import IncomingMessages, PublisherRange, move_messages
+from .labels import add_span, span_index
 from .message_attributes import MessageAttributes
 from .ranges import to_ranges
+from .snapshot import SnapshotWriter
 from .state import QueueState, Range
 
-PendingMove = tuple[int, list[int]]
-"""The uid of a destination queue, and the bounds of the message ranges being moved there."""
+if TYPE_CHECKING:
+    from .key_index import SequencesByHash
 
-SNAPSHOT_VERSION: Final = 8
+PendingMove = tuple[int, list[int]] | tuple[int, list[int], str]
+"""The uid of a destination queue, the bounds of the ranges being moved there, and any label."""
+
+SNAPSHOT_VERSION: Final = 9
 """The newest snapshot version. Version 2 added publishers, 3 message attributes, 4 pauses and
-fences, 5 streams, 6 the stream protocol and notes, 7 key indexes, and 8 message groups."""
+fences, 5 streams, 6 the stream protocol and notes, 7 key indexes, 8 message groups, and 9
+labels, the consumers' credit and the watermark of delayed messages."""
 
 ENQUEUE: Final = 1
 SETTLE: Final = 2
@@ -103,6 +123,12 @@ INDEX_KEYS: Final = 34
 REMOVE_KEYED: Final = 35
 SET_GROUPS: Final = 36
 SET_GROUPS_FORMAT: Final = 6
+ADMIT: Final = 37
+REPORT_ROOM: Final = 38
+ADVANCE_DUE_WATERMARK: Final = 39
+DUE_WATERMARK_FORMAT: Final = 7
+LABEL: Final = 48
+LABEL_FORMAT: Final = 7
 
 OK: Final = "ok"
 GONE: Final = "gone"
@@ -254,6 +280,20 @@ def enqueue_with_attributes(
     return _encode_enqueue(ENQUEUE_ATTRIBUTES, uid, records, *origins, attributes.to_wire(), limit)
 
 
+def admit(
+    uid: int,
+    records: Sequence[bytes],
+    publisher_ranges: Iterable[PublisherRange],
+    attributes: MessageAttributes,
+    limit: LengthLimit,
+    kinds: bytes,
+    term: int,
+) -> Command:
+    """Return the command that appends those of `records` that fit. Each has a `MessageKind`."""
+    origins = _pack_publisher_ranges(publisher_ranges)
+    return _encode_enqueue(ADMIT, uid, records, *origins, attributes.to_wire(), limit, kinds, term)
+
+
 def _encode_enqueue(operation: int, uid: int, records: Sequence[bytes], *fields: object) -> Command:
     sizes = array("I", map(len, records))
     size = sum(sizes)
@@ -330,6 +370,18 @@ def exempt_from_limit(uid: int, count: int, body_bytes: int) -> bytes:
     return _encode_command((EXEMPT, uid, count, body_bytes))
 
 
+def report_room(
+    uid: int, count: int, body_bytes: int, credit: int, seen: Presumed, term: int
+) -> bytes:
+    """Return the command that sets what is exempt from the limit, and the consumers' credit."""
+    return _encode_command((REPORT_ROOM, uid, count, body_bytes, credit, seen, term))
+
+
+def advance_due_watermark(uid: int, time_ms: int) -> bytes:
+    """Return the command that permits the delivery of messages that are due before `time_ms`."""
+    return _encode_command((ADVANCE_DUE_WATERMARK, uid, time_ms))
+
+
 def pause(uid: int, *, is_paused: bool) -> bytes:
     """Return the command that pauses or resumes a queue's deliveries."""
     return _encode_command((PAUSE, uid, is_paused))
@@ -391,6 +443,11 @@ def advance_watermark(uid: int, sequence: int, cleared: Sequence[int] = ()) -> b
     return _encode_command((ADVANCE_WATERMARK, uid, sequence))
 
 
+def label(uid: int, text: str, first: int) -> bytes:
+    """Return the command that labels the newest messages, and reports the labels from `first`."""
+    return _encode_command((LABEL, uid, text, first))
+
+
 def drop_queue(uid: int) -> bytes:
     """Return the command that removes queue `uid` with its messages."""
     return _encode_command((DROP, uid))
@@ -406,6 +463,14 @@ def _encode_command(head: tuple[object, ...]) -> bytes:
     return bytes(_HEAD_LENGTH.pack(len(packed)) + packed)
 
 
+_Origin = tuple[int, int, int]
+"""The log entry of a command, the offset of its raw bytes in that entry, and its timestamp."""
+
+
+def _pairs(bounds: Sequence[int]) -> list[Range]:
+    return list(zip(bounds[::2], bounds[1::2], strict=True))
+
+
 class ShardMachine:
     """The state machine of one shard. A queue's state is created by its first command."""
 
@@ -419,10 +484,13 @@ class ShardMachine:
 
         If a message arrives after `TOMBSTONE_TTL_MS`, the shard's leader drops the queue again
         later."""
+        self._tombstone_heap: list[tuple[int, int]] = []
+        """The time and uid of each tombstone. A queue that was dropped twice has a stale entry."""
         self.streams_with_groups: set[int] = set()
         """The uids of the streams that have consumer groups. This index isn't part of the
         snapshot."""
         self._effects: list[Effect] = []
+        self._snapshot_writers: list[SnapshotWriter] = []
 
     def apply(
         self, index: int, timestamp_ms: int, command: bytes | memoryview, offset: int
@@ -431,169 +499,273 @@ class ShardMachine:
         (length,) = _HEAD_LENGTH.unpack_from(command)
         head = msgpack.unpackb(memoryview(command)[4 : 4 + length], use_list=False)
         operation, uid = head[0], head[1]
-        if operation == ENQUEUE:
-            if uid in self.tombstones:
-                return GONE
-            sizes = _unpack_sizes(head[2])
-            first = self._get_or_create_queue(uid).append(index, offset + 4 + length, sizes)
-            self._effects.append(Enqueued(uid, first, len(sizes)))
-            return OK
-        if operation in {SETTLE, SETTLE_AND_REPORT}:
-            queue = self.queues.get(uid)
-            if queue is None:
-                return GONE
-            bounds = head[2]
-            removed = queue.settle(
-                (bounds,) if len(bounds) == 2 else zip(bounds[::2], bounds[1::2], strict=True)
-            )
-            if removed:
-                self._effects.append(Settled(uid, removed))
-            return OK if operation == SETTLE else ("taken", tuple(chain.from_iterable(removed)))
-        if operation in {ENQUEUE_DEDUPLICATED, ENQUEUE_ATTRIBUTES, ENQUEUE_STREAM}:
-            if uid in self.tombstones:
-                return GONE
-            sizes, publishers, flat = _unpack_sizes(head[2]), head[3], head[4]
-            if sum(flat[2::3]) != len(sizes):
-                return INVALID
-            target_queue = self._get_or_create_queue(uid)
-            first = target_queue.next_sequence
-            publisher_ranges = [
-                PublisherRange(publishers[publisher_index], number, number + count)
-                for publisher_index, number, count in zip(
-                    flat[::3], flat[1::3], flat[2::3], strict=True
-                )
-            ]
-            incoming = IncomingMessages(index, offset + 4 + length, sizes, timestamp_ms)
-            taken = len(sizes)
-            if operation == ENQUEUE_ATTRIBUTES:
-                incoming.attributes = MessageAttributes.from_wire(head[5]).to_columns(timestamp_ms)
-                if any(len(column) != taken for column in incoming.attributes.values()):
-                    return INVALID
-                if head[6] is not None:
-                    taken = incoming.append_until_full(target_queue, publisher_ranges, head[6])
-                else:
-                    incoming.append_to(target_queue, publisher_ranges)
-            else:
-                incoming.append_to(target_queue, publisher_ranges)
-            if operation == ENQUEUE_STREAM:
-                if target_queue.arrivals is None:
-                    target_queue.arrivals = ArrivalTimes()
-                if target_queue.next_sequence > first:
-                    target_queue.arrivals.record(first, timestamp_ms)
-            if target_queue.next_sequence > first:
-                self._effects.append(Enqueued(uid, first, target_queue.next_sequence - first))
-            return OK if taken == len(sizes) else full_reply(taken)
-        if operation == COUNT_REQUEUE:
-            queue = self.queues.get(uid)
-            if queue is None:
-                return GONE
-            bounds = head[2]
-            ranges = [
-                pair
-                for low, high in zip(bounds[::2], bounds[1::2], strict=True)
-                for pair in queue.live_ranges(low, high)
-            ]
-            for low, high in ranges:
-                for sequence in range(low, high + 1):
-                    count = queue.requeue_counts[sequence] = (
-                        queue.requeue_counts.get(sequence, 0) + 1
-                    )
-                    if len(head) > 3:
-                        wait_ms = (
-                            head[3] * count if head[4] is None else min(head[3] * count, head[4])
-                        )
-                        queue.set_attribute(
-                            "due", sequence, min(timestamp_ms + wait_ms, TIME_MAX_MS)
-                        )
-            if ranges:
-                self._effects.append(RequeueCounted(uid, ranges))
-            return OK
-        if operation == EXEMPT:
-            queue = self.queues.get(uid)
-            if queue is None:
-                return GONE
-            queue.exempt_count, queue.exempt_bytes = head[2], head[3]
-            return OK
-        if operation == MEASURE:
-            queue = self.queues.get(uid)
-            if queue is None:
-                return GONE
-            queue.set_body_sizes(head[2], _unpack_sizes(head[3]))
-            self._effects.append(BodySizesMeasured(uid))
-            return OK
-        if operation in {PAUSE, FENCE, UNFENCE, CANCEL, MOVE}:
-            if uid in self.tombstones:
-                return GONE
-            return self._apply_operator_command(
-                self._get_or_create_queue(uid), operation, head[2:], timestamp_ms
-            )
-        if operation == ADVANCE_WATERMARK:
-            if uid in self.tombstones:
-                return GONE
-            watermark_queue = self._get_or_create_queue(uid)
-            watermark_queue.delivery_watermark = max(watermark_queue.delivery_watermark, head[2])
-            if len(head) > 3:
-                watermark_queue.clear_for_delivery(head[3])
-            self._effects.append(WatermarkAdvanced(uid, watermark_queue.delivery_watermark))
-            return OK
+        origin = index, offset + 4 + length, timestamp_ms
+        if self._snapshot_writers:
+            self._save_before_change(head)
         if operation == DROP:
-            queue = self.queues.pop(uid, None)
-            self.streams_with_groups.discard(uid)
-            for old in [
-                u for u, at in self.tombstones.items() if at < timestamp_ms - TOMBSTONE_TTL_MS
-            ]:
-                del self.tombstones[old]
-            self.tombstones[uid] = timestamp_ms
-            return OK if queue is None else queue.live_count
-        if operation == ANNOTATE:
-            queue = self.queues.get(uid)
-            if queue is None:
+            return self._drop(uid, timestamp_ms)
+        known = self._COMMANDS.get(operation)
+        if known is None and operation not in stream_commands.OPERATIONS:
+            return INVALID
+        if uid in self.tombstones:
+            return GONE
+        if known is None:
+            return self._apply_to_stream(head, memoryview(command)[4 + length :], origin)
+        handler, creates_queue = known
+        queue = self.queues.get(uid)
+        if queue is None:
+            if not creates_queue:
                 return GONE
-            queue.notes.update(pair for pair in head[2] if queue.is_live(pair[0]))
-            return OK
-        if operation in stream_commands.OPERATIONS:
-            if uid in self.tombstones:
-                return GONE
-            raw = memoryview(command)[4 + length :]
-            return self._apply_to_stream(head, raw, (index, offset + 4 + length), timestamp_ms)
-        if operation in {INDEX_KEYS, REMOVE_KEYED}:
-            if uid in self.tombstones:
-                return GONE
-            self._apply_to_key_index(self._get_or_create_queue(uid), head)
-            return OK
-        if operation == SET_GROUPS:
-            if uid in self.tombstones:
-                return GONE
-            self._set_groups(self._get_or_create_queue(uid), head[2])
-            return OK
-        return INVALID
+            queue = self.queues[uid] = QueueState(uid)
+        return handler(self, queue, origin, *head[2:])
 
-    def _set_groups(self, queue: QueueState, changes: Iterable[tuple[bytes, bool]]) -> None:
+    def _drop(self, uid: int, timestamp_ms: int) -> object:
+        queue = self.queues.pop(uid, None)
+        self.streams_with_groups.discard(uid)
+        heap = self._tombstone_heap
+        while heap and heap[0][0] < timestamp_ms - TOMBSTONE_TTL_MS:
+            at_ms, old = heappop(heap)
+            if self.tombstones.get(old) == at_ms:
+                del self.tombstones[old]
+        self.tombstones[uid] = timestamp_ms
+        heappush(heap, (timestamp_ms, uid))
+        return OK if queue is None else queue.live_count
+
+    # Adding messages
+
+    def _enqueue(self, queue: QueueState, origin: _Origin, packed_sizes: bytes) -> object:
+        sizes = _unpack_sizes(packed_sizes)
+        first = queue.append(origin[0], origin[1], sizes)
+        self._effects.append(Enqueued(queue.uid, first, len(sizes)))
+        return OK
+
+    def _enqueue_checked(
+        self,
+        queue: QueueState,
+        origin: _Origin,
+        packed_sizes: bytes,
+        publishers: Sequence[str],
+        flat: Sequence[int],
+        attributes: Iterable[bytes] | None = None,
+        limit: LengthLimit | None = None,
+        kinds: bytes | None = None,
+        term: int = 0,
+    ) -> object:
+        """Append the messages that aren't duplicates, and that fit."""
+        index, offset, timestamp_ms = origin
+        sizes, first = _unpack_sizes(packed_sizes), queue.next_sequence
+        if sum(flat[2::3]) != len(sizes):
+            return INVALID
+        ranges = [
+            PublisherRange(publishers[publisher_index], number, number + count)
+            for publisher_index, number, count in zip(
+                flat[::3], flat[1::3], flat[2::3], strict=True
+            )
+        ]
+        incoming = IncomingMessages(index, offset, sizes, timestamp_ms)
+        if attributes is not None:
+            incoming.attributes = MessageAttributes.from_wire(attributes).to_columns(timestamp_ms)
+            if any(len(column) != len(sizes) for column in incoming.attributes.values()):
+                return INVALID
+        reply: object = OK
+        taken = len(sizes)
+        if limit is None:
+            incoming.append_to(queue, ranges)
+        elif kinds is None:
+            if (taken := incoming.append_until_full(queue, ranges, limit)) < len(sizes):
+                reply = full_reply(taken)
+        elif refused := incoming.admit(queue, ranges, limit, kinds, term):
+            reply, taken = ("refused", tuple(refused)), taken - len(refused)
+        queue.duplicate_count += taken - (queue.next_sequence - first)
+        if queue.next_sequence > first:
+            self._effects.append(Enqueued(queue.uid, first, queue.next_sequence - first))
+        return reply
+
+    def _enqueue_stream(self, queue: QueueState, origin: _Origin, *fields: Any) -> object:  # noqa: ANN401
+        first = queue.next_sequence
+        reply = self._enqueue_checked(queue, origin, *fields)
+        if reply == OK:
+            if queue.arrivals is None:
+                queue.arrivals = ArrivalTimes()
+            if queue.next_sequence > first:
+                queue.arrivals.record(first, origin[2])
+        return reply
+
+    # Delivering and removing messages
+
+    def _advance_watermark(
+        self, queue: QueueState, _: _Origin, sequence: int, cleared: Sequence[int] | None = None
+    ) -> object:
+        queue.delivery_watermark = max(queue.delivery_watermark, sequence)
+        if cleared is not None:
+            queue.clear_for_delivery(cleared)
+        self._effects.append(WatermarkAdvanced(queue.uid, queue.delivery_watermark))
+        return OK
+
+    def _advance_due_watermark(self, queue: QueueState, _: _Origin, time_ms: int) -> object:
+        queue.due_watermark_ms = max(queue.due_watermark_ms, time_ms)
+        return OK
+
+    def _settle(self, queue: QueueState, _: _Origin, bounds: Sequence[int]) -> object:
+        # This is `_remove`, inlined because it runs for each acknowledgement.
+        removed = queue.settle([(bounds[0], bounds[1])] if len(bounds) == 2 else _pairs(bounds))
+        if removed:
+            self._effects.append(Settled(queue.uid, removed))
+        return OK
+
+    def _settle_and_report(self, queue: QueueState, _: _Origin, bounds: Sequence[int]) -> object:
+        return "taken", tuple(chain.from_iterable(self._remove(queue, _pairs(bounds))))
+
+    def _remove(self, queue: QueueState, ranges: Iterable[Range]) -> list[Range]:
+        removed = queue.settle(ranges)
+        if removed:
+            self._effects.append(Settled(queue.uid, removed))
+        return removed
+
+    def _count_requeue(
+        self,
+        queue: QueueState,
+        origin: _Origin,
+        bounds: Sequence[int],
+        min_ms: int | None = None,
+        max_ms: int | None = None,
+    ) -> object:
+        ranges = [live for pair in _pairs(bounds) for live in queue.live_ranges(*pair)]
+        for low, high in ranges:
+            for sequence in range(low, high + 1):
+                count = queue.requeue_counts[sequence] = queue.requeue_counts.get(sequence, 0) + 1
+                if min_ms is not None:
+                    wait_ms = min_ms * count if max_ms is None else min(min_ms * count, max_ms)
+                    queue.set_attribute("due", sequence, min(origin[2] + wait_ms, TIME_MAX_MS))
+        if ranges:
+            self._effects.append(RequeueCounted(queue.uid, ranges))
+        return OK
+
+    def _annotate(
+        self, queue: QueueState, _: _Origin, notes: Iterable[tuple[int, bytes]]
+    ) -> object:
+        queue.notes.update(pair for pair in notes if queue.is_live(pair[0]))
+        return OK
+
+    def _label(self, queue: QueueState, _: _Origin, text: str, first: int) -> object:
+        spans = queue.labels = queue.labels or []
+        add_span(spans, queue.next_sequence, text)
+        del spans[: span_index(spans, queue.first_sequence)]
+        return "labels", tuple(spans[span_index(spans, first) :])
+
+    # Length limits
+
+    def _exempt(self, queue: QueueState, _: _Origin, count: int, body_bytes: int) -> object:
+        queue.exempt_count, queue.exempt_bytes = count, body_bytes
+        return OK
+
+    def _report_room(
+        self,
+        queue: QueueState,
+        _: _Origin,
+        count: int,
+        body_bytes: int,
+        credit: int,
+        seen: Sequence[int],
+        term: int,
+    ) -> object:
+        queue.presumed = queue.presumed or Presumed()
+        unseen = Presumed(*map(sub, queue.presumed, seen))
+        queue.exempt_count = count + unseen.messages
+        queue.exempt_bytes = body_bytes + unseen.body_bytes
+        queue.credit, queue.credit_term = max(credit - unseen.credit, 0), term
+        return OK
+
+    def _measure(self, queue: QueueState, _: _Origin, first: int, packed_sizes: bytes) -> object:
+        queue.set_body_sizes(first, _unpack_sizes(packed_sizes))
+        self._effects.append(BodySizesMeasured(queue.uid))
+        return OK
+
+    # Operator actions
+
+    def _pause(self, queue: QueueState, _: _Origin, is_paused: bool) -> object:  # noqa: FBT001
+        queue.is_paused = is_paused
+        self._effects.append(PauseChanged(queue.uid))
+        return OK
+
+    def _set_groups(
+        self, queue: QueueState, _: _Origin, changes: Iterable[tuple[bytes, bool]]
+    ) -> object:
         paused = queue.paused_groups = queue.paused_groups or set()
         for name, is_paused in changes:
             (paused.add if is_paused else paused.discard)(name)
             self._effects.append(GroupPauseChanged(queue.uid, name))
+        return OK
 
-    def _apply_to_key_index(self, queue: QueueState, head: Sequence[Any]) -> None:
-        keys = queue.get_or_create_key_index()
-        if head[0] == INDEX_KEYS:
-            keys.extend(head[2], head[3])
-            return
-        keys.remove(head[2])
-        removed = queue.settle(to_ranges(one for _, sequences in head[2] for one in sequences))
-        if removed:
-            self._effects.append(Settled(queue.uid, removed))
-
-    def _apply_to_stream(
-        self, head: Sequence[Any], raw: memoryview, position: tuple[int, int], timestamp_ms: int
+    def _fence(
+        self,
+        queue: QueueState,
+        _: _Origin,
+        pending_move: tuple[int, tuple[int, ...]] | tuple[int, tuple[int, ...], str] | None,
     ) -> object:
+        queue.last_fencing_token += 1
+        queue.fencing_token = queue.last_fencing_token
+        before = queue.moved_count
+        if pending_move is not None:
+            destination, bounds = pending_move[:2]
+            queue.move_intent = (destination, before, *pending_move[1:])
+            queue.moved_count += sum(bounds[1::2]) - sum(bounds[::2]) + len(bounds) // 2
+        return "held", queue.fencing_token, before
+
+    def _unfence(self, queue: QueueState, _: _Origin, token: int) -> object:
+        if token != queue.fencing_token:
+            return STALE
+        queue.fencing_token, queue.move_intent = 0, None
+        return OK
+
+    def _cancel(self, queue: QueueState, _: _Origin, token: int, bounds: Sequence[int]) -> object:
+        if token != queue.fencing_token:
+            return STALE
+        return "done", sum(high - low + 1 for low, high in self._remove(queue, _pairs(bounds)))
+
+    def _move(
+        self,
+        queue: QueueState,
+        origin: _Origin,
+        token: int,
+        bounds: Sequence[int],
+        destination: int,
+        attributes: Iterable[bytes],
+        limit: LengthLimit,
+    ) -> object:
+        if token != queue.fencing_token:
+            return STALE
+        if destination in self.tombstones:
+            return DESTINATION_GONE
+        target = self._get_or_create_queue(destination)
+        first = target.next_sequence
+        columns = MessageAttributes.from_wire(attributes).to_columns(origin[2])
+        moved = move_messages(queue, target, _pairs(bounds), columns, limit)
+        if moved:
+            self._effects.append(Enqueued(destination, first, target.next_sequence - first))
+        return "done", sum(high - low + 1 for low, high in self._remove(queue, moved))
+
+    # Streams
+
+    def _index_keys(
+        self, queue: QueueState, _: _Origin, stop: int, added: SequencesByHash
+    ) -> object:
+        queue.get_or_create_key_index().extend(stop, added)
+        return OK
+
+    def _remove_keyed(self, queue: QueueState, _: _Origin, removed: SequencesByHash) -> object:
+        queue.get_or_create_key_index().remove(removed)
+        self._remove(queue, to_ranges(one for _, sequences in removed for one in sequences))
+        return OK
+
+    def _apply_to_stream(self, head: Sequence[Any], raw: memoryview, origin: _Origin) -> object:
         operation, uid = head[0], head[1]
         if operation == stream_commands.QUERY:
             return tuple(stream_commands.query(self.queues.get(uid), head[2]))
         queue = self._get_or_create_queue(uid)
         if operation == stream_commands.APPEND:
             first = queue.next_sequence
-            stream_commands.apply_append(queue, head, raw, position, timestamp_ms)
+            stream_commands.apply_append(queue, head, raw, origin[:2], origin[2])
             if queue.next_sequence > first:
                 self._effects.append(Enqueued(uid, first, queue.next_sequence - first))
             return OK
@@ -607,44 +779,34 @@ class ShardMachine:
             self._effects.append(ConsumerGroupChanged(uid))
         return OK
 
-    def _apply_operator_command(
-        self, queue: QueueState, operation: int, values: Sequence[Any], timestamp_ms: int
-    ) -> object:
-        """Apply a command that belongs to an operator action."""
-        if operation == PAUSE:
-            queue.is_paused = values[0]
-            self._effects.append(PauseChanged(queue.uid))
-            return OK
-        if operation == FENCE:
-            queue.last_fencing_token += 1
-            queue.fencing_token = queue.last_fencing_token
-            before = queue.moved_count
-            if values[0] is not None:
-                destination, bounds = values[0]
-                queue.move_intent = destination, before, bounds
-                queue.moved_count += sum(bounds[1::2]) - sum(bounds[::2]) + len(bounds) // 2
-            return "held", queue.fencing_token, before
-        if values[0] != queue.fencing_token:
-            return STALE
-        if operation == UNFENCE:
-            queue.fencing_token, queue.move_intent = 0, None
-            return OK
-        bounds = values[1]
-        ranges = list(zip(bounds[::2], bounds[1::2], strict=True))
-        if operation == MOVE:
-            uid = values[2]
-            if uid in self.tombstones:
-                return DESTINATION_GONE
-            target = self._get_or_create_queue(uid)
-            first = target.next_sequence
-            attributes = MessageAttributes.from_wire(values[3]).to_columns(timestamp_ms)
-            ranges = move_messages(queue, target, ranges, attributes, values[4])
-            if ranges:
-                self._effects.append(Enqueued(uid, first, target.next_sequence - first))
-        removed = queue.settle(ranges)
-        if removed:
-            self._effects.append(Settled(queue.uid, removed))
-        return "done", sum(high - low + 1 for low, high in removed)
+    _COMMANDS: ClassVar[dict[int, tuple[Callable[..., object], bool]]] = {
+        ENQUEUE: (_enqueue, True),
+        ENQUEUE_DEDUPLICATED: (_enqueue_checked, True),
+        ENQUEUE_ATTRIBUTES: (_enqueue_checked, True),
+        ADMIT: (_enqueue_checked, True),
+        ENQUEUE_STREAM: (_enqueue_stream, True),
+        ADVANCE_WATERMARK: (_advance_watermark, True),
+        ADVANCE_DUE_WATERMARK: (_advance_due_watermark, False),
+        SETTLE: (_settle, False),
+        SETTLE_AND_REPORT: (_settle_and_report, False),
+        COUNT_REQUEUE: (_count_requeue, False),
+        ANNOTATE: (_annotate, False),
+        LABEL: (_label, False),
+        EXEMPT: (_exempt, False),
+        REPORT_ROOM: (_report_room, True),
+        MEASURE: (_measure, False),
+        PAUSE: (_pause, True),
+        SET_GROUPS: (_set_groups, True),
+        FENCE: (_fence, True),
+        UNFENCE: (_unfence, True),
+        CANCEL: (_cancel, True),
+        MOVE: (_move, True),
+        INDEX_KEYS: (_index_keys, True),
+        REMOVE_KEYED: (_remove_keyed, True),
+    }
+    """Each op code's method, and whether the command creates a queue that has no state yet.
+
+    The method gets the queue, the command's origin, and the rest of the command's head."""
 
     def _get_or_create_queue(self, uid: int) -> QueueState:
         queue = self.queues.get(uid)
@@ -669,33 +831,25 @@ class ShardMachine:
 
     def snapshot(self) -> bytes:
         """Return the whole state; equal states give equal bytes."""
-        queues = self.queues.values()
-        version = 1
-        if any(queue.paused_groups is not None or queue.cleared for queue in queues):
-            version = SNAPSHOT_VERSION
-        elif any(queue.keys is not None for queue in queues):
-            version = 7
-        elif any(queue.stream is not None or queue.notes for queue in queues):
-            version = 6
-        elif any(queue.arrivals is not None for queue in queues):
-            version = 5
-        elif any(queue.has_operator_state for queue in queues):
-            version = 4
-        elif any(
-            queue.has_attributes or queue.requeue_counts or queue.exempt_count for queue in queues
-        ):
-            version = 3
-        elif any(queue.deduplication is not None for queue in queues):
-            version = 2
-        return bytes(
-            msgpack.packb(
-                [
-                    version,
-                    sorted(self.tombstones.items()),
-                    [self.queues[uid].to_wire() for uid in sorted(self.queues)],
-                ]
-            )
-        )
+        return run_at_once(SnapshotWriter(self.queues, self.tombstones).encode())
+
+    def snapshot_in_steps(self) -> Steps[tuple[array[int], bytes]]:
+        """Return `live_entries` and `snapshot` as of the first step. Commands may come between."""
+        writer = SnapshotWriter(self.queues, self.tombstones)
+        self._snapshot_writers.append(writer)
+        try:
+            yield
+            state = yield from writer.encode()
+        finally:
+            self._snapshot_writers.remove(writer)
+        return (yield from writer.live_entries()), state
+
+    def _save_before_change(self, head: Sequence[Any]) -> None:
+        """Let the snapshots in progress encode the queues that a command may change."""
+        uids = (head[1], head[4]) if head[0] == MOVE else (head[1],)
+        for writer in self._snapshot_writers:
+            for uid in uids:
+                writer.save_queue(uid)
 
     def restore(self, state: bytes) -> None:
         """Replace the state with a snapshot.
@@ -711,6 +865,7 @@ class ShardMachine:
                 SNAPSHOT_VERSION,
             )
         self.tombstones = dict(dropped)
+        self._tombstone_heap = sorted((at_ms, uid) for uid, at_ms in dropped)
         self.queues = {wire[0]: QueueState.from_wire(wire) for wire in queues}
         self.streams_with_groups = {
             uid for uid, one in self.queues.items() if one.stream and one.stream.groups

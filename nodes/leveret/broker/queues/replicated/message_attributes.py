@@ -10,7 +10,8 @@ from __future__ import annotations
 import math
 import re
 from array import array
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
 from functools import lru_cache
 from typing import Final, TypeVar
@@ -20,9 +21,15 @@ from leveret.amqp.editing import HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import EXPIRATION, HEADERS, PRIORITY, Properties, flags
 from leveret.broker.policies.merge import stricter_limit
-from leveret.broker.queues.features import QueueFeatures
-from leveret.broker.queues.group_headers import GROUP_HEADER_ENCODED
+from leveret.broker.queues.features import GroupSettings, QueueFeatures
+from leveret.broker.queues.group_headers import (
+    GROUP_HEADER_ENCODED,
+    encode_group_name,
+    read_group,
+    read_options,
+)
 
+from .admission import MessageKind
 from .state import AttributeColumns
 
 T = TypeVar("T")
@@ -120,6 +127,29 @@ def read_attributes(records: Iterable[bytes], features: QueueFeatures) -> Messag
             len(data) - body_at if features.max_length_bytes is not None else 0
         )
     return attributes
+
+
+def read_kinds(records: Sequence[bytes], features: QueueFeatures) -> bytes:
+    """Return the `MessageKind` of each message that arrives at a queue with `features`."""
+    kinds, counts = bytearray(len(records)), Counter[bytes]()
+    settings = features.groups or GroupSettings()
+    group_by = encode_group_name(settings.group_by)
+    for at, data in enumerate(records):
+        if features.groups is None and GROUP_HEADER_ENCODED not in data:
+            continue
+        header = Record(data).header
+        if not (name := read_group(header, group_by)):
+            continue
+        options = read_options(header)
+        has_rate = settings.rate or (options.rate and not options.rate_threshold)
+        counts[name] += read_delay_or_none(header) is None
+        if options.is_first:
+            kinds[at] = MessageKind.RETRY
+        elif any(
+            0 < limit < counts[name] for limit in (settings.limit, options.limit, bool(has_rate))
+        ):
+            kinds[at] = MessageKind.BLOCKED
+    return bytes(kinds)
 
 
 @lru_cache(maxsize=256)

@@ -18,10 +18,11 @@ from array import array
 from bisect import bisect_left, bisect_right
 from functools import partial
 from heapq import merge
-from itertools import accumulate, islice
+from itertools import accumulate, compress, islice
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, cast
 
+from .admission import Presumed
 from .arrivals import ArrivalTimes
 from .deduplication import DeduplicationTable
 from .key_index import KeyIndex
@@ -35,6 +36,10 @@ entries."""
 _PAUSED_GROUPS_POSITION: Final = 7
 """The position of the paused groups in a queue's snapshot, after the other optional fields."""
 _CLEARED_POSITION: Final = 8
+_LABELS_POSITION: Final = 9
+_FORMAT_7_POSITION: Final = 10
+
+_INVERTED_FLAGS: Final = b"\x01".ljust(256, b"\x00")
 
 _NO_MESSAGES: Final[frozenset[int]] = frozenset()
 """Shared by all queues that have never cleared a message, to save memory."""
@@ -75,11 +80,11 @@ Range = tuple[int, int]
 """An inclusive range (first, last) of sequence numbers."""
 
 
-MoveIntent = tuple[int, int, tuple[int, ...]]
+MoveIntent = tuple[int, int, tuple[int, ...]] | tuple[int, int, tuple[int, ...], str]
 """An unfinished move of messages to another queue.
 
-The fields are the destination's uid, the last deduplication number used before this move, and
-the bounds of the ranges being moved."""
+The fields are the destination's uid, the last deduplication number used before this move, the
+bounds of the ranges being moved, and from format 7 on, the label of the move's numbers."""
 
 
 class Location(NamedTuple):
@@ -183,13 +188,18 @@ class QueueState:
         "attribute_names",
         "body_bytes",
         "cleared",
+        "credit",
+        "credit_term",
         "deduplication",
         "delivery_watermark",
+        "due_watermark_ms",
+        "duplicate_count",
         "exempt_bytes",
         "exempt_count",
         "fencing_token",
         "is_paused",
         "keys",
+        "labels",
         "last_fencing_token",
         "live_count",
         "move_intent",
@@ -197,6 +207,7 @@ class QueueState:
         "next_sequence",
         "notes",
         "paused_groups",
+        "presumed",
         "requeue_counts",
         "size_bytes",
         "stream",
@@ -217,8 +228,16 @@ class QueueState:
         Earlier messages may or may not have been delivered."""
         self.cleared: AbstractSet[int] = _NO_MESSAGES
         """The live messages that may be delivered although the watermark hasn't passed them."""
+        self.due_watermark_ms = 0
+        """A delayed message that is due at this time or later has never been delivered.
+
+        0 until a leader has set it. The delivery watermark passes delayed messages."""
         self.deduplication: DeduplicationTable | None = None
         """The deduplication state, or None until an idempotent publisher uses the queue."""
+        self.duplicate_count = 0
+        """How many duplicates this replica has dropped since it was loaded. It isn't stored."""
+        self.labels: list[tuple[int, str]] | None = None
+        """The labels of the messages (see `labels`), or None until a consumer needs them."""
         self.attribute_names: set[AttributeName] = set()
         """The names of the attributes that any message has had since this replica was loaded."""
         self.body_bytes = 0
@@ -233,6 +252,12 @@ class QueueState:
         self.exempt_bytes = 0
         """The total body size of the messages that `exempt_count` counts. These bytes don't count
         toward the queue's size limit."""
+        self.credit = 0
+        """How many new messages the idle consumers would take. See `admission`."""
+        self.credit_term = 0
+        """The Raft term of the leader that reported `credit`."""
+        self.presumed: Presumed | None = None
+        """None until a command of `admission` has reached the queue."""
         self.is_paused = False
         """Whether an operator has paused deliveries."""
         self.paused_groups: set[bytes] | None = None
@@ -410,6 +435,12 @@ class QueueState:
     def has_operator_state(self) -> bool:
         """Whether the queue is paused or has ever been fenced for an operator action."""
         return self.is_paused or self.last_fencing_token > 0
+
+    @property
+    def has_format_7_state(self) -> bool:
+        """Whether a snapshot of this queue needs version 9."""
+        move_label = self.move_intent and self.move_intent[3:]
+        return bool(self.labels or move_label or self.presumed is not None or self.due_watermark_ms)
 
     @property
     def first_sequence(self) -> int:
@@ -634,7 +665,7 @@ class QueueState:
         return ranges
 
     def live_entries(self) -> list[int]:
-        """Return the indexes of the log entries that hold a live message, in ascending runs.
+        """Return the indexes of the log entries that hold a live message, mostly ascending.
 
         An index may appear more than once.
         """
@@ -642,18 +673,33 @@ class QueueState:
         for block in self._blocks:
             column = block.entries
             if block.removed_flags is not None:
-                entries += (
-                    e for e, dead in zip(column, block.removed_flags, strict=True) if not dead
-                )
+                entries += _live_values(block, column)
             elif column[-1] - column[0] > len(column) // DENSE_MESSAGES_PER_ENTRY:
                 entries += column
             else:
                 # Few entries with many messages each, so jump from one entry to the next.
                 at = 0
                 while at < len(column):
+                    stop = bisect_right(column, column[at], at + 1)
+                    if column[at:stop] != column[at : at + 1] * (stop - at):
+                        entries += column[at:]  # Moves break the order.
+                        break
                     entries.append(column[at])
-                    at = bisect_right(column, column[at], at)
+                    at = stop
         return entries
+
+    def live_entry_runs(self) -> list[Iterable[int]]:
+        """Return the indexes of `live_entries` in short runs, which later changes don't affect.
+
+        It only copies memory, and leaves the work for each message to whoever reads a run.
+        """
+        chunks = [] if self.stream is None else self.stream.chunks.log_entries()
+        runs: list[Iterable[int]] = [
+            chunks[start : start + MESSAGES_PER_BLOCK]
+            for start in range(0, len(chunks), MESSAGES_PER_BLOCK)
+        ]
+        runs += (_live_values(block, block.entries[:]) for block in self._blocks)
+        return runs
 
     def _moves_to_wire(self) -> list[object] | None:
         return [self.moved_count, self.move_intent] if self.moved_count else None
@@ -693,6 +739,17 @@ class QueueState:
             wire += [*[None] * (_PAUSED_GROUPS_POSITION - len(wire)), sorted(self.paused_groups)]
         if self.cleared:
             wire += [*[None] * (_CLEARED_POSITION - len(wire)), sorted(self.cleared)]
+        if self.labels:
+            wire += [*[None] * (_LABELS_POSITION - len(wire)), self.labels]
+        if self.presumed is not None or self.due_watermark_ms:
+            fields = [
+                self.due_watermark_ms,
+                self.credit,
+                self.presumed,
+                self.exempt_bytes,
+                self.credit_term,
+            ]
+            wire += [*[None] * (_FORMAT_7_POSITION - len(wire)), fields]
         return wire
 
     @classmethod
@@ -705,7 +762,19 @@ class QueueState:
             None,
         )[:7]
         state = cls(cast("int", uid))
-        if len(wire) > _CLEARED_POSITION:
+        if len(wire) > _FORMAT_7_POSITION:
+            fields = cast("Sequence[Any]", wire[_FORMAT_7_POSITION])
+            (
+                state.due_watermark_ms,
+                state.credit,
+                presumed,
+                state.exempt_bytes,
+                state.credit_term,
+            ) = fields
+            state.presumed = None if presumed is None else Presumed(*presumed)
+        if len(wire) > _LABELS_POSITION and wire[_LABELS_POSITION] is not None:
+            state.labels = list(cast("Sequence[tuple[int, str]]", wire[_LABELS_POSITION]))
+        if len(wire) > _CLEARED_POSITION and wire[_CLEARED_POSITION] is not None:
             state.cleared = set(cast("Sequence[int]", wire[_CLEARED_POSITION]))
         if len(wire) > _PAUSED_GROUPS_POSITION and wire[_PAUSED_GROUPS_POSITION] is not None:
             state.paused_groups = set(cast("Sequence[bytes]", wire[_PAUSED_GROUPS_POSITION]))
@@ -781,7 +850,12 @@ def _block_from_wire(
     return block
 
 
-def _sum_live(block: MessageBlock, column: array[int]) -> int:
+def _live_values(block: MessageBlock, column: array[int]) -> Iterable[int]:
+    """Return the values in one of a block's columns that belong to live messages."""
     if block.removed_flags is None:
-        return sum(column)
-    return sum(value for value, dead in zip(column, block.removed_flags, strict=True) if not dead)
+        return column
+    return compress(column, block.removed_flags.translate(_INVERTED_FLAGS))
+
+
+def _sum_live(block: MessageBlock, column: array[int]) -> int:
+    return sum(_live_values(block, column))

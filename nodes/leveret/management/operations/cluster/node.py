@@ -58,6 +58,7 @@ async def status(context: NodeContext) -> NodeStatus:
         name=me.name,
         cluster=me.cluster,
         version=version(),
+        rabbitmq_version=context.config.amqp.server_version,
         is_compiled=codec.IS_COMPILED,
         pid=os.getpid(),
         phase=context.phase,

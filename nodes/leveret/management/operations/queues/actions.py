@@ -34,7 +34,7 @@ from leveret.management.operations.table import OperationError
 from leveret.node.definitions.json_tables import arguments_as_json
 
 from .leaders import call_queue_leader, find_queue, run_as_leader
-from .listing import confirm_if_system_queue
+from .listing import confirm_if_system_queue, list_queues
 
 SUBJECT: Final = "Messages"
 MOVE_TIME_LIMIT_S: Final = 4.0
@@ -262,7 +262,8 @@ async def move_messages(
     """Move ready messages from the queue SOURCE to DESTINATION.
 
     They keep their order and their properties, and none is lost or duplicated. Their time to
-    live starts again. The command ends when SOURCE is empty or DESTINATION is full.
+    live starts again. The command moves at most as many messages as were ready when it began, and
+    ends early if DESTINATION is full.
 
     Examples:
       leveret ctl move_messages dead-orders orders
@@ -355,18 +356,31 @@ def _move_in_batches(
     target: CommandTarget, vhost: str, source: str, destination: str, count: int | None
 ) -> None:
     confirm_if_system_queue(target, vhost, source)
-    total = 0
+    total, limit = 0, count
     while True:
-        left = MOVE_PER_REQUEST_MAX if count is None else min(count - total, MOVE_PER_REQUEST_MAX)
+        if limit is None and (ready := _count_ready(target, vhost, source)) is not None:
+            limit = total + ready
+        left = MOVE_PER_REQUEST_MAX if limit is None else min(limit - total, MOVE_PER_REQUEST_MAX)
         moved = target.invoke(
             move_messages, vhost=vhost, source=source, destination=destination, count=left
         )
         total += moved.messages
-        if moved.end in {"empty", "full"} or total == count:
+        if moved.end in {"empty", "full"} or total == limit:
             break
+    if count is None and moved.end == "done":
+        moved = MoveResult(messages=total, end="empty")
     end = f'; queue "{destination}" is full' if moved.end == "full" else ""
     text = f'{total} messages were moved from queue "{source}" to "{destination}"{end}'
     target.print_result(MoveResult(messages=total, end=moved.end), text)
+
+
+def _count_ready(target: CommandTarget, vhost: str, queue: str) -> int | None:
+    """Return how many messages are ready, or None if the queue's leader doesn't say."""
+    try:
+        rows = target.invoke(list_queues, vhost=vhost, names=[queue]).rows
+    except click.ClickException:
+        return None  # The move itself reports the problem.
+    return rows[0].messages_ready if rows else None
 
 
 @operation(name="node move_messages")
@@ -382,7 +396,7 @@ async def move_local_messages(
     """Move messages of a queue that this node leads."""
     try:
         choice = MoveSelection(sequences, origin, after)
-        action = MoveMessages(destination, count, choice)
+        action = MoveMessages(destination, count, choice, random_bytes=context.random_bytes)
         moved = await run_as_leader(context, uid, action)
     except LeaderBusy:
         raise queue_busy_error() from None

@@ -8,14 +8,14 @@ from typing import Final, Literal, TypeVar
 import msgspec
 import trio
 
-from leveret.actors import tell
+from leveret.actors import paced, tell
 from leveret.broker.queues.messages import GetCounts, QueueFailed, QueueGone
 from leveret.broker.queues.protocol import QueueCounts
 from leveret.catalog.model import CatalogModel, Queue
 from leveret.management.operations.access_rules import MONITORING
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
-from leveret.management.operations.rows import ROWS_PER_STEP, map_cooperatively
+from leveret.management.operations.rows import map_cooperatively
 
 E = TypeVar("E")
 
@@ -46,6 +46,7 @@ class QueueCountsReport(msgspec.Struct, frozen=True, array_like=True):
     """The recent rate of incoming messages per second. `leaving` is the rate of outgoing
     messages."""
     leaving: float = 0.0
+    duplicates_dropped: int = 0
 
 
 @operation(name="node count_queues", access=MONITORING)
@@ -64,9 +65,7 @@ async def count_local_queues(
     local_node, directory = context.identity.node, context.directory
     counted: dict[int, QueueCounts] = {}
     requests: list[tuple[int, GetCounts]] = []
-    for index, queue in enumerate(select_queues(context.catalog.model, vhost, names)):
-        if not index % ROWS_PER_STEP:
-            await trio.lowlevel.checkpoint()
+    async for queue in paced(select_queues(context.catalog.model, vhost, names)):
         group = context.replicas.groups[queue.shard] if queue.shard else None
         if not (queue.home == local_node if group is None else group.is_leader):
             continue
@@ -139,6 +138,7 @@ def _build_report(context: NodeContext, uid: int, counts: QueueCounts) -> QueueC
         state.next_sequence - 1,
         max(rates[0], 0.0),
         max(rates[0] - rates[1] - rates[2], 0.0),
+        state.duplicate_count,
     )
 
 

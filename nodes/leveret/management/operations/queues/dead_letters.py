@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Final
 
 import msgspec
-import trio
 
+from leveret.actors import paced
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.policies.merge import effective_string
 from leveret.broker.routing.explain import explain_routing
@@ -18,7 +18,7 @@ from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import operation
-from leveret.management.operations.rows import PAGE_SIZE, ROWS_PER_STEP, JsonObject
+from leveret.management.operations.rows import PAGE_SIZE, JsonObject
 
 from .counts import select_queues
 from .listing import QueueKey, describe_queues
@@ -45,9 +45,7 @@ async def list_dead_letter_queues(
     routers = RouterRegistry(model, decode=decode_arguments, alternate=policies.alternate_exchange)
     targets_by_route: dict[tuple[str, str, str | None], set[str]] = {}
     sources_by_queue: dict[tuple[str, str], list[str]] = {}
-    for index, queue in enumerate(select_queues(model, vhost, None)):
-        if not index % ROWS_PER_STEP:
-            await trio.lowlevel.checkpoint()
+    async for queue in paced(select_queues(model, vhost, None)):
         given, definition = decode_arguments(queue.arguments), policies.queue_definition(queue)
         exchange = effective_string(given, definition, "x-dead-letter-exchange")
         if exchange is None:

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 import trio
 
+from leveret.actors import paced
 from leveret.broker.queues.actions.peek import PEEK_MESSAGES_MAX, CountDelayed
 from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import ReadableQueueAccess
@@ -17,7 +18,7 @@ from leveret.management.operations.context import NodeContext
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import operation
 from leveret.management.operations.replies import ClusterListing
-from leveret.management.operations.rows import ROWS_PER_STEP, JsonObject
+from leveret.management.operations.rows import JsonObject
 from leveret.management.operations.table import OperationError
 
 from .counts import select_queues
@@ -112,9 +113,8 @@ async def list_local_delayed_queues(
     waiting: list[tuple[Queue, int]] = []
     soon: list[tuple[int, int]] = []
     with trio.move_on_after(SCAN_TIMEOUT_S) as scope:
-        for index, queue in enumerate(select_queues(context.catalog.model, vhost, None)):
-            if not index % ROWS_PER_STEP:
-                await trio.lowlevel.checkpoint()
+        await trio.lowlevel.checkpoint()  # `paced` has none before its first time slice ends
+        async for queue in paced(select_queues(context.catalog.model, vhost, None)):
             state = context.directory.queue_state(queue.uid)
             if (
                 state is None

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from operator import attrgetter
 from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import click
@@ -58,7 +57,15 @@ from leveret.management.operations.queues.leaders import (
 )
 from leveret.management.operations.rates import HISTORY_INTERVAL_MS
 from leveret.management.operations.replies import ClusterListing
-from leveret.management.operations.rows import JsonObject, Rows, map_cooperatively, pick_fields
+from leveret.management.operations.rows import (
+    JsonObject,
+    Rows,
+    VhostRows,
+    join_vhosts,
+    map_cooperatively,
+    pick_fields,
+    rows_by_vhost,
+)
 from leveret.management.operations.stats import (
     DELIVERY_STATS,
     HISTORY_PARAMETERS,
@@ -83,7 +90,7 @@ QueueRunState = Literal["running", "paused", "crashed", "down"]
 COUNT_COLUMNS: Final = frozenset(
     {
         *("messages", "messages_ready", "messages_unacknowledged", "consumers", "message_bytes"),
-        *("dead_letter_cycles", "state", "arrived", "arriving", "leaving"),
+        *("dead_letter_cycles", "duplicates_dropped", "state", "arrived", "arriving", "leaving"),
     }
 )
 """The columns whose values come from the queues' leaders."""
@@ -122,6 +129,7 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
     members, online: the nodes with a replica, and those of them that are up.
     message_bytes: the size of the stored messages, including their properties.
     dead_letter_cycles: how many dead letters the current leader has dropped to break a cycle.
+    duplicates_dropped: how many repeated messages the current leader has recognized and dropped.
     """
 
     name: str
@@ -132,6 +140,7 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
     consumers: int | None = None
     message_bytes: int | None = None
     dead_letter_cycles: int | None = None
+    duplicates_dropped: int | None = None
     state: QueueRunState
     leader: str | None
     members: list[str]
@@ -200,6 +209,7 @@ async def list_queues(
     Columns: name type messages messages_ready messages_unacknowledged consumers message_bytes
     state leader members online group durable auto_delete exclusive arguments policy
     operator_policy effective_policy_definition vhost arrived arriving leaving system
+    duplicates_dropped
 
     The state is running, paused, crashed or down. Counts are empty while the queue has no leader.
     The members are the nodes with a replica of the queue. The column arrived counts the messages
@@ -274,6 +284,21 @@ async def rank_queues(
     return [key for _, key in sorted(await map_cooperatively(queues, rank))]
 
 
+@operation(access=VHOST_CONTENTS_ACCESS)
+async def sorted_queues(
+    context: NodeContext, vhost: str | None = None, *, system: bool = True
+) -> list[VhostRows[Queue]]:
+    """Return the queues as the catalog stores them, by virtual host and name."""
+    model = await read_catalog_requiring(context, vhost=vhost)
+    hidden = None if system else context.directory.system_queues
+
+    def listed(name: str) -> list[Queue]:
+        queues = model.sorted_queues(name)
+        return [queue for queue in queues if queue.uid not in hidden] if hidden else queues
+
+    return await rows_by_vhost(model, vhost, listed)
+
+
 async def _listed_queues(context: NodeContext, vhost: str | None, *, system: bool) -> list[Queue]:
     """Return the queues of one or all virtual hosts. system: whether to include system queues."""
     queues = select_queues(await read_catalog_requiring(context, vhost=vhost), vhost, None)
@@ -328,6 +353,7 @@ def with_counts(info: QueueInfo, queue_counts: QueueCountsReport | None) -> Queu
         consumers=queue_counts.consumers,
         message_bytes=queue_counts.message_bytes,
         dead_letter_cycles=queue_counts.dead_letter_cycles,
+        duplicates_dropped=queue_counts.duplicates_dropped,
         state="crashed"
         if queue_counts.is_crashed
         else "paused"
@@ -410,15 +436,6 @@ async def count_messages(
         )
         for where in sorted({where for sums in replies.values() for where in sums})
     ]
-
-
-@operation(name="name_queues", access=VHOST_CONTENTS_ACCESS)
-async def list_queue_keys(
-    context: NodeContext, vhost: str | None = None, *, system: bool = True
-) -> list[QueueKey]:
-    """Return the names of the queues, in order."""
-    queues = await _listed_queues(context, vhost, system=system)
-    return sorted(QueueKey(queue.vhost, queue.name) for queue in queues)
 
 
 @operation(access=VHOST_CONTENTS_ACCESS, http="PUT /api/queues/{vhost}/{queue}")
@@ -549,17 +566,18 @@ async def remove_queue(call: ApiCall, vhost: str, queue: str) -> None:
     await call.invoke(delete_queue, **key, if_empty=is_asked, if_unused=is_unused)
 
 
-class _SortedQueues(Rows[QueueKey]):
+class _SortedQueues(Rows[QueueKey | Queue]):
     """A sorted list of queues. Only the requested page is described in full."""
 
     is_sorted = True
 
-    def __init__(self, call: ApiCall, keys: Sequence[QueueKey]) -> None:
+    def __init__(self, call: ApiCall, keys: Sequence[QueueKey | Queue]) -> None:
         super().__init__(keys)
         self._call = call
 
-    async def render(self, rows: Sequence[QueueKey]) -> list[JsonObject]:
-        return await describe_queues(self._call, rows)
+    async def render(self, rows: Sequence[QueueKey | Queue]) -> list[JsonObject]:
+        keys = [QueueKey(one.vhost, one.name) if isinstance(one, Queue) else one for one in rows]
+        return await describe_queues(self._call, keys)
 
 
 @list_queues.route("GET /api/queues", "GET /api/queues/detailed", "GET /api/queues/{vhost}")
@@ -575,10 +593,9 @@ async def show_queues(call: ApiCall, vhost: str | None = None) -> object:
         )
         return _SortedQueues(call, keys)
     if "page" in query and order == "name":
-        keys = await call.invoke(list_queue_keys, vhost=vhost, system=system)
-        if query.get("sort"):
-            keys.sort(key=attrgetter("name"))
-        return _SortedQueues(call, keys[::-1] if is_reversed else keys)
+        by_vhost = await call.invoke(sorted_queues, vhost=vhost, system=system)
+        in_order = join_vhosts(by_vhost, by_name=bool(query.get("sort")))
+        return _SortedQueues(call, in_order[::-1] if is_reversed else in_order)
     has_counts = query.get("disable_stats") != "true" or query.get("enable_queue_totals") == "true"
     queues = await call.invoke(list_queues, vhost=vhost, counts=has_counts)
     rows = [row for row in queues.rows if system or row.system is None]
@@ -692,6 +709,7 @@ def _counts_json(queue: QueueInfo, traffic: QueueTraffic | None) -> JsonObject:
     capacity = idle_fraction if queue.consumers else 0.0
     return result | {
         "consumers": queue.consumers,
+        "duplicates_dropped": queue.duplicates_dropped or 0,
         "consumer_capacity": capacity,
         "consumer_utilisation": capacity,
         "messages": queue.messages,

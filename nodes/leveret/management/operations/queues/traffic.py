@@ -51,7 +51,6 @@ async def list_local_traffic(
 ) -> list[QueueTraffic]:
     """Return the queues' traffic with this node's clients."""
     histories = context.queue_history
-    busy = histories.active_queues()
     queues = select_queues(context.catalog.model, vhost, names)
 
     def traffic(queue: Queue) -> QueueTraffic:
@@ -65,7 +64,9 @@ async def list_local_traffic(
             idle_fraction if is_led else 0.0,
         )
 
-    return await map_cooperatively((queue for queue in queues if queue.uid in busy), traffic)
+    return await map_cooperatively(
+        (queue for queue in queues if histories.is_active(queue.uid)), traffic
+    )
 
 
 @operation(access=VHOST_CONTENTS_ACCESS)

@@ -18,9 +18,9 @@ from leveret.broker.tracing.fingerprints import (
     full_fingerprint,
     parse_fingerprint,
 )
-from leveret.histories import records
-from leveret.tasks.endpoint.result_cache import TASK_NAME_HEADER, TIMESTAMP_HEADER
-from leveret.tasks.endpoint.result_queue import RESULT_STREAM, STATE_HEADER
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import STATE_HEADER, TASK_NAME_HEADER, TIMESTAMP_HEADER
 
 _DEAD_LETTER_REASONS: Final = {
     "rejected": "a consumer rejected it",

@@ -19,12 +19,12 @@ from leveret.broker.tracing.archive import EventGroup, EventKind
 from leveret.broker.tracing.fingerprints import parse_fingerprint
 from leveret.catalog.model import Queue
 from leveret.consensus.entries import payload_timestamp
-from leveret.histories import records
-from leveret.histories.timeline import failure_reason
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.queues.leaders import run_as_leader
 from leveret.management.operations.table import OperationError
 from leveret.management.operations.workflows.history import is_run, read_history_messages
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.timeline import failure_reason
 
 from .steps import TimelineStep, is_step_result, to_timeline_step
 

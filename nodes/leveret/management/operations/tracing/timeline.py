@@ -22,7 +22,6 @@ from leveret.broker.outside_users import Subject, settle
 from leveret.broker.stream_keys import KEY_ARGUMENT, STREAM_KEYS_FORMAT
 from leveret.broker.tracing.archive import TracePageKey, unpack_event_groups
 from leveret.broker.tracing.fingerprints import parse_fingerprint
-from leveret.histories.records import is_history_queue
 from leveret.management.operations.access_rules import VhostAccess, has_tag, is_own_name
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
@@ -36,8 +35,9 @@ from leveret.management.operations.table import (
 )
 from leveret.management.operations.task_index import task_queues
 from leveret.management.operations.workflows.history import is_run
-from leveret.tasks.endpoint.result_queue import RESULT_STREAM
-from leveret.tasks.states import READY_STATES
+from leveret.task_protocol.histories.records import is_history_queue
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.states import READY_STATES
 from leveret.transport import NodeId
 
 from .steps import (

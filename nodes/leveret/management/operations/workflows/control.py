@@ -13,9 +13,6 @@ import msgspec
 import trio
 
 from leveret.catalog.model import Queue
-from leveret.histories import records
-from leveret.histories.records import Record
-from leveret.histories.timeline import failure_reason
 from leveret.management.operations.access_rules import WorkflowRunAccess
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import (
@@ -26,6 +23,9 @@ from leveret.management.operations.operation import (
     operation,
 )
 from leveret.management.operations.table import OperationError
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.timeline import failure_reason
 
 from .history import PREVIEW_BYTES, find_run, load_history, read_history_messages
 from .publishing import publish_records

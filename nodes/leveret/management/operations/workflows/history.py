@@ -14,15 +14,15 @@ from leveret.broker.queues.actions.action import LeaderAction
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.replicated.state import Location
 from leveret.catalog.model import Queue
-from leveret.histories import records
-from leveret.histories.history import History
-from leveret.histories.records import Record
 from leveret.management.operations.access_rules import WorkflowRunAccess
 from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import call_queue_leader, run_as_leader
 from leveret.management.operations.table import OperationError
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Record
 
 if TYPE_CHECKING:
     from leveret.broker.queues.leader.queue_leader import QueueLeader

@@ -11,10 +11,9 @@ from typing import Annotated, Final
 import msgspec
 import trio
 
+from leveret.actors import paced
 from leveret.broker.queues.messages import GetCounts
 from leveret.catalog.model import Binding, CatalogModel, Queue
-from leveret.histories import records
-from leveret.histories.timeline import Event, failure_reason, timeline
 from leveret.management.operations.access_rules import ReadableQueueAccess, WorkflowRunAccess
 from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.cluster_wide import call_all_nodes
@@ -27,8 +26,9 @@ from leveret.management.operations.operation import (
     operation,
 )
 from leveret.management.operations.queues.leaders import ask_queue_actor
-from leveret.management.operations.rows import ROWS_PER_STEP
 from leveret.management.operations.table import OperationError
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.timeline import Event, failure_reason, timeline
 
 from .history import find_run, is_run, load_history, read_history_messages
 from .times import local_run_times
@@ -176,9 +176,7 @@ async def list_runs(
     )
     model = await read_catalog_requiring(context, vhost=vhost)
     found: list[tuple[Queue, RunSummary]] = []
-    for index, queue in enumerate(reversed(await _history_queues(context, vhost, workflow or ""))):
-        if not index % ROWS_PER_STEP:
-            await trio.lowlevel.checkpoint()
+    async for queue in paced(reversed(await _history_queues(context, vhost, workflow or ""))):
         name, run = records.split_history_queue_name(queue.name)
         if text.lower() in run.lower() and (
             (now := listed_run_state(model, queue)) in wanted or not state
@@ -274,13 +272,11 @@ def listed_run_state(model: CatalogModel, queue: Queue) -> str:
 async def _history_queues(context: NodeContext, vhost: str, workflow: str) -> list[Queue]:
     """Return the history queues of one workflow or of all, oldest first."""
     prefix = records.history_queue_name(workflow, "") if workflow else records.QUEUE_PREFIX
-    found = []
-    for index, queue in enumerate(list(context.catalog.model.queues(vhost))):
-        if not index % (10 * ROWS_PER_STEP):
-            await trio.lowlevel.checkpoint()
-        if queue.name.startswith(prefix) and is_run(context, queue):
-            found.append(queue)
-    return found
+    return [
+        queue
+        async for queue in paced(list(context.catalog.model.queues(vhost)))
+        if queue.name.startswith(prefix) and is_run(context, queue)
+    ]
 
 
 async def _consumer_count(context: NodeContext, vhost: str, name: str) -> int | None:

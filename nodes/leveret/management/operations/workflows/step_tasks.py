@@ -12,7 +12,7 @@ from leveret.actors import paced
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
-from leveret.tasks.worker.leases import LEASE_EXCHANGE
+from leveret.task_protocol.names import LEASE_EXCHANGE
 
 RPC_TIMEOUT_S: Final = 5.0
 SCAN_TIMEOUT_S: Final = 3.0

@@ -6,9 +6,9 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from leveret.actors import paced
-from leveret.histories import records
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
+from leveret.task_protocol.histories import records
 
 from .history import read_local_record
 

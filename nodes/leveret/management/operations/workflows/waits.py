@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from leveret.histories import records
-from leveret.histories.history import History
-from leveret.histories.records import Record
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Record
 
 STUCK_PAUSE_NAME: Final = "Stuck"
 """The name in a PAUSED record that a node writes, because nothing would wake the run."""

@@ -23,13 +23,13 @@ from leveret.amqp.fields import encode_table
 from leveret.broker.queues.messages import GetCounts
 from leveret.catalog.commands import Bind, DeclareExchange, Unbind
 from leveret.catalog.model import Binding, Queue
-from leveret.histories import records
-from leveret.histories.history import History
-from leveret.histories.records import Record
 from leveret.management.operations.catalog_access import change_catalog_batch, read_catalog
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.queues.leaders import ask_queue_actor
 from leveret.management.operations.table import OperationError
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Record
 
 from .history import read_local_record
 from .publishing import publish_records
@@ -174,10 +174,11 @@ class RunWatchdog:
         async for sequence, location in paced([] if state is None else list(state.live_from(1))):
             if not self._is_unchanged(queue, watch):
                 return
-            last = read_local_record(self._context, queue, location)
-            has_marker |= last.kind == records.WORKER_MARKER
+            record = read_local_record(self._context, queue, location)
+            last = last if record.kind == records.RELEASED else record
+            has_marker |= record.kind == records.WORKER_MARKER
             watch.last_sequence = sequence
-            history.add(last)
+            history.add(record)
         watch.epoch = history.epoch
         is_paused = history.state == records.STATE_PAUSED
         # A worker adds a marker and removes it again, which uses up a sequence number.

@@ -10,34 +10,27 @@ from typing import Final
 
 from leveret.node.configuration.text_files import read_secret
 
-from .conversion import ALL_IPV4, GUEST, Conversion, convert_settings
+from .conversion import ALL_IPV4, convert_settings
 from .erlang_settings import ARGUMENT, overlay, read_erlang_arguments, read_erlang_file
 from .files import (
     FOLDER_VARIABLE,
     IMAGE_PLUGINS,
     Entry,
     RabbitmqFileError,
+    find_files,
     plugins_path,
     read_conf_files,
     read_plugins,
     read_text,
 )
+from .translation import Conversion
+from .users import GUEST
+from .variables import KEYS_BY_VARIABLE, READ_VARIABLES, RESTRICTING_VARIABLES, read_variables
 
 IMAGE_DEFAULT: Final = "the default of RabbitMQ's image"
 
-_KEYS_BY_VARIABLE: Final = {
-    "RABBITMQ_DEFAULT_USER": "default_user",
-    "RABBITMQ_DEFAULT_PASS": "default_pass",
-    "RABBITMQ_DEFAULT_VHOST": "default_vhost",
-}
-_OTHER_VARIABLES: Final = frozenset(
-    f"RABBITMQ_{name}"
-    for name in (
-        *("CONFIG_FILE", "CONFIG_FILES", "ENABLED_PLUGINS", "ENABLED_PLUGINS_FILE"),
-        *("NODE_PORT", "NODE_IP_ADDRESS", "ADVANCED_CONFIG_FILE"),
-        *("DEFAULT_USER_FILE", "DEFAULT_PASS_FILE", "DEFAULT_VHOST_FILE"),
-    )
-)
+_RESTRICTING_ARGUMENT: Final = re.compile(r"(?<!\S)-(conf|args_file|eval|run|s\b|ssl\b|rabbit)")
+"""Finds arguments for Erlang that can set anything."""
 _SERVICE_VARIABLE: Final = re.compile(r"_(SERVICE_(HOST|PORT)|PORT$|PORT_\d)")
 
 
@@ -47,76 +40,111 @@ def read_container_settings(environment: Mapping[str, str]) -> Conversion:
     Raises:
         RabbitmqFileError: a file or a value is unusable.
     """
-    folder = Path(environment[FOLDER_VARIABLE])
-    variables = {
-        name: value for name, value in environment.items() if name.startswith("RABBITMQ_") and value
-    }
-    main_file = Path(variables.get("RABBITMQ_CONFIG_FILE", folder / "rabbitmq.conf"))
-    if main_file.suffix not in {".conf", ".config"}:
-        main_file = main_file.with_name(f"{main_file.name}.conf")
-    paths = [main_file, Path(variables.get("RABBITMQ_CONFIG_FILES", folder / "conf.d"))]
-    paths = [path for path in paths if path.exists() and path.suffix != ".config"]
-    entries = read_conf_files(paths, environment)
-    advanced = Path(variables.get("RABBITMQ_ADVANCED_CONFIG_FILE", folder / "advanced"))
-    erlang_files = [one.with_suffix(".config") for one in (main_file, advanced) if one.name]
-    erlang_files = [file for file in erlang_files if file.is_file()]
+    try:
+        return _read_settings(Path(environment[FOLDER_VARIABLE]), environment)
+    except OSError as error:
+        advice = f"{error.strerror}; correct the path or its permissions"
+        raise RabbitmqFileError("the file cannot be read", str(error.filename), advice) from None
+
+
+def _read_settings(folder: Path, environment: Mapping[str, str]) -> Conversion:
+    variables, unreadable = read_variables(folder, environment)
+    conf_files, erlang_files = _find_files(folder, variables)
+    entries = read_conf_files(conf_files, environment)
     for file in erlang_files:
         entries = overlay(entries, read_erlang_file(file))
-    arguments = _read_server_arguments(folder, variables)
+    arguments = {
+        name: text
+        for name, text in {**environment, **variables}.items()
+        if re.fullmatch(r"RABBITMQ_SERVER_\w+_ARGS|ERL_[AZ]?FLAGS", name) and text
+    }
     for origin, text in arguments.items():
         entries = overlay(entries, read_erlang_arguments(text, origin))
     entries |= _entries_from_variables(variables, entries)
-    plugins = read_plugins(plugins_path(environment))
+    plugins = read_plugins(plugins_path({**environment, **variables}))
     if "RABBITMQ_ENABLED_PLUGINS" in variables:
         plugins = re.findall(r"\w+", variables["RABBITMQ_ENABLED_PLUGINS"])
-    # A container that has nothing of RabbitMQ's keeps Leveret's safer defaults.
     has_erlang = bool(erlang_files or arguments) or "RABBITMQ_ERLANG_COOKIE" in variables
-    if not (entries or has_erlang or plugins is not None):
+    if entries or has_erlang or plugins is not None:
+        # RabbitMQ's image has this setting in conf.d, where a mounted folder hides it.
+        is_hidden = folder.is_mount() or (folder / "conf.d").is_mount()
+        is_hidden |= not variables.get("RABBITMQ_CONFIG_FILES", f"{folder}/conf.d").startswith(
+            f"{folder}/conf.d"
+        )
+        has_guest = entries.get("default_user", Entry(GUEST, "")).value == GUEST
+        if not is_hidden and (has_guest or _has_definitions(entries)):
+            entries.setdefault("loopback_users.guest", Entry("false", IMAGE_DEFAULT))
+        plugins = list(IMAGE_PLUGINS) if plugins is None else plugins
+        conversion = convert_settings(entries, plugins, wildcards=_wildcards())
+    else:  # A container that has nothing of RabbitMQ's keeps Leveret's safer defaults.
         conversion = convert_settings({}, ["rabbitmq_management"], wildcards=_wildcards())
-        del conversion.settings["node.anonymous_user"], conversion.settings["node.loopback_users"]
-        return conversion
-    # RabbitMQ's image has this setting in conf.d, where a mounted folder hides it.
-    if not (folder.is_mount() or (folder / "conf.d").is_mount()) and (
-        entries.get("default_user", Entry(GUEST, "")).value == GUEST or _has_definitions(entries)
-    ):
-        entries.setdefault("loopback_users.guest", Entry("false", IMAGE_DEFAULT))
-    if plugins is None:
-        plugins = list(IMAGE_PLUGINS)
-    conversion = convert_settings(entries, plugins, wildcards=_wildcards())
-    conversion.notices += [
-        f"no effect, except for arguments of the form -rabbit KEY VALUE: {origin}; if it makes "
-        "RabbitMQ stricter, Leveret does NOT enforce that"
-        for origin, text in arguments.items()
-        if ARGUMENT.sub("", text).strip()
-    ]
-    known = {*_KEYS_BY_VARIABLE, *_OTHER_VARIABLES, *arguments}
-    if ignored := sorted(
-        one for one in variables.keys() - known if not _SERVICE_VARIABLE.search(one)
-    ):
+        conversion.settings = {
+            name: one
+            for name, one in conversion.settings.items()
+            if not re.search("anonymous|loopback", name)
+        }
+    conversion.unenforced |= unreadable
+    _report_variables(conversion, variables, arguments)
+    return conversion
+
+
+def _find_files(folder: Path, variables: Mapping[str, str]) -> tuple[list[Path], list[Path]]:
+    """Return the files in the format of `rabbitmq.conf`, and those in Erlang."""
+    main = Path(variables.get("RABBITMQ_CONFIG_FILE", folder / "rabbitmq.conf"))
+    stem = str(main).removesuffix(".conf").removesuffix(".config")
+    advanced = variables.get("RABBITMQ_ADVANCED_CONFIG_FILE", str(folder / "advanced"))
+    conf_files, erlang_files = [Path(f"{stem}.conf")], [Path(f"{stem}.config")]
+    if main.is_file() and main.suffix not in {".conf", ".config"}:
+        is_erlang = re.sub(r"%.*", "", read_text(main)).lstrip().startswith("[")
+        conf_files, erlang_files = ([], [main]) if is_erlang else ([main], [])
+    elif main.suffix == ".config" and main.is_file():
+        conf_files = []
+    erlang_files.append(Path(advanced if Path(advanced).is_file() else f"{advanced}.config"))
+    # A link to nowhere is an error, because it was meant to bring settings.
+    conf_files = [one for one in conf_files if one.exists() or one.is_symlink()]
+    if (pattern := variables.get("RABBITMQ_CONFIG_FILES")) is None:
+        conf_files += find_files(folder, "conf.d/*.conf")
+    else:
+        conf_files += find_files(
+            *(Path(pattern), "*") if Path(pattern).is_dir() else (Path(), pattern)
+        )
+    return conf_files, [one for one in erlang_files if one.is_file()]
+
+
+def _report_variables(
+    conversion: Conversion, variables: Mapping[str, str], arguments: Mapping[str, str]
+) -> None:
+    for name, text in arguments.items():
+        if _RESTRICTING_ARGUMENT.search(rest := ARGUMENT.sub("", text)):
+            conversion.unenforced[name] = "environment"
+        elif rest.strip():
+            conversion.notices.append(f"no effect: {name}, except for -rabbit KEY VALUE")
+    for name in ("RABBITMQ_CONFIG_FILE", "RABBITMQ_CONFIG_FILES"):
+        path = variables.get(name, ".")
+        if not (Path(path).exists() or find_files(Path(), f"{path}*")):
+            conversion.notices.append(f"no effect: {name}; there is no such file")
+    ignored = []
+    for name, value in sorted(variables.items()):
+        is_off = value.lower() in {"no", "false", "verify_none"}
+        if RESTRICTING_VARIABLES.fullmatch(name) and not is_off:
+            conversion.unenforced[name] = "environment"
+        elif not (READ_VARIABLES.fullmatch(name) or _SERVICE_VARIABLE.search(name)):
+            ignored.append(name)
+    if ignored:
         conversion.notices.append(
             f"no effect: {', '.join(ignored)}; Leveret doesn't read these variables"
         )
-    return conversion
 
 
 def _has_definitions(entries: Mapping[str, Entry]) -> bool:
     return any("definitions" in key for key in entries)
 
 
-def _read_server_arguments(folder: Path, variables: Mapping[str, str]) -> dict[str, str]:
-    """Return the texts that may hold arguments for the server, by their file or variable."""
-    file = folder / "rabbitmq-env.conf"
-    texts = {str(file): re.sub(r"(?m)^\s*#.*", "", read_text(file))} if file.is_file() else {}
-    return texts | {
-        name: value for name, value in variables.items() if re.search(r"_SERVER_\w+_ARGS$", name)
-    }
-
-
 def _entries_from_variables(
     variables: Mapping[str, str], from_files: Mapping[str, Entry]
 ) -> dict[str, Entry]:
     entries = {}
-    for variable, key in _KEYS_BY_VARIABLE.items():
+    for variable, key in KEYS_BY_VARIABLE.items():
         if variable in variables:
             entries[key] = Entry(variables[variable], f"environment {variable}")
         elif path := variables.get(f"{variable}_FILE"):

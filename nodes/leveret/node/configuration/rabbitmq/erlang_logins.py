@@ -24,14 +24,17 @@ _Settings = Iterator[tuple[str, object]]
 
 def is_login_setting(application: str, name: str) -> bool:
     """Return whether an application's setting is about outside logins."""
-    return application.startswith(_BACKEND_PREFIX) or name == "auth_backends"
+    return application.startswith(_BACKEND_PREFIX) or (application, name) == (
+        "rabbit",
+        "auth_backends",
+    )
 
 
 def rename_login_setting(application: str, name: str, value: object) -> _Settings:
     """Yield the keys that a setting stands for, each with its term."""
     match application.removeprefix(_BACKEND_PREFIX), name, value:
         case "rabbit", _, list(chain):
-            for number, link in enumerate(chain, 1):
+            for number, link in enumerate(chain or ["none"], 1):
                 yield from _roles(f"{name}.{number}", link)
         case "cache", "cached_backend", _:
             yield from _roles(f"auth_cache.{name}", value)

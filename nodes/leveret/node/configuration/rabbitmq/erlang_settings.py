@@ -92,6 +92,12 @@ def _flatten_application(name: str, settings: list[object]) -> Iterator[tuple[st
             case (Atom() as setting_name, term) if is_login_setting(name, setting_name):
                 for key, renamed in rename_login_setting(name, setting_name, term):
                     yield from _flatten(key, renamed)
+            case ("default_user", list(login)) if name == "rabbitmq_stomp":
+                given = dict(one for one in login if isinstance(one, tuple) and len(one) == 2)
+                yield "stomp.default_user", str(given.get("login", "none"))
+                yield "stomp.default_pass", str(given.get("passcode", ""))
+            case ("tcp_config", []) if name.startswith("rabbitmq_web_"):
+                yield f"{_PREFIXES.get(name, name)}tcp.listener", "none"
             case _:
                 others.append(setting)
     for key, value in _flatten("", others):
@@ -110,12 +116,16 @@ def _flatten(key: str, term: object) -> Iterator[tuple[str, str]]:
         case "default_permissions", [str(configure), str(write), str(read)]:
             patterns = {"configure": configure, "write": write, "read": read}
             yield from ((f"{key}.{kind}", pattern) for kind, pattern in patterns.items())
+        case "auth_mechanisms", []:
+            yield key, "none"
         case _, list(items):
             for number, item in enumerate(items, 1):
                 is_pair = isinstance(item, tuple) and len(item) == 2
                 yield from _flatten(key if is_pair else f"{key}.{number}", item)
         case _, ("encrypted", value):
             yield key, f"{ENCRYPTED_PREFIX}{value}"
+        case _, (str(), str(), str(), str()) as numbers if key.endswith(".ip"):
+            yield key, ".".join(numbers)
         case _, (Atom() as name, value):
             yield from _flatten(f"{key}.{_RENAMED.get(name, name)}".lstrip("."), value)
         case _, str(text):

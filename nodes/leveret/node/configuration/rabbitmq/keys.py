@@ -29,6 +29,7 @@ EQUIVALENTS: Final = {
     },
     "mqtt.exchange": "mqtt.exchange",
     "mqtt.vhost": "mqtt.vhost",
+    "stomp.default_vhost": "stomp.vhost",
     "vm_memory_high_watermark.relative": "node.memory_watermark",
     "vm_memory_high_watermark.absolute": "node.memory_watermark",
     "disk_free_limit.relative": "storage.disk_free_limit_relative",
@@ -36,7 +37,7 @@ EQUIVALENTS: Final = {
 }
 """The keys whose values Leveret takes as they are. A later key overrides an earlier one."""
 
-LIMITS: Final = {
+LIMITS: Final[dict[str, tuple[str, float]]] = {
     "channel_max": ("amqp.channel_max", 1),
     "frame_max": ("amqp.frame_max", 1),
     "max_message_size": ("amqp.max_message_size_bytes", 1),
@@ -46,37 +47,97 @@ LIMITS: Final = {
     "handshake_timeout": ("amqp.handshake_timeout_s", 1000),
     "ssl_handshake_timeout": ("amqp.tls_handshake_timeout_s", 1000),
     "consumer_timeout": ("limits.consumer_timeout_s", 1000),
+    "management.login_session_timeout": ("management.session_lifetime_s", 1 / 60),
 }
 """The keys that are limits, each with its setting, and the number of RabbitMQ's units in ours."""
 
 LOG_LEVELS: Final = {"notice": "info", "critical": "error", "none": "error"}
 
+PROTOCOLS: Final = ("mqtt", "stomp", "web_mqtt", "web_stomp")
+
+_TUNING: Final = (
+    r"(log|raft|quorum_queue|classic_queue|mnesia\w*|distribution|aten|sysmon_handler|ra|osiris"
+    r"|management_agent|management\.sample_retention_policies|cluster_tags|node_tags|khepri\w*"
+    r"|log_levels|lager|kernel|sasl|os_mon|erlang|socket_writer|metadata_store|amqp_client"
+    r"|stream\.replication|credentials_obfuscation|config_entry_decoder|definitions\.hashing)\..*"
+    r"|(\w+\.)?(tcp_listen_options(?!\.(ip|ifaddr|bind_to_device)\b)|num_\w*acceptors)(\..*)?"
+    r"|(queue_index|msg_store|message_store|mirroring|collect_statistics|background_gc|lazy_queue"
+    r"|hipe|mnesia|fhc|credit_flow|quorum|classic_queue|disk_monitor|dead_letter_worker|autoheal"
+    r"|vhost_(restart|process)|stream_(messages|read)|channel_(operation|tick)|writer_gc|tracking"
+    r"|(management\.)?delegate|default_worker_pool|total_memory|backing_queue)\w*(\.\d+)?"
+    r"|queue_explicit_gc\w+|halt_on_upgrade_failure|ssl_apps\.\d+|credentials_obfuscation\w+"
+    r"|management\.(management_db_cache_multiplier|process_stats_gc_timeout|stats_event_\w+)"
+    r"|vm_memory_(calculation_strategy|high_watermark_paging_ratio)|memory_monitor_interval"
+    r"|cluster_(partition_handling.*|keepalive_interval)|net_ticktime|queue_(master|leader)_locator"
+    r"|management\.(rates_mode|http_log_dir|enable_queue_totals|db_cache_multiplier"
+    r"|disable_(management_)?stats)|reverse_dns_lookups|definitions\.skip_if_unchanged"
+    r"|prometheus\.(return_per_object_metrics|filter_\w+)|track_auth_attempt_source"
+    r"|(management|prometheus|web_mqtt|web_stomp)\.(tcp|ssl|listener\.server)"
+    r"\.(compress|backlog|\w+_timeout|max_keepalive|cowboy_opts\..*)"
+    r"|web_(mqtt|stomp)\.((cowboy|ws|cowboy_ws)_opts\..*|use_file_handle_cache)"
+    r"|mqtt\.(prefetch|retained_message_store\w*|mailbox_soft_limit|durable_queue_type)"
+    r"|stream\.(data_dir|read_ahead|initial_credits|credits_\w+|advertised_(tls_)?port)"
+    r"|auth_ldap\.(log|idle_timeout|(connection_)?pool_size)|auth_http\.connection_timeout"
+    r"|auth_cache\.(cache_module\w*(\.\d+)?|cache_refusals)"
+    r"|[\w.]+\.(ssl|ssl_opts)\.TLS|(\w+\.)?ssl_options\.TLS|ssl\.versions\.\d+"
+).replace(
+    "TLS",
+    r"(honor_\w+|\w*renegotiat\w+|reuse_sessions?|log_\w+|dh|dhfile|bypass_pem_cache|psk_identity)",
+)
+_LIMITS: Final = (
+    r"channel_max_per_node|consumer_max_per_channel|session_max_per_connection|initial_frame_max"
+    r"|link_max_per_session|ranch_connection_max|vhost_max|cluster_(queue|exchange)_limit"
+    r"|(default_policies|runtime_parameters|deprecated_features|permit_deprecated_features"
+    r"|queue_types|exchange_types|default_consumer_prefetch)\..*"
+    r"|default_limits\.vhosts\.[^.]+\.(pattern|max_queues)|management\.(http\.)?max_\w*body_size"
+    r"|(mqtt|stomp|stream|web_mqtt|web_stomp)\.(max_\w+|login_timeout|topic_alias_maximum"
+    r"|frame_max|heartbeat|subscription_ttl)"
+)
+_FEATURES: Final = (
+    r"(product|server_properties|default_users|(mqtt\.)?message_interceptors|\w+_interceptors"
+    r"|tracing|definitions\.tls|ssl_options\.crl_(sources|cache)"
+    r"|shovel|federation|aws|trace_vhosts|management\.(csp|hsts|headers)"
+    r"|rabbitmq_(shovel|\w*federation\w*|top|tracing|delayed_message_exchange|management_agent"
+    r"|web_\w+_examples))\..*|nodename|distributed_cookie|license_line|release_series_eol_date"
+    r"|motd_file|password_hashing_module|prevent_startup_if_node_was_reset|prometheus\.path"
+    r"|ssl_allow_poodle_attack|management\.(oauth_.*|require_auth_for_api_reference)"
+    r"|management\.(content_security_policy|strict_transport_security|cors_.*)"
+    r"|mqtt\.(sparkplug|disconnect_on_unauthorized|ssl_cert_login(_san_\w+)?)"
+    r"|stomp\.(implicit_connect|hide_server_info|default_(topic_exchange|nack_requeue)|trailing_lf)"
+    r"|(stomp|stream)\.ssl_cert_login|web_stomp\.(ws_frame|use_http_auth)"
+    r"|(rabbitmq_)?event_exchange\.protocol|auth_cache\.cached_backend"
+    r"|auth_oauth2\.(.*\.)?(resource_server_type|\w+_endpoint|key_config\.signing_keys\..*)"
+    r"|rabbitmq_auth_backend_oauth2\.(resource_servers|oauth_providers)"
+    r"|(rabbitmq_)?amqp1_0\.(default_vhost|protocol_strict_mode|convert_\w+)"
+    r"|auth_(ldap|http|oauth2)\..*(hostname_verification|fail_if_no_peer_cert)"
+)
+
+OFF: Final = (
+    r".*\.(crl_check|proxy_protocol|anon_auth|ignore_colons_in_username) = false"
+    r"|management\.restrictions\..* = false|.*(ssl_options|ssl_opts|\.sni) = none"
+    r"|credential_validator\.validation_backend = \w+_accept_everything"
+    r"|default_limits\.vhosts\.[^.]+\.max_connections = (-1|[1-9]\d*)"
+    r"|(rabbitmq_)?event_exchange\.vhost = /|.*\.server_name_indication = disable"
+    r"|(rabbitmq_)?amqp1_0\.default_user = guest"
+    r"|rabbitmq_auth_mechanism_ssl\.name_from = distinguished_name"
+)
+"""The pattern of settings that could keep somebody out, but not with this value."""
+
 REASONS: Final = {
     r"management\.oauth_disable_basic_auth": "to turn passwords off, set management.password_login",
-    r"cluster_formation\..*": "this node does NOT join a cluster; set node.join and node.token",
+    r"(cluster_(formation|nodes)|rabbitmq_peer_discovery_\w+|autocluster)(\..*)?": "this node"
+    " does NOT join a cluster; set node.join and node.token",
     r"cluster_name": "run `leveret ctl set_cluster_name`",
     r"default_queue_type": "every durable queue is replicated anyway, but see `leveret ctl"
     " update_vhost_metadata`",
     r"web_(mqtt|stomp)\.ws_path": "WebSocket clients connect to /ws",
     r"management\.cors\..*": "pages of other sites can't call the HTTP API",
     r"management\.path_prefix": "the management page is always at /",
+    _TUNING: "Leveret doesn't need this tuning",
+    _LIMITS: "Leveret does NOT enforce this limit",
+    _FEATURES: "Leveret doesn't have this option",
 }
-"""Patterns of keys that have no effect, with what the operator must know about them."""
-
-TUNING: Final = (
-    r"(log|raft|quorum_queue|classic_queue|mnesia\w*|distribution|aten|sysmon_handler"
-    r"|management_agent|management\.sample_retention_policies|cluster_tags|node_tags"
-    r"|(mqtt\.|stomp\.|stream\.)?(tcp_listen_options|num_acceptors)|log_levels|lager|kernel)\..*"
-    r"|(queue_index|msg_store|mirroring|collect_statistics|background_gc|lazy_queue|hipe)\w*"
-    r"|vm_memory_(calculation_strategy|high_watermark_paging_ratio)|memory_monitor_interval"
-    r"|cluster_(partition_handling.*|keepalive_interval)|net_ticktime|queue_(master|leader)_locator"
-    r"|management\.(rates_mode|http_log_dir|enable_queue_totals|disable_stats)"
-    r"|prometheus\.return_per_object_metrics|reverse_dns_lookups|definitions\.skip_if_unchanged"
-    r"|auth_ldap\.(log|idle_timeout|connection_pool_size)|auth_http\.connection_timeout"
-    r"|auth_cache\.(cache_module|cache_refusals)"
-    r"|definitions\.hashing\..*|(management\.ssl|ssl_options)\.honor_\w+"
-)
-"""The pattern of keys that only tune RabbitMQ's internals. Any other key may restrict clients."""
+"""Patterns of keys that have no effect and keep nobody out, with what the operator must know."""
 
 BUILT_IN_PLUGINS: Final = frozenset(
     {
@@ -97,6 +158,9 @@ BUILT_IN_PLUGINS: Final = frozenset(
         ),
     }
 )
+
+RESTRICTING_PLUGINS: Final = r"trust_store|auth_(?!backend_internal_loopback)|acl|access|secur|_ip_"
+"""Finds the names of other plug-ins that may keep somebody out."""
 
 PLUGIN_REASONS: Final = {
     r"rabbitmq_peer_discovery_\w+": "this node does NOT join a cluster; set node.join and"

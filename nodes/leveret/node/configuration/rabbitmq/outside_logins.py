@@ -1,18 +1,22 @@
 """Converts RabbitMQ's settings for OAuth 2, LDAP and the HTTP back end.
 
-Keys that aren't taken here are reported as not enforced, like all others.
+Keys that aren't taken here are reported like all others.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urlencode
 
-from leveret.node.configuration.units import BOOLEAN, INTEGER
+from leveret.node.auth_rules.erlang_terms import Atom, Binary, format_term, parse_term
+from leveret.node.configuration.units import INTEGER
 
-from .files import Entry, RabbitmqFileError
+from .files import Entry
+from .tls_options import convert_depth, convert_protocols
+from .translation import Translation
 
 _BACKENDS: Final = {"internal": "internal", "http": "http", "ldap": "ldap"} | dict.fromkeys(
     ("oauth2", "oauth"), "oauth2"
@@ -51,20 +55,21 @@ QUERY_KEYS: Final = {
     "tag_queries": "auth_ldap.queries.tags",
 }
 """The queries' names in `advanced.config` and in `ldap`, with their keys in `rabbitmq.conf`."""
+_VARIABLE_TYPES: Final[dict[str, type[str]]] = {
+    "permission": Atom,
+    "resource": Atom,
+    "user_dn": str,
+}
+"""The variables of LDAP queries that aren't binaries in RabbitMQ."""
 _ALL_PERMISSIONS: Final = ("configure:*/*", "write:*/*/*", "read:*/*/*")
 _TIMEOUT_MAX_S: Final = 300
 
 
 @dataclass(frozen=True)
 class LoginConverter:
-    """Converts the keys for outside logins, by means of the main converter's functions."""
+    """Converts the keys for outside logins."""
 
-    entries: Mapping[str, Entry]
-    take: Callable[[str], str]
-    take_all: Callable[[str], dict[str, str]]
-    set: Callable[[str, object, str], None]
-    notify: Callable[[str, str], None]
-    invalid: Callable[[str, str], RabbitmqFileError]
+    source: Translation
 
     def convert(self) -> list[str]:
         """Convert the keys, and return the value of `auth.backends`."""
@@ -77,50 +82,48 @@ class LoginConverter:
         ):
             if backend in used:
                 convert()
-            elif self.take_all(f"auth_{backend}"):
-                self.notify(f"auth_{backend}", "has no effect, because auth_backends omits it")
+            elif self.source.take_all(f"auth_{backend}"):
+                self.source.notify(
+                    f"auth_{backend}", "has no effect, because auth_backends omits it"
+                )
         if any(pair.endswith("ldap") for pair in chain):
             self._convert_ldap_permissions()
-        if self._flag("management.disable_basic_auth"):
-            self.set("management.password_login", False, "management.disable_basic_auth")
+        if self.source.take_flag("management.disable_basic_auth"):
+            self.source.set("management.password_login", False, "management.disable_basic_auth")
         return chain
 
-    def _flag(self, key: str) -> bool:
-        try:
-            return BOOLEAN.parse(self.take(key) or "false")
-        except ValueError as error:
-            raise self.invalid(key, str(error)) from None
-
     def _seconds(self, key: str, minimum: float, maximum: float) -> float:
-        text = self.take(key)
+        text = self.source.take(key)
         try:
             wanted = maximum if text == "infinity" else INTEGER.parse(text) / 1000
         except ValueError as error:
-            raise self.invalid(key, str(error)) from None
+            raise self.source.invalid(key, str(error)) from None
         seconds = min(max(wanted, minimum), maximum)
         if seconds != wanted:
-            self.notify(key, f"was adjusted to {seconds:g} s")
+            self.source.notify(key, f"was adjusted to {seconds:g} s")
         return seconds
 
     def _copy(self, prefix: str, section: str, names: Mapping[str, str]) -> None:
         for key, name in names.items():
-            if f"{prefix}.{key}" in self.entries:
-                self.set(f"{section}.{name}", self.take(f"{prefix}.{key}"), f"{prefix}.{key}")
+            if f"{prefix}.{key}" in self.source.entries:
+                self.source.set(
+                    f"{section}.{name}", self.source.take(f"{prefix}.{key}"), f"{prefix}.{key}"
+                )
 
     def _in_order(self, prefix: str) -> list[str]:
-        listed = self.take_all(prefix)
+        listed = self.source.take_all(prefix)
         return [listed[key] for key in sorted(listed, key=lambda key: (len(key), key))]
 
     def _by_name(self, prefix: str) -> dict[str, str]:
-        listed = self.take_all(prefix).items()
+        listed = self.source.take_all(prefix).items()
         return {key[len(prefix) + 1 :].replace("\\.", "."): value for key, value in listed}
 
     def _convert_chain(self) -> list[str]:
         links: dict[str, dict[str, str]] = {}
-        for key in self.take_all("auth_backends"):
+        for key in self.source.take_all("auth_backends"):
             number, _, role = key.removeprefix("auth_backends.").partition(".")
             if role not in {"", "authn", "authz"}:
-                raise self.invalid(key, "expected auth_backends.N, .N.authn or .N.authz")
+                raise self.source.invalid(key, "expected auth_backends.N, .N.authn or .N.authz")
             links.setdefault(number, {})[role] = self._backend_name(key)
         chain = []
         for number in sorted(links, key=lambda number: (len(number), number)):
@@ -128,76 +131,91 @@ class LoginConverter:
             first = roles.get("authn") or roles.get("") or roles["authz"]
             chain.append("+".join(dict.fromkeys((first, roles.get("authz", first)))))
         if chain and chain != ["internal"]:
-            self.set("auth.backends", chain, "auth_backends")
-        if "auth_cache.cache_ttl" in self.entries:
+            self.source.set("auth.backends", chain, "auth_backends")
+        if any(pair.endswith(("+http", "+ldap")) for pair in chain):
+            self.source.set("auth.strict_pairs", True, "auth_backends")
+        if "auth_cache.cache_ttl" in self.source.entries:
             seconds = self._seconds("auth_cache.cache_ttl", 1, 86400)
-            self.set("auth.cache_ttl_s", seconds, "auth_cache.cache_ttl")
+            self.source.set("auth.cache_ttl_s", seconds, "auth_cache.cache_ttl")
         return chain or ["internal"]
 
     def _backend_name(self, key: str) -> str:
-        name = self.take(key).lower().removeprefix("rabbit_auth_backend_")
+        name = self.source.take(key).lower().removeprefix("rabbit_auth_backend_")
         if name == "cache" and key != "auth_cache.cached_backend":
             cached = "auth_cache.cached_backend"
             roles = [f"{cached}.{role}" for role in ("authn", "authz")]
-            if any(one in self.entries for one in roles) and key.count(".") == 1:
+            if any(one in self.source.entries for one in roles) and key.count(".") == 1:
                 return "+".join(map(self._backend_name, roles))
-            return self._backend_name(cached) if cached in self.entries else "internal"
+            return self._backend_name(cached) if cached in self.source.entries else "internal"
         if name not in _BACKENDS:
-            raise self.invalid(key, "Leveret has the back ends internal, oauth2, http and ldap")
+            raise self.source.invalid(
+                key, "Leveret has the back ends internal, oauth2, http and ldap"
+            )
         return _BACKENDS[name]
 
     def _convert_tls_check(self, section: str, key: str) -> None:
-        if self.take(key).lower() == "verify_none":
-            self.set(f"{section}.tls_verify", False, key)
-            self.notify(key, "lets anybody on the network pose as the server")
+        if self.source.take(key).lower() == "verify_none":
+            self.source.set(f"{section}.tls_verify", False, key)
+            self.source.notify(key, "lets anybody on the network pose as the server")
 
     def _convert_oauth2(self) -> None:
-        prefixes = ["auth_oauth2"]
-        for table in ("oauth_providers", "resource_servers"):
-            start = f"auth_oauth2.{table}."
-            names = {key.split(".")[2] for key in self.entries if key.startswith(start)}
-            if len(names) > 1:
-                self.notify(start[:-1], "has no effect, because Leveret supports only one of them")
-            elif names:
-                prefixes.append(start + (name := names.pop()))
-                if table == "resource_servers":
-                    self.set(
-                        "oauth2.resource_server_id",
-                        self.take(f"{start}{name}.id") or name,
-                        start[:-1],
-                    )
-                    self.take(f"{start}{name}.oauth_provider_id")
-                else:
-                    self.take("auth_oauth2.default_oauth_provider")
+        source = self.source
+        prefixes, provider = ["auth_oauth2"], source.take("auth_oauth2.default_oauth_provider")
+        start = "auth_oauth2.resource_servers"
+        names = {key.split(".")[2] for key in source.entries if key.startswith(f"{start}.")}
+        if len(names) > 1:
+            source.take_all(start)
+            source.notify(start, "has no effect, because Leveret supports only one of them")
+        elif names:
+            prefixes.append(server := f"{start}.{names.pop()}")
+            provider = source.take(f"{server}.oauth_provider_id", provider)
+        if provider:  # Its keys replace those that are listed outside of any provider.
+            prefixes.append(f"auth_oauth2.oauth_providers.{provider}")
+        source.set("oauth2.default_key", "default", "auth_oauth2.default_key")
+        for key in [key for key in source.unused if key.startswith("auth_oauth2.oauth_providers.")]:
+            if key.split(".")[2] != provider:
+                source.take(key)
         for prefix in prefixes:
+            if ".oauth_providers." in prefix:
+                for name in ("issuer", "jwks_url", "signing_keys", "discovery_url"):
+                    source.result.settings.pop(f"oauth2.{name}", None)
             self._convert_token_checks(prefix)
-        if self._flag("management.oauth_enabled"):
+            if prefix.startswith(start):
+                own_id = source.take(f"{prefix}.id", prefix.rpartition(".")[2])
+                source.set("oauth2.resource_server_id", own_id, start)
+        if self.source.take_flag("management.oauth_enabled"):
             self._convert_page_login(
-                has_issuer=any(f"{x}.issuer" in self.entries for x in prefixes)
+                has_issuer=any(f"{x}.issuer" in self.source.entries for x in prefixes)
             )
 
     def _convert_token_checks(self, prefix: str) -> None:
         self._copy(prefix, "oauth2", _OAUTH2)
         self._convert_tls_check("oauth2", f"{prefix}.https.peer_verification")
         self._convert_tls_check("oauth2", f"{prefix}.https.verify")
-        self.take(f"{prefix}.https.hostname_verification")  # Leveret always checks the host name.
+        convert_depth(self.source, f"{prefix}.https", "oauth2")
+        self.source.take(
+            f"{prefix}.https.hostname_verification"
+        )  # Leveret always checks the host name.
         key = f"{prefix}.scope_prefix"
-        if key in self.entries:
-            self.set("oauth2.scope_prefix", self.take(key).strip("'"), key)
+        if key in self.source.entries:
+            self.source.set("oauth2.scope_prefix", self.source.take(key).strip("'"), key)
         for old, new in (
             ("algorithms", "algorithms"),
             ("preferred_username_claims", "username_claims"),
         ):
             if values := self._in_order(f"{prefix}.{old}"):
-                self.set(f"oauth2.{new}", values, f"{prefix}.{old}")
+                self.source.set(f"oauth2.{new}", values, f"{prefix}.{old}")
         self._set_pairs("oauth2.signing_keys", f"{prefix}.signing_keys")
         self._set_pairs("oauth2.scope_aliases", f"{prefix}.scope_aliases")
-        path = self.take(f"{prefix}.discovery_endpoint_path")
+        path = self.source.take(f"{prefix}.discovery_endpoint_path")
         query = urlencode(self._by_name(f"{prefix}.discovery_endpoint_params"))
         if path or query:
-            issuer, path = self.take(f"{prefix}.issuer"), path or ".well-known/openid-configuration"
+            issuer, path = (
+                self.source.take(f"{prefix}.issuer"),
+                path or ".well-known/openid-configuration",
+            )
             url = f"{issuer.rstrip('/')}/{path.lstrip('/')}?{query}".rstrip("?")
-            self.set("oauth2.discovery_url", url, f"{prefix}.issuer")
+            self.source.set("oauth2.discovery_url", url, f"{prefix}.issuer")
 
     def _set_pairs(self, name: str, prefix: str) -> None:
         pairs = self._by_name(prefix)
@@ -206,17 +224,21 @@ class LoginConverter:
             alias = pairs.pop(key)
             pairs[alias] = pairs.pop(f"{key.removesuffix('.alias')}.scope", "")
         if pairs:
-            self.set(name, [f"{key} -> {value}" for key, value in pairs.items()], prefix)
+            self.source.set(name, [f"{key} -> {value}" for key, value in pairs.items()], prefix)
 
     def _convert_page_login(self, *, has_issuer: bool) -> None:
         if not has_issuer:
             key = "management.oauth_provider_url"
-            logon_type = self.entries.get("management.oauth_initiated_logon_type", Entry("", ""))
+            logon_type = self.source.entries.get(
+                "management.oauth_initiated_logon_type", Entry("", "")
+            )
             # If a portal starts the logins, the URL is the portal's and not the issuer's.
-            if key not in self.entries or logon_type.value == "idp_initiated":
-                self.notify("management.oauth_enabled", "has no effect without oauth2.issuer")
+            if key not in self.source.entries or logon_type.value == "idp_initiated":
+                self.source.notify(
+                    "management.oauth_enabled", "has no effect without oauth2.issuer"
+                )
                 return
-            self.set("oauth2.issuer", self.take(key), key)
+            self.source.set("oauth2.issuer", self.source.take(key), key)
         self._copy("management", "oauth2", _PAGE_LOGIN)
         self._set_pairs(
             "oauth2.client_parameters", "management.oauth_authorization_endpoint_params"
@@ -224,45 +246,88 @@ class LoginConverter:
 
     def _convert_http(self) -> None:
         self._copy("auth_http", "auth_http", _HTTP)
-        method = self.take("auth_http.http_method") or "get"
-        self.set("auth_http.method", method, "auth_http.http_method")
+        method = self.source.take("auth_http.http_method") or "get"
+        self.source.set("auth_http.method", method, "auth_http.http_method")
         self._convert_connection("auth_http", "auth_http", "request_timeout")
 
     def _convert_connection(self, prefix: str, section: str, timeout: str) -> None:
         self._copy(f"{prefix}.ssl_options", section, _TLS)
         self._convert_tls_check(section, f"{prefix}.ssl_options.verify")
-        if (key := f"{prefix}.{timeout}") in self.entries:
-            self.set(f"{section}.timeout_s", self._seconds(key, 0.1, _TIMEOUT_MAX_S), key)
+        convert_depth(self.source, f"{prefix}.ssl_options", section)
+        convert_protocols(self.source, [f"{prefix}.ssl_options"], section)
+        if (key := f"{prefix}.{timeout}") in self.source.entries:
+            self.source.set(f"{section}.timeout_s", self._seconds(key, 0.1, _TIMEOUT_MAX_S), key)
 
     def _convert_ldap(self) -> None:
         self._copy("auth_ldap", "ldap", _LDAP)
         self._convert_connection("auth_ldap", "ldap", "timeout")
-        scheme = "ldaps" if self._flag("auth_ldap.use_ssl") else "ldap"
-        port = self.take("auth_ldap.port") or "389"
+        scheme = "ldaps" if self.source.take_flag("auth_ldap.use_ssl") else "ldap"
+        port = self.source.take("auth_ldap.port") or "389"
         hosts = (f"[{one}]" if ":" in one else one for one in self._in_order("auth_ldap.servers"))
-        self.set("ldap.servers", [f"{scheme}://{one}:{port}" for one in hosts], "auth_ldap.servers")
-        # Leveret has one account for all searches. An account that isn't taken is reported.
-        for prefix in ("auth_ldap.dn_lookup_bind", "auth_ldap.other_bind"):
-            if f"{prefix}.user_dn" in self.entries:
-                self._copy(prefix, "ldap", {"user_dn": "bind_dn", "password": "bind_password"})
-                break
-        else:
-            # RabbitMQ uses the first key if it searches the user's DN.
-            is_searched = self.take("auth_ldap.dn_lookup_attribute")
-            key = "auth_ldap.dn_lookup_bind" if is_searched else "auth_ldap.other_bind"
-            if key in self.entries and self.entries[key].value == "anon":
-                self.set("ldap.search_anonymously", bool(self.take(key)), key)
-        for key in ("auth_ldap.dn_lookup_bind", "auth_ldap.other_bind"):
-            if key in self.entries and self.entries[key].value == "as_user":
-                self.take(key)
+        self.source.set(
+            "ldap.servers", [f"{scheme}://{one}:{port}" for one in hosts], "auth_ldap.servers"
+        )
+        for key in ("auth_ldap.ssl_options.sni", "auth_ldap.ssl_options.server_name_indication"):
+            # Leveret checks the name that it connects to.
+            if {self.source.entries.get(key, Entry("", "")).value} == set(
+                self._in_order("auth_ldap.servers")
+            ):
+                self.source.take(key)
+        self._convert_ldap_accounts()
         for name, key in QUERY_KEYS.items():
-            if key in self.entries:
-                self.set(f"ldap.{name}", self.take(key), key)
+            if key in self.source.entries:
+                self._convert_query(key, name)
+
+    def _convert_ldap_accounts(self) -> None:
+        """RabbitMQ has an account for finding users, and another one for all other requests."""
+        source = self.source
+        for key in ("auth_ldap.dn_lookup_bind", "auth_ldap.other_bind"):
+            kind, dn = source.take(key, "as_user").lower(), source.take(f"{key}.user_dn")
+            password = source.take(f"{key}.password")
+            if kind not in {"as_user", "anon"}:
+                raise source.invalid(key, f"expected as_user, anon, or {key}.user_dn")
+            if key.endswith("other_bind"):
+                source.set("ldap.query_as", dn or ("anonymous" if kind == "anon" else "user"), key)
+                if dn:
+                    source.set("ldap.query_password", password, key)
+            elif dn and source.take("auth_ldap.dn_lookup_attribute"):
+                source.set("ldap.bind_dn", dn, key)
+                source.set("ldap.bind_password", password, key)
+            elif kind == "anon" and source.take("auth_ldap.dn_lookup_attribute"):
+                source.set("ldap.search_anonymously", True, key)
+
+    def _convert_query(self, key: str, name: str) -> None:
+        """Leave out the cases of `for` that RabbitMQ never chooses, because of their type."""
+
+        def prune(term: object) -> object:
+            match term:
+                case ("for", list(cases)):
+                    return Atom("for"), [prune(one) for one in cases if is_possible(one)]
+                case tuple() | list():
+                    return type(term)(map(prune, term))
+            return term
+
+        def is_possible(case: object) -> bool:
+            match case:
+                case (str(variable), str(value), _):
+                    kind = _VARIABLE_TYPES.get(variable, Binary)
+                    if type(value) is not kind:
+                        advice = f"write {format_term(kind(value))} instead of {format_term(value)}"
+                        self.source.notify(key, f"has a case that never applies; {advice}")
+                        return False
+            return True
+
+        text = self.source.take(key)
+        with suppress(ValueError):  # The check of the settings reports a malformed query.
+            term = parse_term(text)
+            if (pruned := prune(term)) != term:
+                text = format_term(pruned)
+        self.source.set(f"ldap.{name}", text, key)
 
     def _convert_ldap_permissions(self) -> None:
-        if self.entries.keys().isdisjoint(QUERY_KEYS.values()):
-            self.set("ldap.user_scopes", list(_ALL_PERMISSIONS), "auth_ldap")
-            self.notify(
+        if self.source.entries.keys().isdisjoint(QUERY_KEYS.values()):
+            self.source.set("ldap.user_scopes", list(_ALL_PERMISSIONS), "auth_ldap")
+            self.source.notify(
                 "auth_ldap",
                 "has no queries, so, as in RabbitMQ, a user whose permissions come from LDAP may "
                 "use everything; to restrict this, see ldap.group_scopes",

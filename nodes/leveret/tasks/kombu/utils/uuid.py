@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from leveret.tasks.protocol.ids import new_id as uuid
+from leveret.task_protocol.ids import new_id as uuid
 
 __all__ = ["uuid"]

@@ -1,0 +1,278 @@
+"""Draws a script from a seed.
+
+Each seed first draws a few features, and then uses only those (swarm testing). If every script used
+every feature, they would hide each other: a time to live of 0 leaves nothing for a length limit.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Any, Final, TypeVar
+
+from msgspec.structs import replace
+
+from chaos.model.clients import CLIENTS, MQTT_PREFETCH_MAX
+from chaos.model.observations import Message, Settings
+from chaos.model.steps import (
+    Consume,
+    Fault,
+    Get,
+    KeepWriting,
+    Leave,
+    LookUpWhileWriting,
+    Pause,
+    Publish,
+    Read,
+    Remove,
+    Script,
+    SetPolicy,
+    SetTarget,
+    Settle,
+    Step,
+    Wait,
+)
+
+T = TypeVar("T")
+Feature = dict[str, Sequence[Any]]
+"""Settings that belong together, each with the values to draw from."""
+
+# No duration is a multiple of another, so that timers seldom fire together.
+TTLS_MS: Final = (0, 0, 1_130, 3_370, 41_000)
+DELAYS_MS: Final = (770, 2_290, 11_030)
+_LIMITS: Final = (0, 1, 3, 10, 40)
+
+QUEUE_FEATURES: Final[Sequence[Feature]] = (
+    {"message-ttl": TTLS_MS},
+    {"max-length": _LIMITS},
+    {"max-length-bytes": (50, 400, 3_000)},
+    {"max-length": _LIMITS, "overflow": ("drop-head", "reject-publish", "reject-publish-dlx")},
+    {"max-length-bytes": (50, 400, 3_000), "overflow": ("reject-publish", "reject-publish-dlx")},
+    {"delivery-limit": (0, 1, 3)},
+    {"delayed-retry-type": ("all", "failed", "returned"), "delayed-retry-min": (910,)},
+    {"delayed-retry-type": ("all",), "delayed-retry-min": (910,), "delayed-retry-max": (1_490,)},
+    {"group-by": ("customer",)},
+    {"group-limit": (1, 1, 2)},
+    {"group-rate": (0.6,)},
+    {"consumer-timeout": (4_450,)},
+    {"durability": ("synced", "written")},
+)
+"""The features that an argument or a policy turns on."""
+DECLARED_FEATURES: Final[Sequence[Feature]] = (
+    {"max-priority": (1, 5)},
+    {"max-priority": (3,)},
+    {"single-active-consumer": (True,)},
+    {"dead-letter-strategy": ("at-most-once", "at-least-once")},
+    {"dead-letter-strategy": ("at-least-once",), "overflow": ("reject-publish",)},
+    {  # These must have no visible effect.
+        "expires": (3_600_000,),
+        "queue-mode": ("default", "lazy"),
+        "queue-version": (1, 2),
+        "queue-leader-locator": ("client-local", "balanced"),
+        "quorum-initial-group-size": (3,),
+    },
+)
+STREAM_FEATURES: Final[Sequence[Feature]] = (
+    {"stream-compact": (True,)},
+    {"stream-compact": (True,)},
+    {"stream-delete-retention": (4_000, 60_000)},
+    {"max-age": ("6s",)},
+    {"max-length-bytes": (2_000, 20_000)},
+    {
+        "stream-max-segment-size-bytes": (1_000_000,),
+        "initial-cluster-size": (3,),
+        "stream-filter-size-bytes": (32,),
+    },
+)
+
+
+def generate_script(seed: int) -> Script:
+    """Return the script for `seed`."""
+    generator = _Generator(seed)
+    if seed % 5 == 4:
+        return generator.stream_script()
+    return generator.queue_script(is_race=seed % 5 >= 2)
+
+
+class _Generator:
+    def __init__(self, seed: int) -> None:
+        self._seed = seed
+        self._rng = rng = Random(f"script/{seed}")
+        self._ids = itertools.count(1)
+        self._nodes = rng.choice((1, 1, 1, 3))
+        self._burst_sizes = [1, *self._some((1, 2, 5, 15, 50, 150), 0.5)]
+        self._body_sizes = [10, *self._some((30, 300, 1_200), 0.3)]
+        self._fields: dict[str, Sequence[Any]] = {}
+        self._protocols = ["amqp", *self._some(("amqp10", "mqtt", "stomp"), 0.3)]
+        self._protocols += self._some(("transaction", "rollback", "numbered"), 0.15)
+
+    def _some(self, options: Sequence[T], chance: float) -> list[T]:
+        return [option for option in options if self._rng.random() < chance]
+
+    def _settings(self, features: Sequence[Feature]) -> dict[str, Any]:
+        return {name: self._rng.choice(values) for one in features for name, values in one.items()}
+
+    def _node(self) -> int:
+        return self._rng.randrange(self._nodes)
+
+    def _publish(self) -> Publish:
+        rng = self._rng
+        fields = {name: values for name, values in self._fields.items() if rng.random() < 0.8}
+        messages = []
+        for _ in range(rng.choice(self._burst_sizes)):
+            drawn = {name: rng.choice(values) for name, values in fields.items()}
+            message = Message(next(self._ids), rng.choice(self._body_sizes), **drawn)
+            messages.append(message if message.key else message._replace(is_tombstone=False))
+        via = rng.choice(self._protocols)
+        return Publish(tuple(messages), via, self._node(), via == "amqp" and rng.random() < 0.3)
+
+    def _steps(
+        self, always: Sequence[Callable[[], Step]], sometimes: Sequence[Callable[[], Step]]
+    ) -> tuple[Step, ...]:
+        kinds = [*always, *self._some(sometimes, 0.4)]
+        return tuple(self._rng.choice(kinds)() for _ in range(self._rng.randint(8, 40)))
+
+    def _fault(self) -> Step:
+        kinds: Any = ("move-leader", "kill-leader", "kill-follower", "kill-all")
+        return Fault(self._rng.choice(kinds) if self._nodes > 1 else "kill-all")
+
+    def _wait(self) -> Step:
+        return Wait(self._rng.choice((500, 1_500, 5_000)))
+
+    def queue_script(self, *, is_race: bool) -> Script:
+        rng = self._rng
+        features = self._some(QUEUE_FEATURES, rng.choice((0.1, 0.2, 0.3)))
+        arguments = self._settings(
+            [*self._some(features, 0.75), *self._some(DECLARED_FEATURES, 0.15)]
+        )
+        used = {name for feature in features for name in feature}
+        if is_quorum := "delivery-limit" in used or rng.random() < 0.1:
+            arguments["queue-type"] = "quorum"
+        if rng.random() < (0.9 if is_race else 0.7):
+            # The other two keys lead back to the queue: directly, or through a second queue.
+            # With at-least-once, a dead letter in a cycle stays forever, as it should.
+            may_cycle = is_race and arguments.get("dead-letter-strategy") != "at-least-once"
+            key = rng.choice(("dead", "dead", "self", "detour")) if may_cycle else "dead"
+            arguments |= {"dead-letter-exchange": "amq.direct", "dead-letter-routing-key": key}
+        has_groups = any(name.startswith("group-") for name in used) or rng.random() < 0.1
+        groups = ["", "a", "b", "c"] if rng.random() < 0.7 else [f"g{n}" for n in range(30)]
+        optional: list[tuple[str, Sequence[Any]]] = [
+            ("ttl_ms", (None, *self._some(TTLS_MS, 0.5))),
+            ("delay_ms", (0, rng.choice(DELAYS_MS))),
+            ("delay_ms", (rng.choice(DELAYS_MS),)),
+            ("is_retry", (False, False, False, has_groups)),
+        ]
+        self._fields = dict(self._some(optional, 0.2))
+        self._fields |= {"group": groups} if has_groups else {}
+        self._fields |= {"priority": range(5)} if "max-priority" in arguments else {}
+        self._protocols += self._some(["dead-letter"], 0.15)
+        # A new active consumer is unpredictable if several wait through a change of leader.
+        names = ["c1", "c2"] if "single-active-consumer" in arguments else ["c1", "c2", "c3"]
+        names = names[: rng.randint(1, 3)]
+        priorities = [0, *self._some((1, -1), 0.2)]
+        # Without acks, a limited group's next message waits for the log, for an unknown time.
+        no_ack_chance = 0 if "group-limit" in used else rng.choice((0, 0.3))
+        outcomes: Any = ["ack", *self._some(("reject", "requeue", "requeue"), 0.6)]
+
+        def consume() -> Step:
+            prefetch, via = rng.choice((0, 0, 1, 3, 20)), rng.choice(self._protocols)
+            no_ack, via = rng.random() < no_ack_chance, via if via in CLIENTS else "amqp"
+            name, priority = rng.choice(names), rng.choice(priorities)
+            answers = ("ack", *rng.choices(outcomes, k=rng.choice((0, 1, 4))))
+            if via == "mqtt":
+                prefetch, priority, answers = prefetch or MQTT_PREFETCH_MAX, 0, ("ack",)
+            step = Consume(name, prefetch, priority, no_ack, via, self._node())
+            think_ms = rng.choice((0, 0, 3, 30, 700))
+            return replace(step, answers=answers[::-1], think_ms=think_ms) if is_race else step
+
+        def settle() -> Step:
+            which = rng.choice((None, 0, rng.randrange(20)))
+            in_transaction = rng.choice(self._protocols) == "transaction"
+            name, outcome = rng.choice([*names, "get"]), rng.choice(outcomes)
+            return Settle(name, outcome, which, in_transaction, then_get=rng.random() < 0.3)
+
+        def policy() -> Step:
+            definition: Settings = self._settings(self._some(features, 0.6))
+            return SetPolicy(definition)
+
+        def pause() -> Step:
+            return Pause(rng.choice([None, *groups[1:3]]), rng.random() < 0.5)
+
+        def remove() -> Step:
+            how: Any = rng.choice(("purge", "purge-group", "cancel-delayed", "move"))
+            return Remove(how, rng.choice(groups[1:]), rng.choice((1, 5)))
+
+        is_durable = is_quorum or rng.random() < 0.85
+
+        def keep_writing() -> Step:
+            step = self._publish()
+            return KeepWriting(step.messages[0], step.via, step.node)
+
+        def short_wait() -> Step:
+            return Wait(rng.choice((1, 2, 5, 20, 100)))
+
+        steps = self._steps(
+            [self._publish, self._publish, consume, *[short_wait if is_race else settle] * 2],
+            [
+                lambda: Get(rng.random() < no_ack_chance, self._node()),
+                lambda: Leave(rng.choice([*names, "get"]), rng.random() < 0.3),
+                self._wait,
+                policy,
+                pause,
+                remove,
+                lambda: SetTarget(rng.choice(("open", "open", "full", "missing"))),
+                self._fault if is_durable else self._wait,
+                *[keep_writing] * is_race,
+            ],
+        )
+        return Script(
+            arguments,
+            steps,
+            self._nodes,
+            is_durable,
+            rng.choice(("amqp", "amqp", "amqp10", "stomp")),
+            "customer" if "group-by" in used else "x-message-group",
+            is_race,
+            self._seed,
+        )
+
+    def stream_script(self) -> Script:
+        rng = self._rng
+        features = self._some(STREAM_FEATURES, 0.3)
+        keys = ["a1", "a2", "b1"] if rng.random() < 0.6 else [f"a{n}" for n in range(1, 30)]
+        self._fields = {"key": ["", *keys], "is_tombstone": (False, False, rng.random() < 0.7)}
+        self._protocols += self._some(["stream"], 0.3)
+
+        def read() -> Step:
+            start = rng.choice(("first", "first", "next", rng.randrange(10)))
+            key, prefix = rng.choice(
+                ((None, None), (rng.choice(keys), None), (None, ""), (None, "a"))
+            )
+            only_newest = (key, prefix) != (None, None) and rng.random() < 0.3
+            via = rng.choice(self._protocols)
+            if via in {"amqp10", "stream"}:
+                key, prefix, only_newest = None, None, False  # They have no way to ask for keys.
+            elif via != "stomp":
+                via = "amqp"
+            name = rng.choice(("r1", "r2", "r3"))
+            return Read(name, start, key, prefix, only_newest, via, self._node())
+
+        def look_up() -> Step:
+            written = rng.choice((keys, [f"new{n}" for n in range(200)]))
+            return LookUpWhileWriting(tuple(written))
+
+        steps = self._steps(
+            [self._publish, self._publish, read, lambda: Leave(rng.choice(("r1", "r2", "r3")))],
+            [
+                self._wait,
+                look_up,
+                lambda: SetPolicy(self._settings(self._some(features, 0.6))),
+                lambda: Pause(None, rng.random() < 0.4),
+                lambda: Remove("purge"),
+                self._fault,
+            ],
+        )
+        arguments = {"queue-type": "stream", **self._settings(self._some(features, 0.75))}
+        via = rng.choice(("amqp", "amqp", "amqp10", "stomp", "stream"))
+        return Script(arguments, steps, self._nodes, declared_via=via, seed=self._seed)

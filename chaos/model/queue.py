@@ -1,0 +1,488 @@
+"""The specification of a queue. It handles one message at a time, and uses no code of the broker.
+
+Each public method is something that happens to a queue. Where the broker has a choice, such as
+between two consumers, the model looks at what the clients saw, and checks that the choice was
+allowed. It raises `Violation` otherwise.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from chaos.model.observations import (
+    CLOCK_TOLERANCE_MS,
+    Delivery,
+    Message,
+    Observations,
+    Settings,
+    Undecidable,
+    merge_settings,
+    require,
+)
+
+GROUP_HEADER: Final = "x-message-group"
+ACK_GRACE_MS: Final = 500
+"""A consumer gets this much time on top of its timeout."""
+FALSE_FLAGS_MAX: Final = 60
+"""How many first deliveries a new leader may flag as redelivered.
+
+The reference says about a thousand, but the simulator shrinks the broker's steps."""
+
+
+@dataclass(eq=False)
+class Entry:
+    """A message in the queue."""
+
+    message: Message
+    position: int
+    due_ms: int
+    """Until then, the message is delayed."""
+    expires_ms: float
+    is_delayed: bool = False
+    return_count: int = 0
+    was_delivered: bool = False
+    has_outlived_leader: bool = False
+
+
+@dataclass(eq=False)
+class Consumer:
+    """A consumer, or a channel that uses `basic.get`."""
+
+    name: str
+    prefetch: int = 0
+    priority: int = 0
+    no_ack: bool = False
+    credit: float = math.inf
+    """How many more messages a consumer of AMQP 1.0 has asked for."""
+    leaves_on_timeout: bool = False
+    """Whether a timeout takes all its messages, because its protocol can't just cancel it."""
+    is_subscribed: bool = True
+    held: dict[Entry, int] = field(default_factory=dict)
+    """The unacknowledged messages, and when they were delivered."""
+
+    @property
+    def has_room(self) -> bool:
+        is_full = not self.no_ack and 0 < self.prefetch <= len(self.held)
+        return self.credit > 0 and not is_full
+
+
+class QueueModel:
+    """One queue, with its consumers."""
+
+    def __init__(self, arguments: Settings, group_header: str, seen: Observations) -> None:
+        """group_header: the header in which publishers name a message's group."""
+        self._arguments, self._group_header, self._seen = arguments, group_header, seen
+        self.settings = arguments
+        self.now_ms = 0
+        self.waiting: list[Entry] = []
+        """The ready and the delayed messages."""
+        self.consumers: dict[str, Consumer] = {}
+        self.target = "open"
+        """Whether the dead-letter queue is "open", "full" or "missing"."""
+        self.stuck: list[tuple[Message, str]] = []
+        """The dead letters that wait for their target, each with its reason."""
+        self.is_paused = False
+        self.paused_groups: set[str] = set()
+        self._active: Consumer | None = None
+        self._has_seen_group_header = False
+        self._next_start_ms: dict[str, int] = {}
+        self._false_flags_left = 0
+        self._positions = itertools.count()
+
+    # Publishing
+
+    def publish(self, messages: Sequence[Message], *, are_dead_letters: bool = False) -> None:
+        """Take a burst as if its messages came one by one.
+
+        There is one liberty: with priorities or groups, a consumer may get a later message of the
+        burst instead of an earlier one.
+        """
+        had_room = bool(self._consumers_with_room())
+        if self._group_header == GROUP_HEADER and not are_dead_letters:
+            self._has_seen_group_header |= any(
+                one.group and self._seen.confirms.get(one.id) for one in messages
+            )
+        for position, message in enumerate(messages, 1):
+            # The replicas that admit a burst can't know which of its groups must wait.
+            may_overshoot = had_room and position > 1 and self._reorders
+            if self._admit(message, may_overshoot=may_overshoot):
+                self._enqueue(message)
+            self._serve(is_more_coming=position < len(messages))
+
+    def _admit(self, message: Message, *, may_overshoot: bool) -> bool:
+        """Check the broker's answer: a queue refuses exactly the messages that don't fit."""
+        is_accepted = self._seen.take_confirm(message)
+        overflow = self.settings.get("overflow", "drop-head")
+        if overflow == "drop-head" or self._is_retry(message):
+            require(is_accepted, f"message {message.id} was refused, although it needs no room")
+            return True
+        leaving = {one.id for left in self._seen.deliveries.values() for one in left}
+        staying = [one for one in self._counted() if one.id not in leaving or not self._reorders]
+        fits = not self._exceeds_limit([*staying, message])
+        if is_accepted:
+            require(fits or may_overshoot, f"message {message.id} was accepted beyond the limit")
+        else:
+            fits = not self._exceeds_limit([*self._counted(), message])
+            require(not fits, f"message {message.id} was refused, although it fits")
+            if overflow == "reject-publish-dlx" and self.target == "open":  # It isn't stored.
+                self._dead_letter(message, "maxlen")
+        return is_accepted
+
+    def _enqueue(self, message: Message) -> None:
+        ttls = (message.ttl_ms, self.settings.get("message-ttl"))
+        ttl_ms = min((ttl for ttl in ttls if ttl is not None), default=math.inf)
+        due_ms = self.now_ms + message.delay_ms
+        position, is_delayed = next(self._positions), message.delay_ms > 0
+        self.waiting.append(Entry(message, position, due_ms, due_ms + ttl_ms, is_delayed))
+
+    # The rules that apply after each event
+
+    def _serve(self, *, is_more_coming: bool = False) -> None:
+        """Deliver what can be delivered. Only then do messages expire or overflow."""
+        while (consumers := self._consumers_with_room()) and (allowed := self._next_messages()):
+            if not any(self._try_delivery(consumer, allowed) for consumer in consumers):
+                if is_more_coming and self._reorders:
+                    return
+                names = " or ".join(consumer.name for consumer in consumers)
+                got = {one.name: self._next_seen(one) for one in consumers}
+                require(False, f"{names} should get one of {[*allowed]}, but got {got}")
+        self._expire()
+        while self.settings.get("overflow", "drop-head") == "drop-head" and self._exceeds_limit(
+            self._counted()
+        ):
+            if is_more_coming and {"max-priority", "max-length-bytes"} <= self.settings.keys():
+                raise Undecidable  # Which messages go depends on how the burst is split.
+            head = next(one for one in self.ready() if not self._is_retry(one.message))
+            self._remove(head, "maxlen")
+
+    def _expire(self) -> None:
+        for entry in [entry for entry in self.waiting if entry.expires_ms <= self.now_ms]:
+            if entry.is_delayed and not entry.return_count:
+                continue  # Its time to live starts only when it is due.
+            self._remove(entry, "expired")
+
+    def ready(self) -> list[Entry]:
+        """Return the ready messages: the highest priority first, and then the oldest."""
+        entries = (entry for entry in self.waiting if not entry.is_delayed)
+        return sorted(entries, key=lambda entry: (-self._priority(entry), entry.position))
+
+    def _priority(self, entry: Entry) -> int:
+        return min(entry.message.priority, int(self.settings.get("max-priority", 0)))
+
+    def _counted(self) -> list[Message]:
+        """Return the messages that count toward the length limit."""
+        messages = (entry.message for entry in self.waiting if not entry.is_delayed)
+        kept = [message for message, _ in self.stuck if self._is_at_least_once]
+        return [message for message in messages if not self._is_retry(message)] + kept
+
+    def _exceeds_limit(self, messages: Sequence[Message]) -> bool:
+        count_max: float = self.settings.get("max-length", math.inf)
+        bytes_max: float = self.settings.get("max-length-bytes", math.inf)
+        return len(messages) > count_max or sum(one.size for one in messages) > bytes_max
+
+    def _remove(self, entry: Entry, reason: str) -> None:
+        self.waiting.remove(entry)
+        self._dead_letter(entry.message, reason)
+
+    def _dead_letter(self, message: Message, reason: str) -> None:
+        """Forward a message. Keep it while its target refuses it, or is missing but must get it."""
+        if "dead-letter-exchange" not in self.settings:
+            return
+        if self.target == "open":
+            self._require_forwarded(message, reason)
+        elif self.target == "full" or self._is_at_least_once:
+            self.stuck.append((message, reason))
+
+    @property
+    def _is_at_least_once(self) -> bool:
+        strategy, overflow = (self.settings.get(x) for x in ("dead-letter-strategy", "overflow"))
+        return strategy == "at-least-once" and overflow == "reject-publish"
+
+    def _require_forwarded(self, message: Message, reason: str) -> None:
+        times = self._seen.dead_letters[message.id, reason]
+        require(times, f"message {message.id} should have left the queue as {reason!r}")
+        require(times.pop(0) >= self.now_ms - CLOCK_TOLERANCE_MS, f"{message.id} died too early")
+
+    # Who gets which message
+
+    def _consumers_with_room(self) -> list[Consumer]:
+        """Return the consumers that may get the next message."""
+        subscribed = [one for one in self.consumers.values() if one.is_subscribed]
+        if self.settings.get("single-active-consumer"):
+            best = max(subscribed, key=lambda one: one.priority, default=None)
+            if self._active is None or self._active not in subscribed:
+                self._active = best
+            elif best is not None and best.priority > self._active.priority:
+                if self._active.held:
+                    return []
+                self._active = best
+            subscribed = [one for one in subscribed if one is self._active]
+        free = [one for one in subscribed if one.has_room and not self.is_paused]
+        return [one for one in free if one.priority == max(other.priority for other in free)]
+
+    def _next_messages(self) -> dict[int, Entry]:
+        """Return the messages that may be delivered next, by ID."""
+        if not self.has_groups:
+            return {entry.message.id: entry for entry in self.ready()[:1]}
+        limit, heads = self.settings.get("group-limit", math.inf), dict[str, Entry]()
+        in_order = sorted(self.ready(), key=lambda entry: entry.position)
+        for entry in (
+            *(one for one in in_order if self._is_retry(one.message)),
+            *(one for one in in_order if limit == 1 and self._group(one.message)),
+            *self.ready(),
+        ):
+            heads.setdefault(self._group(entry.message), entry)
+        busy = Counter(
+            self._group(entry.message)
+            for consumer in self.consumers.values()
+            for entry in consumer.held
+        )
+        busy.update(self._group(message) for message, reason in self.stuck if reason == "rejected")
+        if limit == 1:  # An ordered group waits for its delayed retry.
+            busy.update(
+                self._group(one.message)
+                for one in self.waiting
+                if one.is_delayed and (one.return_count or one.message.is_retry)
+            )
+        return {
+            entry.message.id: entry
+            for group, entry in heads.items()
+            if group not in self.paused_groups
+            and not (group and busy[group] >= limit)
+            and group not in self._next_start_ms
+        }
+
+    @property
+    def has_groups(self) -> bool:
+        is_set = any(name.startswith("group-") for name in self.settings)
+        return is_set or self._has_seen_group_header
+
+    @property
+    def _reorders(self) -> bool:
+        return self.has_groups or bool(self.settings.get("max-priority"))
+
+    def _group(self, message: Message) -> str:
+        is_read = self._group_header in {GROUP_HEADER, self.settings.get("group-by")}
+        return message.group if is_read and self.has_groups else ""
+
+    def _is_retry(self, message: Message) -> bool:
+        return message.is_retry and bool(self._group(message))
+
+    def _next_seen(self, consumer: Consumer) -> int | None:
+        return next((one.id for one in self._seen.deliveries[consumer.name]), None)
+
+    def _try_delivery(self, consumer: Consumer, allowed: dict[int, Entry]) -> bool:
+        """Accept the consumer's next delivery if it is an allowed one."""
+        if (next_id := self._next_seen(consumer)) is None or next_id not in allowed:
+            return False
+        entry, delivery = allowed[next_id], self._seen.deliveries[consumer.name].popleft()
+        self._check_delivery(entry, delivery)
+        self.waiting.remove(entry)
+        entry.was_delivered = True
+        consumer.credit -= 1
+        if not consumer.no_ack:
+            consumer.held[entry] = delivery.at_ms
+        if "group-rate" in self.settings and (group := self._group(entry.message)):
+            self._next_start_ms[group] = delivery.at_ms + int(1000 / self.settings["group-rate"])
+        return True
+
+    def _check_delivery(self, entry: Entry, delivery: Delivery) -> None:
+        name = f"message {delivery.id}"
+        require(delivery.at_ms >= self.now_ms - CLOCK_TOLERANCE_MS, f"{name} came too early")
+        if entry.was_delivered:
+            require(delivery.is_redelivered is not False, f"{name} came again without the flag")
+        elif delivery.is_redelivered:
+            require(entry.has_outlived_leader, f"{name} is flagged as redelivered for no reason")
+            self._false_flags_left -= 1
+            require(self._false_flags_left >= 0, "too many first deliveries are flagged")
+        if self._counts_returns and (count := delivery.delivery_count) is not None:
+            require(count == entry.return_count, f"{name} has the delivery count {count}")
+
+    # Consumers
+
+    def subscribe(self, consumer: Consumer) -> None:
+        self.consumers[consumer.name] = consumer
+        self._serve()
+
+    def grant_credit(self, consumer: Consumer) -> None:
+        consumer.credit += 1
+        self._serve()
+
+    def get(self, name: str, *, no_ack: bool) -> None:
+        """Check the answer to `basic.get`."""
+        getter = self.consumers.setdefault(name, Consumer(name, is_subscribed=False))
+        getter.no_ack = no_ack
+        if not self.is_paused and (allowed := self._next_messages()):
+            got = self._next_seen(getter)
+            require(self._try_delivery(getter, allowed), f"get returned {got}, not {[*allowed]}")
+        self._serve()
+
+    def ack(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
+        for entry in entries:
+            del consumer.held[entry]
+        self._serve()
+
+    def reject(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
+        for entry in entries:
+            self._dead_letter(entry.message, "rejected")
+        self.ack(consumer, entries)
+
+    def requeue(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
+        self._take_back(consumer, entries, "returned")
+        self._serve()
+
+    def cancel(self, consumer: Consumer) -> None:
+        """End a subscription. The consumer keeps the messages that it holds."""
+        consumer.is_subscribed = False
+        self._serve()
+
+    def disconnect(self, consumers: Sequence[Consumer], *, is_noticed: bool = True) -> None:
+        """Lose consumers. If the leader is lost with them, their messages don't count as failed."""
+        for consumer in consumers:
+            del self.consumers[consumer.name]
+            self._take_back(consumer, list(consumer.held), "failed" if is_noticed else "")
+        self._serve()
+
+    @property
+    def _counts_returns(self) -> bool:
+        return "delivery-limit" in self.settings or self.settings.get("queue-type") == "quorum"
+
+    def _take_back(self, consumer: Consumer, entries: Sequence[Entry], cause: str) -> None:
+        """Put messages back at their positions, unless they have expired or failed too often."""
+        settings = self.settings
+        is_paced = bool(cause) and settings.get("delayed-retry-type") in {"all", cause}
+        for entry in entries:
+            del consumer.held[entry]
+            self.waiting.append(entry)
+            if cause and (self._counts_returns or is_paced):
+                entry.return_count += 1
+                if entry.return_count > settings.get("delivery-limit", math.inf):
+                    self._remove(entry, "delivery_limit")
+                    continue
+            if is_paced:
+                pause_ms = settings["delayed-retry-min"] * entry.return_count
+                pause_ms = min(pause_ms, settings.get("delayed-retry-max", pause_ms))
+                entry.due_ms, entry.is_delayed = self.now_ms + pause_ms, True
+        self._expire()
+
+    # Time
+
+    def timers(self) -> list[tuple[float, str]]:
+        """Return when the queue will act by itself, and why, in the order of time."""
+        timers: list[tuple[float, str]] = [
+            (one.due_ms, "due")
+            if one.is_delayed and one.due_ms <= one.expires_ms
+            else (one.expires_ms, "expiry")
+            for one in self.waiting
+        ]
+        timers += ((time_ms, "rate") for time_ms in self._next_start_ms.values())
+        timers += (
+            (since_ms + self._timeout_ms, f"timeout of {consumer.name}")
+            for consumer in self.consumers.values()
+            for since_ms in consumer.held.values()
+        )
+        return sorted(timer for timer in timers if timer[0] < math.inf)
+
+    @property
+    def _timeout_ms(self) -> float:
+        return float(self.settings.get("consumer-timeout", math.inf)) + ACK_GRACE_MS
+
+    def fire_next_timer(self) -> None:
+        """Let the time pass until the first of `timers`."""
+        timers = self.timers()
+        first_ms, cause = timers[0]
+        close = [timer for timer in timers if timer[0] <= first_ms + CLOCK_TOLERANCE_MS]
+        if any(other != cause for _, other in close):
+            raise Undecidable
+        self.now_ms = now_ms = int(close[-1][0])
+        self._next_start_ms = {g: at for g, at in self._next_start_ms.items() if at > now_ms}
+        for consumer in self.consumers.values():
+            if late := [e for e, at in consumer.held.items() if at + self._timeout_ms <= now_ms]:
+                consumer.is_subscribed = False
+                self._take_back(consumer, late, "failed")
+                if consumer.leaves_on_timeout:
+                    self._serve()
+                    self._take_back(consumer, list(consumer.held), "failed")
+        due = [entry for entry in self.waiting if entry.is_delayed and entry.due_ms <= now_ms]
+        if len({entry.due_ms for entry in due}) > 1:
+            raise Undecidable
+        for position, entry in enumerate(sorted(due, key=lambda one: one.position), 1):
+            entry.is_delayed = False
+            self._serve(is_more_coming=position < len(due))
+        if cause == "expiry":
+            self._expire()
+        self._serve()
+
+    # Operators
+
+    def count(self, reported: int) -> None:
+        """Check the number of messages in `queue.declare-ok`."""
+        require(reported == len(self.ready()), f"{reported} are ready, not {len(self.ready())}")
+
+    def purge(self, reported: int) -> None:
+        self._discard(self.ready(), reported)
+
+    def purge_group(self, group: str, reported: int) -> None:
+        """Remove a group's ready messages, and a delayed retry that holds the group up."""
+        is_ordered = self.settings.get("group-limit") == 1
+        entries = [
+            one
+            for one in self.waiting
+            if self._group(one.message) == group
+            and (not one.is_delayed or (is_ordered and (one.return_count or one.message.is_retry)))
+        ]
+        self._discard(entries, reported)
+
+    def cancel_delayed(self, reported: int) -> None:
+        self._discard([entry for entry in self.waiting if entry.is_delayed], reported)
+
+    def move_away(self, count: int, reported: int) -> None:
+        moved = self.ready()[:count]
+        for entry in moved:
+            self._require_forwarded(entry.message, "moved")
+        self._discard(moved, reported)
+
+    def _discard(self, entries: Sequence[Entry], reported: int) -> None:
+        require(reported == len(entries), f"{reported} were removed, not {len(entries)}")
+        self.waiting = [entry for entry in self.waiting if entry not in entries]
+        self._serve()
+
+    def set_paused(self, group: str | None, *, is_paused: bool) -> None:
+        """Pause or resume a group, or the whole queue."""
+        if group is None:
+            self.is_paused = is_paused
+        elif is_paused:
+            self.paused_groups.add(group)
+            self._has_seen_group_header = True  # Groups stay on, even without their policy.
+        else:
+            self.paused_groups.discard(group)
+        self._serve()
+
+    def set_target(self, state: str) -> None:
+        """Change the dead-letter queue, and try the dead letters that wait for it again."""
+        self.target, stuck, self.stuck = state, self.stuck, []
+        for message, reason in stuck:
+            self._dead_letter(message, reason)
+        self._serve()
+
+    def set_policy(self, policy: Settings) -> None:
+        """Apply a policy to the existing messages, too. Only their times to live stay."""
+        before, self.settings = self.settings, merge_settings(self._arguments, policy)
+        if any(before.get(f"group-{x}") != self.settings.get(f"group-{x}") for x in _GROUP_KEYS):
+            self._next_start_ms.clear()
+        self._serve()
+
+    def change_leader(self) -> None:
+        """Change nothing, except that rates and timeouts restart, and flags may be too cautious."""
+        self._next_start_ms.clear()
+        self._false_flags_left += FALSE_FLAGS_MAX
+        for entry in self.waiting:
+            entry.has_outlived_leader = True
+
+
+_GROUP_KEYS: Final = ("by", "limit", "rate")

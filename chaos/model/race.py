@@ -1,0 +1,231 @@
+"""The specification of a queue whose clients, operators and faults all act at the same time.
+
+Nobody knows the order of such events, so this checks what must hold in every order. Above all,
+each confirmed message ends exactly once, in a way that the queue's settings allow.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Any, Final
+
+from chaos.model.observations import CLOCK_TOLERANCE_MS, Delivery, Message, Settings, require
+
+IN_FLIGHT_MS: Final = 300
+"""An event can affect the messages and answers that were sent this long before or after it."""
+RECOVERY_MS: Final = 8_000
+"""A cluster has recovered from a crash after this time."""
+
+
+@dataclass(eq=False)
+class Attempt:
+    """One delivery, and the consumer's answer. Without acknowledgements, the answer is "none"."""
+
+    delivery: Delivery
+    consumer: str
+    answer: str = ""
+    ended_ms: float = math.inf
+    """When the consumer answered or left."""
+
+
+@dataclass(eq=False)
+class Life:
+    """All that the clients know about one message."""
+
+    message: Message
+    sent_ms: int
+    publisher: str
+    is_accepted: bool | None = None
+    """None if the publisher got no answer."""
+    attempts: list[Attempt] = field(default_factory=list)
+    deaths: list[tuple[int, str]] = field(default_factory=list)
+    """When it arrived in another queue, and why."""
+
+    @property
+    def ending_count(self) -> int:
+        return len(self.deaths) + sum(one.answer in {"ack", "none"} for one in self.attempts)
+
+
+class RaceModel:
+    """The record of a race, and the rules for it."""
+
+    def __init__(self, arguments: Settings) -> None:
+        self.arguments = arguments
+        self.policies: list[Settings] = []
+        self.lives: dict[int, Life] = {}
+        self.prefetch: dict[str, int] = {}
+        self.crashes_ms: list[int] = []
+        self.leader_moves_ms: list[int] = []
+        self.departures_ms: list[int] = []
+        """When consumers were cancelled or lost their connections."""
+        self.removed_count: float = 0
+        """How many messages operators have deleted. It is infinite if one of them doesn't know."""
+        self.target_states: set[str] = set()
+        self.has_no_ack_consumer = False
+
+    def check(self) -> None:
+        """Check the record of a queue that has drained."""
+        for life in self.lives.values():
+            self._check_admission(life)
+            self._check_deaths(life)
+            self._check_deliveries(life)
+        self._check_losses()
+        self._check_holders()
+        self._check_order()
+
+    # What was possible
+
+    def _values(self, name: str) -> list[Any]:
+        """Return the values that a setting has had at some time."""
+        return [one[name] for one in (self.arguments, *self.policies) if name in one]
+
+    @property
+    def _is_cyclic(self) -> bool:
+        return bool(self.arguments.get("dead-letter-routing-key", "dead") != "dead")
+
+    def _ttl_ms(self, life: Life) -> float:
+        own = life.message.ttl_ms
+        return float(min([*self._values("message-ttl"), math.inf if own is None else own]))
+
+    def _reasons(self, life: Life) -> Iterator[str]:
+        """Yield the reasons for which the message may have become a dead letter."""
+        if self._ttl_ms(life) < math.inf:
+            yield "expired"
+        if self._values("max-length") or self._values("max-length-bytes"):
+            may_drop = self.arguments.get("overflow", "drop-head") == "drop-head"
+            if may_drop or life.is_accepted is not True or life.publisher.startswith("dead-letter"):
+                yield "maxlen"
+        if any(one.answer == "reject" for one in life.attempts):
+            yield "rejected"
+        limit = min(self._values("delivery-limit"), default=math.inf)
+        if len(life.attempts) + len(self.departures_ms) > limit:
+            yield "delivery_limit"
+
+    def _is_near(self, times_ms: Iterable[int], start_ms: float, end_ms: float) -> bool:
+        return any(start_ms - IN_FLIGHT_MS <= at <= end_ms + IN_FLIGHT_MS for at in times_ms)
+
+    def _is_disturbed(self, start_ms: float, end_ms: float) -> bool:
+        """Return whether a crash or a departure may have lost something in this period."""
+        return self._is_near(self.departures_ms, start_ms, end_ms) or self._is_near(
+            self.crashes_ms, start_ms - RECOVERY_MS, end_ms
+        )
+
+    # The rules
+
+    def _check_admission(self, life: Life) -> None:
+        name = f"message {life.message.id}"
+        if life.is_accepted is False and not self.crashes_ms:
+            may_refuse = set(self._values("overflow")) - {"drop-head"}
+            require(may_refuse or life.publisher.startswith("rollback"), f"{name} was refused")
+            require(not life.attempts or self._is_cyclic, f"{name} was refused, but delivered")
+
+    def _check_deaths(self, life: Life) -> None:
+        name = f"message {life.message.id}"
+        for at_ms, reason in life.deaths:
+            require(reason in {*self._reasons(life), "moved"}, f"{name} died as {reason!r}")
+            if reason == "expired":
+                earliest_ms = life.sent_ms + life.message.delay_ms + self._ttl_ms(life)
+                require(at_ms >= earliest_ms - CLOCK_TOLERANCE_MS, f"{name} expired too early")
+        # A dead letter may arrive twice if its queue's leader changes.
+        is_excused = bool(self.crashes_ms or (life.deaths and self.leader_moves_ms))
+        is_excused = is_excused or any(
+            self._is_disturbed(one.ended_ms, one.ended_ms) for one in life.attempts
+        )
+        require(life.ending_count <= 1 or is_excused, f"{name} ended twice: {life}")
+
+    def _check_deliveries(self, life: Life) -> None:
+        name, message = f"message {life.message.id}", life.message
+        if not life.attempts:
+            return
+        first = life.attempts[0].delivery
+        earliest_ms = life.sent_ms + message.delay_ms - CLOCK_TOLERANCE_MS
+        require(first.at_ms >= earliest_ms, f"{name} came too early")
+        is_calm = not self._is_near(self.leader_moves_ms, life.sent_ms, first.at_ms)
+        if is_calm and not self._is_disturbed(life.sent_ms, first.at_ms):
+            require(not first.is_redelivered, f"{name} is flagged as redelivered for no reason")
+        for earlier, later in pairwise(life.attempts):
+            again = later.delivery
+            if earlier.answer == "reject" and self._is_cyclic:
+                continue  # It has come back as a new message.
+            is_flagged = again.is_redelivered is not False
+            require(is_flagged or self._may_be_copied(life), f"{name} came again without the flag")
+            is_returned = earlier.answer == "requeue" and earlier.ended_ms <= again.at_ms
+            since_ms = earlier.delivery.at_ms
+            require(
+                is_returned
+                or self._is_disturbed(since_ms, again.at_ms)
+                or self._may_be_copied(life)
+                or (earlier.answer == "reject" and self.leader_moves_ms),
+                f"{name} came again for no reason: {life}",
+            )
+        if "delivery-limit" in self.arguments and not (self._is_cyclic or self.crashes_ms):
+            is_within = len(life.attempts) <= self.arguments["delivery-limit"] + 1
+            require(is_within or self.leader_moves_ms, f"{name} came more often than its limit")
+
+    def _may_be_copied(self, life: Life) -> bool:
+        """Return whether the queue may have got the message twice, as a dead letter."""
+        is_dead_letter = self._is_cyclic or life.publisher.startswith("dead-letter")
+        return is_dead_letter and bool(self.crashes_ms or self.leader_moves_ms)
+
+    def _check_losses(self) -> None:
+        """Check that only operators have made confirmed messages vanish."""
+        arguments = self.arguments
+        is_kept = arguments.get("dead-letter-strategy") == "at-least-once"
+        is_kept &= arguments.get("overflow") == "reject-publish"
+        drops = "dead-letter-exchange" not in arguments or (
+            "missing" in self.target_states and not is_kept
+        )
+        silent = {"expired", "maxlen", "delivery_limit"} if drops or self._is_cyclic else set()
+        silent |= {"rejected"} if drops else set()
+        if self.has_no_ack_consumer and (self.departures_ms or self.crashes_ms):
+            return
+        gone = [one for one in self.lives.values() if not one.ending_count]
+        lost = [
+            one.message.id
+            for one in gone
+            if one.is_accepted and silent.isdisjoint(self._reasons(one))
+        ]
+        require(len(lost) <= self.removed_count, f"confirmed messages are lost: {lost}")
+        if self.removed_count < math.inf and not (self.crashes_ms or self.leader_moves_ms):
+            is_true = self.removed_count <= len(gone) or self.departures_ms
+            require(is_true, f"{self.removed_count} were deleted, but only {len(gone)} are gone")
+
+    def _check_holders(self) -> None:
+        """Check that no consumer and no group ever holds more than its limit."""
+        changes = []
+        for life in self.lives.values():
+            for one in life.attempts:
+                holders = [(one.consumer, self.prefetch.get(one.consumer) or math.inf)]
+                if life.message.group and not self._is_disturbed(one.delivery.at_ms, one.ended_ms):
+                    limit = self.arguments.get("group-limit", math.inf)
+                    holders.append((f"group {life.message.group}", limit))
+                if one.delivery.at_ms < one.ended_ms:
+                    changes += [(one.delivery.at_ms, 1, holders), (one.ended_ms, -1, holders)]
+        held = Counter[str]()
+        for at_ms, change, holders in sorted(changes, key=lambda one: one[:2]):
+            for name, limit in holders:
+                held[name] += change
+                require(held[name] <= limit, f"{name} holds {held[name]} messages at {at_ms} ms")
+
+    def _check_order(self) -> None:
+        """Check that a consumer first gets a publisher's equal messages in their order."""
+        is_ordered = self.arguments.get("group-limit") == 1
+        rows: dict[object, list[Life]] = defaultdict(list)
+        for life in self.lives.values():
+            one = life.message
+            if life.attempts and not (one.delay_ms or one.is_retry or "dead" in life.publisher):
+                consumer = "" if is_ordered and one.group else life.attempts[0].consumer
+                rows[life.publisher, consumer, one.group, one.priority].append(life)
+        for row in rows.values():
+            for earlier, later in pairwise(row):
+                first, second = earlier.attempts[0], later.attempts[0]
+                require(
+                    first.delivery.at_ms <= second.delivery.at_ms
+                    or self._is_disturbed(earlier.sent_ms, first.delivery.at_ms)
+                    or earlier.is_accepted is False,
+                    f"message {later.message.id} has overtaken message {earlier.message.id}",
+                )

@@ -1,0 +1,177 @@
+"""The steps of a script. A script prints as the Python code that creates it.
+
+Any step may be left out of a script, because a step that makes no sense at its turn is skipped.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from chaos.model.observations import Message, Settings
+
+
+class Step(msgspec.Struct, frozen=True, repr_omit_defaults=True):
+    """Something that a client or an operator does, or a fault."""
+
+
+class Publish(Step, frozen=True):
+    """Send messages in one write.
+
+    via: "amqp", "amqp10", "mqtt", "stomp", "stream"; "transaction" or "rollback"; "dead-letter" for
+        a detour through another queue; "numbered" for sending them twice, with the same numbers.
+    then_count: ask for the queue's length in the same write.
+    """
+
+    messages: tuple[Message, ...]
+    via: str = "amqp"
+    node: int = 0
+    then_count: bool = False
+
+    @property
+    def as_sent(self) -> tuple[Message, ...]:
+        """The messages without the options that their way can't carry."""
+        lost = {
+            "mqtt": ("priority", "ttl_ms", "delay_ms", "is_retry", "is_tombstone"),
+            "dead-letter": ("ttl_ms", "delay_ms"),
+            "stream": ("key", "is_tombstone"),
+        }.get(self.via, ())
+        defaults = {name: Message._field_defaults[name] for name in lost}
+        return tuple(message._replace(**defaults) for message in self.messages)
+
+
+class Consume(Step, frozen=True):
+    """Subscribe to a queue on a new connection.
+
+    answers, think_ms: in a race, the consumer gives these answers in turn, each after this time.
+    """
+
+    name: str
+    prefetch: int = 0
+    priority: int = 0
+    no_ack: bool = False
+    via: str = "amqp"
+    node: int = 0
+    answers: tuple[str, ...] = ("ack",)
+    think_ms: int = 0
+
+
+class Get(Step, frozen=True):
+    """Call `basic.get`."""
+
+    no_ack: bool = False
+    node: int = 0
+
+
+class Settle(Step, frozen=True):
+    """Answer one of a consumer's messages, or all of them if `which` is None.
+
+    then_get: call `basic.get` in the same write.
+    """
+
+    name: str
+    outcome: Literal["ack", "reject", "requeue"] = "ack"
+    which: int | None = None
+    in_transaction: bool = False
+    then_get: bool = False
+
+
+class Leave(Step, frozen=True):
+    """Close a consumer's connection, or only cancel its subscription."""
+
+    name: str
+    only_cancels: bool = False
+
+
+class Read(Step, frozen=True):
+    """Subscribe to a stream on a new connection."""
+
+    name: str
+    start: str | int = "first"
+    key: str | None = None
+    prefix: str | None = None
+    only_newest: bool = False
+    via: str = "amqp"
+    node: int = 0
+
+
+class LookUpWhileWriting(Step, frozen=True):
+    """List a stream's keys slowly, while a faster publisher writes these keys in turn."""
+
+    keys: tuple[str, ...]
+
+
+class Wait(Step, frozen=True):
+    """Let time pass."""
+
+    duration_ms: int
+
+
+class SetPolicy(Step, frozen=True):
+    """Replace the queue's policy."""
+
+    definition: Settings
+
+
+class SetTarget(Step, frozen=True):
+    """Let the dead-letter queue accept messages, refuse them, or have no binding."""
+
+    state: Literal["open", "full", "missing"]
+
+
+class KeepWriting(Step, frozen=True):
+    """In a race, publish one copy of `first` after another, until the script ends."""
+
+    first: Message
+    via: str = "amqp"
+    node: int = 0
+
+
+class Pause(Step, frozen=True):
+    """Pause or resume a message group, or the whole queue."""
+
+    group: str | None = None
+    is_paused: bool = True
+
+
+class Remove(Step, frozen=True):
+    """Remove messages as an operator."""
+
+    how: Literal["purge", "purge-group", "cancel-delayed", "move"]
+    group: str = ""
+    count: int = 1
+
+
+class Fault(Step, frozen=True):
+    """Move the queue's leader, or kill and restart some nodes."""
+
+    kind: Literal["move-leader", "kill-leader", "kill-follower", "kill-all"]
+
+
+class Script(msgspec.Struct, frozen=True, repr_omit_defaults=True):
+    """A queue or stream, and what happens to it.
+
+    declared_via: "amqp", "amqp10", "stomp" or "stream".
+    group_header: the header in which publishers name a message's group.
+    is_race: whether each step starts without waiting for the earlier ones.
+    seed: decides the simulator's delays.
+    """
+
+    arguments: Settings
+    steps: tuple[Step, ...]
+    nodes: int = 1
+    is_durable: bool = True
+    declared_via: str = "amqp"
+    group_header: str = "x-message-group"
+    is_race: bool = False
+    seed: int = 0
+
+    @property
+    def is_stream(self) -> bool:
+        return self.arguments.get("queue-type") == "stream"
+
+    @property
+    def features(self) -> set[str]:
+        """The names of the script's arguments, and of its kinds of steps."""
+        return {*self.arguments, *(type(step).__name__ for step in self.steps)}

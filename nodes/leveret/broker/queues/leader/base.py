@@ -1,0 +1,174 @@
+"""What a queue's actor needs from its leader, whether that leads a queue or a stream."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from contextlib import nullcontext
+from typing import TYPE_CHECKING
+
+from leveret.actors import tell
+from leveret.broker.queues.messages import ResumeWork
+
+from .delivery_sender import DeliverySender
+from .incremental import WakeTimer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+    from contextlib import AbstractContextManager
+
+    from leveret.actors import Ref
+    from leveret.broker.publishing.lag import ConsumerLag
+    from leveret.broker.queues import protocol
+    from leveret.broker.queues.features import QueueFeatures
+    from leveret.broker.queues.interfaces import QueueActorState, QueueContext, QueueLog
+    from leveret.broker.queues.messages import LeaderEvent
+    from leveret.broker.queues.replicated.machine import Effect
+    from leveret.broker.queues.replicated.state import QueueState
+
+    from .dead_letterer import DeadLetterer
+    from .delivery_sender import LocalDeliverCallback, LocalReplyCallback
+
+
+class Leader(ABC):
+    """Serves a queue's consumers, as long as this node leads the queue.
+
+    The defaults suit a stream, whose consumers hold no messages and remove none.
+    """
+
+    lag: ConsumerLag | None = None
+    """How far the consumers are behind, if that slows down publishers."""
+    dead_letterer: DeadLetterer | None = None
+
+    def __init__(
+        self,
+        uid: int,
+        features: QueueFeatures,
+        *,
+        log: QueueLog,
+        context: QueueContext,
+        ref: Ref[LeaderEvent],
+        deliver_locally: LocalDeliverCallback,
+        reply_locally: LocalReplyCallback,
+    ) -> None:
+        """Start leading queue `uid` from its current replicated state. `ref` is its actor."""
+        self.uid = uid
+        self._features = features
+        self._log = log
+        self._context = context
+        self._ref = ref
+        self._sender = DeliverySender(
+            uid,
+            context=context,
+            ref=ref,
+            deliver_locally=deliver_locally,
+            reply_locally=reply_locally,
+        )
+        self._timer = WakeTimer(context, ref)
+        self.leader_epoch, self.term = log.leader_epoch, log.term
+        self.trusted_handoff_term: int | None = None
+        """The Raft term whose leader's handoff report this leader may trust, or None."""
+        self._create_parts()
+
+    @abstractmethod
+    def _create_parts(self) -> None: ...
+
+    @property
+    @abstractmethod
+    def state(self) -> QueueState:
+        """The queue's replicated state."""
+
+    @abstractmethod
+    def handle_message(self, node: int, message: protocol.ToLeader) -> None:
+        """Handle a message from the queue's actor on `node`."""
+
+    @abstractmethod
+    def flush(self) -> None:
+        """Deliver messages, and do the other work that is due."""
+
+    @abstractmethod
+    def set_features(self, features: QueueFeatures) -> None:
+        """Apply new features. The caller flushes afterwards."""
+
+    @abstractmethod
+    def forget_node(self, node: int) -> None:
+        """Remove the consumers of a node whose link is down."""
+
+    @property
+    def is_current(self) -> bool:
+        """Whether leadership hasn't changed since this leader was started."""
+        return self.leader_epoch == self._log.leader_epoch
+
+    def submit(self, command: bytes, done: Callable[[object], None]) -> None:
+        """Submit a command for this queue to the log."""
+        self._log.submit(command, done)
+
+    def schedule_flush(self) -> None:
+        """Schedule another flush of this leader."""
+        tell(self._ref, ResumeWork())
+
+    def on_timer(self) -> None:
+        """Record that the leader's timer has fired. The caller flushes afterwards."""
+        self._timer.on_fired()
+
+    def on_congestion_timer(self) -> None:
+        """Record that congested nodes should be retried. The caller flushes afterwards."""
+        self._sender.on_congestion_timer()
+
+    def taking_over(self, actor_state: QueueActorState) -> AbstractContextManager[None]:
+        """Return the context in which a new leader handles the requests that waited for it."""
+        del actor_state
+        return nullcontext()
+
+    def stop(self, actor_state: QueueActorState) -> list[protocol.ToLeader]:
+        """Stop leading. Return the report for the next leader."""
+        del actor_state
+        self._timer.cancel()
+        return []
+
+    # Messages that consumers hold
+
+    @property
+    def unacked(self) -> int:
+        """The number of unacknowledged messages."""
+        return 0
+
+    @property
+    def subscribed_count(self) -> int:
+        """The number of consumers that compete for messages."""
+        return 0
+
+    @property
+    def wants_messages(self) -> bool:
+        """Whether no message is ready, although a consumer has room for one."""
+        return False
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the queue has no consumers, pending work or timers, and so needs no actor."""
+        return False
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether nothing waits for acknowledgements, so that they need no flush."""
+        return False
+
+    def on_applied(self, effects: Iterable[Effect]) -> None:
+        """Handle the effects of commands that the log has applied."""
+        del effects
+
+    def before_publishes(self) -> None:  # noqa: B027
+        """Submit the commands that should share a log entry with a batch of publishes."""
+
+    def release_acked(self, node: int, sequences: Sequence[int]) -> None:
+        """Free the prefetch slots of messages acknowledged on `node`, ahead of their removal."""
+        del node, sequences
+
+    def track_removal(self, sequences: Sequence[int]) -> Callable[[object], None]:
+        """Note that the next command removes these messages. Return the callback for its reply."""
+        del sequences
+        return lambda _: None
+
+    def awaits_removal(self, sequences: Sequence[int]) -> bool:
+        """Return whether a delivery may be waiting until the log has removed these messages."""
+        del sequences
+        return False

@@ -1,0 +1,171 @@
+"""The times at which a queue's delayed messages become due, and its messages expire. No I/O.
+
+A message has at most one timer of each kind, however often it is requeued. The timers of removed
+messages are pruned, so the memory follows the messages that are in the queue.
+"""
+
+from __future__ import annotations
+
+import math
+from heapq import heappop, heappush
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from leveret.broker.queues.replicated import machine
+
+from .heaps import RANK_SHIFT, SEQUENCE_MASK, in_order, prune
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from leveret.broker.queues.replicated.state import QueueState
+
+DUE_WATERMARK_STEP_MS: Final = 1_000
+"""How far ahead of the clock the watermark of delayed messages is set."""
+
+NEW_MESSAGE_GRACE_MS: Final = 1_000
+"""The longest time that a new message outlives its TTL, while it is on its way to a consumer."""
+
+
+class MessageTimers:
+    """The delayed messages of a queue, and the timers for delays and expiry."""
+
+    __slots__ = (
+        "_cluster_format",
+        "_delays",
+        "_due_awaiting_log",
+        "_expiries",
+        "_new_expiries",
+        "_new_since_ms",
+        "delayed",
+        "is_overdue",
+        "state",
+        "without_expiry_timer",
+    )
+
+    def __init__(self, state: QueueState, cluster_format: Callable[[], int]) -> None:
+        self.state = state
+        self._cluster_format = cluster_format
+        self.delayed: set[int] = set()
+        """The delayed messages that aren't due yet."""
+        self._delays: list[int] = []
+        self._expiries: list[int] = []
+        self._new_expiries: list[int] = []
+        """The expiry timers of messages that haven't yet been offered to the consumers."""
+        self._new_since_ms = 0
+        self.is_overdue = False
+        """Whether `fire` has stopped at its limit."""
+        self.without_expiry_timer: set[int] = set()
+        """The held or settling messages that need an expiry timer if they come back."""
+        self._due_awaiting_log: list[int] = []
+        """The timers of messages that are due, but beyond the replicated `due_watermark_ms`."""
+
+    @property
+    def deadline_ms(self) -> float:
+        """When the next timer fires."""
+        first = self._delays[:1] + self._expiries[:1]
+        return min(first) >> RANK_SHIFT if first else math.inf
+
+    def delay(self, sequence: int, due_ms: int) -> None:
+        """Let a message wait until `due_ms`."""
+        self.delayed.add(sequence)
+        heappush(self._delays, due_ms << RANK_SHIFT | sequence)
+
+    def expire(self, deadlines: Iterable[tuple[int, int]], first_new: float) -> None:
+        """Start expiry timers, each given by a sequence number and a time.
+
+        first_new: from this message on, the timers wait for `start_new_timers`.
+        """
+        for sequence, deadline_ms in deadlines:
+            if sequence >= first_new:
+                self._new_expiries += (deadline_ms << RANK_SHIFT | sequence,)
+            else:
+                heappush(self._expiries, deadline_ms << RANK_SHIFT | sequence)
+
+    def start_new_timers(self, now_ms: int, *, is_behind: bool) -> None:
+        """Let new messages expire from now on, unless some are still on their way to a consumer.
+
+        So a message reaches an idle consumer however short its TTL is.
+        """
+        if is_behind and self._new_expiries:
+            self._new_since_ms = self._new_since_ms or now_ms
+            if now_ms - self._new_since_ms < NEW_MESSAGE_GRACE_MS:
+                return
+        for timer in self._new_expiries:
+            heappush(self._expiries, timer)
+        self._new_expiries.clear()
+        self._new_since_ms = 0
+
+    def fire(self, now_ms: int, count_max: int) -> Iterator[tuple[int, bool]]:
+        """Pop up to `count_max` timers whose time has come, in order.
+
+        Yield each message that has expired or become due, and whether it has expired.
+        """
+        delays, expiries, stop = self._delays, self._expiries, (now_ms + 1) << RANK_SHIFT
+        self.is_overdue = False
+        for _ in range(count_max):
+            heap = delays if delays and not (expiries and expiries[0] < delays[0]) else expiries
+            if not heap or heap[0] >= stop:
+                return
+            sequence = heappop(heap) & SEQUENCE_MASK
+            if not self.state.is_live(sequence):
+                self.delayed.discard(sequence)
+            elif heap is expiries:
+                yield sequence, True
+            elif sequence in self.delayed:
+                due_ms = self.state.attribute("due", sequence)
+                if due_ms > now_ms:
+                    continue
+                if self.is_beyond_due_watermark(sequence, due_ms):
+                    self._due_awaiting_log.append(due_ms << RANK_SHIFT | sequence)
+                else:
+                    self.delayed.remove(sequence)
+                    yield sequence, False
+        self.is_overdue = True
+
+    def next_delayed(self, count: int) -> list[int]:
+        """Return the `count` delayed messages that will be due first."""
+        waiting = (
+            sequence
+            for entry in in_order(self._delays)
+            if (sequence := entry & SEQUENCE_MASK) in self.delayed
+            and entry >> RANK_SHIFT == self.state.attribute("due", sequence)
+        )
+        return list(dict.fromkeys(islice(waiting, min(count, len(self.delayed)))))
+
+    def on_settled(self, removed: range) -> None:
+        """Forget messages that the log has removed."""
+        if self.delayed:
+            self.delayed.difference_update(removed)
+        if self.without_expiry_timer:
+            self.without_expiry_timer.difference_update(removed)
+        if self._delays:
+            prune(self._delays, len(self.delayed), self.delayed.__contains__)
+        if self._expiries:
+            prune(self._expiries, self.state.live_count, self.state.is_live)
+
+    # The watermark of delayed messages
+
+    def is_beyond_due_watermark(self, sequence: int, due_ms: int) -> bool:
+        """Return whether a later leader would think that this message has never been due."""
+        watermark_ms = self.state.due_watermark_ms
+        return (
+            due_ms >= watermark_ms
+            and sequence not in self.state.requeue_counts
+            and (watermark_ms > 0 or self._cluster_format() >= machine.DUE_WATERMARK_FORMAT)
+        )
+
+    @property
+    def needs_due_watermark(self) -> bool:
+        """Whether the watermark of delayed messages must be advanced, or be set at all."""
+        return bool(self._due_awaiting_log) or (
+            bool(self.delayed)
+            and not self.state.due_watermark_ms
+            and self._cluster_format() >= machine.DUE_WATERMARK_FORMAT
+        )
+
+    def on_due_watermark_applied(self) -> None:
+        """Look again at the messages that have waited for the watermark."""
+        for timer in self._due_awaiting_log:
+            heappush(self._delays, timer)
+        self._due_awaiting_log = []

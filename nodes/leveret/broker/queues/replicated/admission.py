@@ -1,0 +1,36 @@
+"""Decides which new messages fit into a queue that refuses publishes when it is full.
+
+Only ready messages count toward the limit, and only the leader knows which are ready. But every
+replica must take the same decision, for each message of a burst. So the leader replicates how many
+messages are exempt, and how many more its idle consumers would take (their *credit*). The replicas
+presume that new messages go to these consumers, until the leader reports again.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Final, NamedTuple
+
+ADMISSION_FORMAT: Final = 7
+
+
+class MessageKind(IntEnum):
+    """How a new message relates to its queue's limit. The publisher's node finds that out."""
+
+    ORDINARY = 0
+    BLOCKED = 1
+    """It must wait for earlier messages of its group, even beside an idle consumer."""
+    RETRY = 2
+    """It takes the place of a message that a consumer holds, so it needs no room."""
+
+
+class Presumed(NamedTuple):
+    """Running totals of the messages that the replicas have presumed to be exempt.
+
+    A leader's report says which totals it has seen, so that it doesn't undo later presumptions.
+    """
+
+    messages: int = 0
+    body_bytes: int = 0
+    credit: int = 0
+    """How many of these messages have used a consumer's credit."""

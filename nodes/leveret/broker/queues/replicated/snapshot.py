@@ -1,0 +1,93 @@
+"""Encodes a shard's snapshot in steps, while the shard goes on applying commands.
+
+It works by copy-on-write: before a command changes a queue, the queue is encoded out of turn.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections import defaultdict
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgpack
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from leveret.actors.pacing import Steps
+
+    from .state import QueueState
+
+ENTRIES_PER_BUCKET: Final = 512
+"""Live entries are sorted in buckets of this many consecutive indexes, one bucket in each step."""
+
+
+class SnapshotWriter:
+    """A snapshot of a shard as it was when this object was created."""
+
+    def __init__(self, queues: Mapping[int, QueueState], tombstones: Mapping[int, int]) -> None:
+        self._uids = sorted(queues)
+        self._unsaved = dict(queues)
+        self._tombstones = dict(tombstones)
+        self._version = 1
+        self._encoded: dict[int, bytes] = {}
+        self._entry_runs: list[Iterable[int]] = []
+
+    def save_queue(self, uid: int) -> None:
+        """Encode a queue, unless that is done. Call it before the queue changes."""
+        queue = self._unsaved.pop(uid, None)
+        if queue is not None:
+            self._version = max(self._version, _required_version(queue))
+            self._encoded[uid] = msgpack.packb(queue.to_wire())
+            self._entry_runs += queue.live_entry_runs()
+
+    def encode(self) -> Steps[bytes]:
+        """Return the whole state; equal states give equal bytes."""
+        for uid in self._uids:
+            yield
+            self.save_queue(uid)
+        packer = msgpack.Packer()
+        head = (
+            packer.pack_array_header(3),
+            packer.pack(self._version),
+            packer.pack(sorted(self._tombstones.items())),
+            packer.pack_array_header(len(self._uids)),
+        )
+        return b"".join((*head, *map(self._encoded.pop, self._uids)))
+
+    def live_entries(self) -> Steps[array[int]]:
+        """Return the log entries that hold a live message, ascending. Call it after `encode`."""
+        buckets: defaultdict[int, array[int]] = defaultdict(partial(array, "Q"))
+        while self._entry_runs:
+            yield
+            run, start = sorted(set(self._entry_runs.pop())), 0
+            while start < len(run):
+                bucket = run[start] // ENTRIES_PER_BUCKET
+                stop = bisect_left(run, (bucket + 1) * ENTRIES_PER_BUCKET, start)
+                buckets[bucket].fromlist(run[start:stop])
+                start = stop
+        entries = array("Q")
+        for bucket in sorted(buckets):
+            yield
+            entries.fromlist(sorted(set(buckets.pop(bucket))))
+        return entries
+
+
+def _required_version(queue: QueueState) -> int:
+    """Return the oldest snapshot version that can hold a queue's state."""
+    needs = (
+        (9, queue.has_format_7_state),
+        (8, queue.paused_groups is not None or queue.cleared),
+        (7, queue.keys is not None),
+        (6, queue.stream is not None or queue.notes),
+        (5, queue.arrivals is not None),
+        (4, queue.has_operator_state),
+        (3, queue.has_attributes or queue.requeue_counts or queue.exempt_count),
+        (2, queue.deduplication is not None),
+    )
+    for version, is_needed in needs:
+        if is_needed:
+            return version
+    return 1

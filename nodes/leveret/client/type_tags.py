@@ -1,0 +1,249 @@
+"""Type tags: what a value loses when it becomes plain data, carried in a header of its message.
+
+The body stays plain data, so any program can read it. The tags say which member of a union or which
+subclass was sent, and which fields were unset. A receiver looks for a tag's class only among the
+classes that its own annotation allows, so a message never makes it import anything.
+"""
+
+# ruff: noqa: ANN401 - values of any type
+from __future__ import annotations
+
+import dataclasses
+import json
+import zlib
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import cache, lru_cache
+from marshal import dumps as marshal_dumps
+from types import NoneType
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+from .typed_values import (
+    ValidationError,
+    is_pydantic_class,
+    is_typed_class,
+)
+
+TYPES_HEADER: Final = "x-leveret-types"
+HEADER_LENGTH_MAX: Final = 60_000
+"""All headers of a message must fit into one frame."""
+_COMPRESS_ABOVE: Final = 500
+_DECOMPRESSED_BYTES_MAX: Final = 16 * 1024 * 1024
+PLAIN_TYPES: Final = frozenset({str, int, float, bool, NoneType})
+_SCALARS: Final[dict[str, type]] = {
+    kind.__name__: kind for kind in (datetime, date, time, timedelta, UUID, Decimal, bytes)
+}
+NUMBER_KEYS: Final[dict[str, type]] = {"int": int, "float": float}
+"""JSON turns these into strings if they are the keys of a dictionary."""
+SEQUENCES: Final[dict[str, type]] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
+LEAVES: Final = _SCALARS | NUMBER_KEYS
+
+
+class ValueChanged(ValidationError):
+    """A value wouldn't arrive as it was sent."""
+
+
+class Tag(NamedTuple):
+    """The type of one value. Plain data has no tag.
+
+    kind: the name of a built-in type, or the module and name of a class.
+    parts: the distinct tags of the items or fields. Keys and values of a dictionary alternate.
+    order: for each item, its index in `parts`. It is empty if `parts` simply repeat.
+    fields: the names of the fields that `parts` describe.
+    bases: the typed base classes, for a receiver that doesn't have the class itself.
+    change: why the value doesn't survive, if it converts to something else.
+    is_invalid: the value doesn't even fit the annotations of its own class.
+    """
+
+    kind: str
+    parts: tuple[Tag | None, ...] = ()
+    order: tuple[int, ...] = ()
+    fields: tuple[str, ...] = ()
+    unset: tuple[str, ...] = ()
+    bases: tuple[str, ...] = ()
+    change: str = ""
+    is_invalid: bool = False
+
+    def items(self, count: int) -> Sequence[Tag | None]:
+        """Return the tags of a container's `count` items."""
+        if not self.order:
+            return (self.parts * count)[:count] if 0 < len(self.parts) <= 2 else [None] * count
+        if len(self.order) != count or not 0 <= min(self.order) <= max(self.order) < len(
+            self.parts
+        ):
+            return [None] * count
+        return [self.parts[index] for index in self.order]
+
+
+# Writing tags
+
+Describe = Callable[[Any], Tag | None]
+
+
+def is_builtin(value: Any) -> bool:
+    """Return whether a value consists only of built-in types, without any subclass of them."""
+    try:
+        marshal_dumps(value)  # checks exactly this, much faster than a loop in Python
+    except ValueError:
+        return False
+    return True
+
+
+def container_tag(value: Any, describe_item: Describe) -> Tag | None:
+    """Return the tag of a container whose items `describe_item` tags, or None for anything else."""
+    tags: list[Tag | None] = []
+    if isinstance(value, dict):
+        kind = "dict"
+        if not ({str}.issuperset(map(type, value)) and _are_plain(value.values())):
+            for key, item in value.items():
+                is_number = type(key) in NUMBER_KEYS.values()
+                tags += (
+                    Tag(type(key).__name__) if is_number else describe_item(key),
+                    describe_item(item),
+                )
+    elif isinstance(value, list | tuple | set | frozenset):
+        kind = next(name for name, one in SEQUENCES.items() if isinstance(value, one))
+        if not _are_plain(value):
+            tags = list(map(describe_item, value))
+    else:
+        return None
+    if not any(tags):
+        return None if kind in {"list", "dict"} else Tag(kind)
+    for period in (1, 2):
+        if tags[period:] == tags[:-period]:
+            return Tag(kind, tuple(tags[:period]))
+    indexes: dict[Tag | None, int] = {}
+    order = tuple(indexes.setdefault(one, len(indexes)) for one in tags)
+    return Tag(kind, tuple(indexes), order)
+
+
+def _are_plain(values: Iterable[object]) -> bool:
+    return PLAIN_TYPES.issuperset(map(type, values))
+
+
+def describe(value: Any) -> Tag | None:
+    """Return a value's tag, without checking whether the value survives."""
+    kind: type = type(value)
+    if kind in PLAIN_TYPES:
+        return None
+    if isinstance(value, Enum):
+        return Tag(class_name(kind))
+    if (fields := fields_of(kind)) is None:
+        scalar = next((name for name, one in _SCALARS.items() if isinstance(value, one)), None)
+        return container_tag(value, describe) if scalar is None else Tag(scalar)
+    tags = {name: tag for name in fields if (tag := describe(getattr(value, name, None)))}
+    given = getattr(value, "__pydantic_fields_set__", fields)
+    unset = tuple(name for name in fields if name not in given)
+    return Tag(class_name(kind), tuple(tags.values()), (), tuple(tags), unset, _base_names(kind))
+
+
+def changed_error(tag: Tag) -> ValueChanged:
+    """Return the error for a value whose tag has a `change`."""
+    return ValueChanged(
+        f"this {short_name(tag.kind)} would not arrive as it was sent ({tag.change}). Change its "
+        "class, or send plain data instead"
+    )
+
+
+def write_header(tag: Tag, body: bytes) -> str:
+    """Return the value of `TYPES_HEADER`.
+
+    It starts with the body's checksum, because programs copy headers to other messages.
+
+    Raises:
+        ValueError: the header would be too long.
+    """
+    text = json.dumps(_trimmed(tag), separators=(",", ":"))
+    if len(text) > _COMPRESS_ABOVE:
+        text = b64encode(zlib.compress(text.encode())).decode()
+    if len(text) > HEADER_LENGTH_MAX:
+        raise ValueError(
+            "the value has too many items of different types for one message. Send it in parts"
+        )
+    return f"{zlib.crc32(body):08x}{text}"
+
+
+def _trimmed(tag: Tag | None) -> list[Any] | None:
+    if tag is None:
+        return None
+    values = [tag.kind, list(map(_trimmed, tag.parts)), *tag[2:]]
+    while not values[-1]:
+        values.pop()
+    return values
+
+
+def read_header(header: object, body: bytes) -> Tag | None:
+    """Return the tag in a header, or None if it is malformed or belongs to another body."""
+    if not isinstance(header, str) or header[:8] != f"{zlib.crc32(body):08x}":
+        return None
+    with suppress(ValueError, zlib.error, RecursionError):
+        text = header[8:].encode()
+        if not text.startswith(b"["):
+            text = zlib.decompressobj().decompress(b64decode(text), _DECOMPRESSED_BYTES_MAX)
+        return _tag_decoder()(text)
+    return None
+
+
+@cache
+def _tag_decoder() -> Callable[[bytes], Tag]:
+    import msgspec.json  # noqa: PLC0415 - most programs receive only plain data
+
+    return msgspec.json.Decoder(Tag).decode
+
+
+# Classes
+
+
+class _Field(NamedTuple):
+    """A field's keys in plain data, as its class writes and reads them."""
+
+    written_as: str
+    read_as: str
+    has_constant_default: bool = False
+
+
+@lru_cache(maxsize=1024)
+def fields_of(kind: type) -> dict[str, _Field] | None:
+    """Return the fields of a model, a struct or a dataclass by name. None for other classes."""
+    if is_pydantic_class(kind):
+        config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
+        infos = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", {})
+        return {
+            name: _Field(
+                info.serialization_alias or name,
+                _validation_key(name, info) if config.get("validate_by_alias", True) else name,
+                not info.is_required() and info.default_factory is None,
+            )
+            for name, info in infos.items()
+        }
+    if (names := getattr(kind, "__struct_fields__", None)) is not None:
+        keys = kind.__struct_encode_fields__  # type: ignore[attr-defined]
+        return {name: _Field(key, key) for name, key in zip(names, keys, strict=True)}
+    if dataclasses.is_dataclass(kind):
+        return {field.name: _Field(field.name, field.name) for field in dataclasses.fields(kind)}
+    return None
+
+
+def _validation_key(name: str, info: Any) -> str:
+    aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
+    return next((one for one in aliases if isinstance(one, str)), name)
+
+
+def class_name(kind: type) -> str:
+    """Return the name that tags use for a class."""
+    return f"{kind.__module__}:{kind.__name__}"
+
+
+def short_name(name: str) -> str:
+    """Return a `class_name` without its module."""
+    return name.partition(":")[2]
+
+
+@lru_cache(maxsize=1024)
+def _base_names(kind: type) -> tuple[str, ...]:
+    return tuple(class_name(one) for one in kind.__mro__[1:] if is_typed_class(one))

@@ -1,0 +1,51 @@
+"""Stores the plan of `leveret ctl move_from_rabbitmq`. Only that command reads its contents."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from leveret.broker.global_parameters import storage_vhost
+from leveret.catalog.commands import SetParameter
+from leveret.links import MOVE_PLAN
+
+from .access_rules import ADMINISTRATOR
+from .catalog_access import change_catalog_batch, read_catalog
+from .context import NodeContext
+from .operation import operation
+from .table import OperationError
+
+MOVE_PLAN_FORMAT: Final = 7
+
+Parts = dict[str, dict[str, str]]
+"""The parts of the plan, by name. Each is one parameter."""
+
+
+@operation(name="move read_plan", access=ADMINISTRATOR)
+async def read_move_plan(context: NodeContext) -> Parts:
+    """Return the plan."""
+    return {
+        one.name: msgspec.json.decode(one.value)
+        for one in (await read_catalog(context)).parameters()
+        if one.component == MOVE_PLAN
+    }
+
+
+@operation(name="move write_plan", access=ADMINISTRATOR)
+async def write_move_plan(context: NodeContext, parts: Parts) -> None:
+    """Replace parts of the plan."""
+    model = await read_catalog(context)
+    if not context.directory.supports_format(MOVE_PLAN_FORMAT):
+        raise OperationError(
+            "refused", "a move needs all nodes to be upgraded and online", remedy="try again then"
+        )
+    vhosts = (one.vhost for one in model.parameters() if one.component == MOVE_PLAN)
+    vhost = next(vhosts, storage_vhost(model))
+    commands = [
+        SetParameter(vhost, MOVE_PLAN, name, msgspec.json.encode(part, order="sorted"))
+        for name, part in parts.items()
+    ]
+    for reply in await change_catalog_batch(context, commands):
+        if isinstance(reply, OperationError):
+            raise reply

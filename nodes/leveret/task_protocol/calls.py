@@ -1,0 +1,79 @@
+"""The message that calls a task, as far as nodes write it.
+
+`tasks.protocol.message` adds the options that only an app offers.
+"""
+
+from __future__ import annotations
+
+import json
+import reprlib
+from typing import Any, Final
+
+from leveret.amqp import Properties
+
+REPR_LENGTH_MAX: Final = 1024
+"""The maximum length of the `argsrepr` and `kwargsrepr` headers, used by logs and monitors."""
+_SCALAR_TYPES: Final = frozenset({int, float, bool, type(None)})
+_bounded_repr = reprlib.Repr()
+_bounded_repr.maxlevel = 4
+_bounded_repr.maxtuple = _bounded_repr.maxlist = _bounded_repr.maxdict = _bounded_repr.maxset = 64
+_bounded_repr.maxstring = _bounded_repr.maxlong = _bounded_repr.maxother = REPR_LENGTH_MAX
+
+
+def call_message(
+    task: str,
+    task_id: str,
+    args: list[Any],
+    kwargs: dict[str, Any],
+    *,
+    origin: str,
+    reply_to: str | None,
+) -> tuple[Properties, bytes]:
+    """Return the message that calls a task with JSON arguments, in Celery's protocol 2.
+
+    reply_to: the queue for the result, or None to ignore the result.
+    """
+    properties = Properties(
+        content_type="application/json",
+        content_encoding="utf-8",
+        headers={
+            "lang": "py",
+            "task": task,
+            "id": task_id,
+            "retries": 0,
+            "root_id": task_id,
+            "argsrepr": truncated_repr(tuple(args)),
+            "kwargsrepr": truncated_repr(kwargs),
+            "origin": origin,
+            "ignore_result": reply_to is None,
+        },
+        delivery_mode=2,
+        priority=0,
+        correlation_id=task_id,
+        reply_to=reply_to or "",
+    )
+    body = [args, kwargs, dict.fromkeys(("callbacks", "errbacks", "chain", "chord"))]
+    return properties, json.dumps(body, separators=(",", ":"), ensure_ascii=False).encode()
+
+
+def truncated_repr(value: object, max_length: int = REPR_LENGTH_MAX) -> str:
+    """Return the `repr` of a value, truncated to `max_length` characters.
+
+    This avoids building the full `repr`, because an argument may be megabytes long.
+    """
+    text = repr(value) if _is_cheap_to_repr(value) else _bounded_repr.repr(value)
+    return text if len(text) <= max_length else text[: max_length - 3] + "..."
+
+
+def _is_cheap_to_repr(value: Any) -> bool:
+    """Return whether a value is a short tuple or dictionary of small scalars and short strings."""
+    kind = type(value)
+    if (kind is not tuple and kind is not dict) or len(value) > _bounded_repr.maxtuple:
+        return False
+    for one in value if kind is tuple else (*value, *value.values()):
+        if type(one) is str:
+            if len(one) > 200:
+                return False
+        elif type(one) not in _SCALAR_TYPES or (type(one) is int and one.bit_length() > 128):
+            return False
+    return True

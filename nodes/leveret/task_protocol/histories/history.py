@@ -1,0 +1,378 @@
+"""Decides which records of a workflow run are valid, the same way on workers and nodes.
+
+A record may be stored twice, and a worker that was presumed dead may still write. So the first
+record about a step wins, and later ones are ignored.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterable
+from typing import Final
+
+from . import records
+from .records import Record
+
+CONSUMED_IDS_KEPT: Final = 200
+"""The number of IDs from before the previous restart that a workflow run keeps, to detect
+duplicates."""
+_INPUT_KINDS: Final = frozenset({records.SIGNAL, records.CANCEL})
+_OUTCOME_KINDS: Final = frozenset({records.STEP_DONE, records.STEP_FAILED})
+_STEP_KINDS: Final = _OUTCOME_KINDS | {
+    records.STEP_STARTED,
+    records.STEP_SENT,
+    records.ATTEMPT_FAILED,
+    records.STEP_CLOSED,
+}
+
+
+class History:
+    """The valid records of one workflow run, added in the order in which its queue stores them."""
+
+    def __init__(self, stored_records: Iterable[Record] = ()) -> None:
+        self.start: Record | None = None
+        self.latest_start: Record | None = None
+        """The record of the latest restart, or else of the start. It holds the workflow's
+        arguments."""
+        self.events: list[Record] = []
+        """The records that are needed to replay the workflow's code."""
+        self.steps: dict[str, Record] = {}
+        """The first record of each step, by step ID."""
+        self.outcomes: dict[str, Record] = {}
+        self.closed_steps: dict[str, Record] = {}
+        self.versions: dict[str, Record] = {}
+        self.warnings: dict[str, Record] = {}
+        """The reports of steps whose arguments differed in a replay, by step ID."""
+        self.forced_cancel: Record | None = None
+        self.stopped_steps: set[str] = set()
+        """The IDs of the steps that a failure had stopped, before the run was reopened."""
+        self.reopened_children: set[str] = set()
+        """The IDs of the steps whose child runs continue, because this run was reopened."""
+        self.has_old_records = False
+        """Whether a program or a worker of an earlier release has started or continued the run."""
+        self.delivered_position: float = math.inf
+        """The position of the last record that an earlier worker may have acted on.
+
+        It is -1 if no worker has seen the start. Only the worker that reads the queue knows it."""
+        self.released_position: int | None = None
+        """The last position at which a worker without a marker may have begun a function, or -1.
+
+        It is None as long as the run's first worker, which writes no marker, may have died."""
+        self.lost_workers: list[Record] = []
+        """A record of each worker that may have died. Only the worker that reads the queue knows
+        them."""
+        self.pending_requests: dict[str, Record] = {}
+        """The start, watch and update records whose senders are waiting for a reply, by record
+        ID."""
+        self.end_record: Record | None = None
+        self.pause_record: Record | None = None
+        self.recent_pauses: list[Record] = []
+        """The PAUSED records that were added since the run last made progress on a step."""
+        self.may_be_listed = False
+        """Whether the run may be in a list of paused or ended runs. These lists are kept as
+        bindings."""
+        self.restart_count = 0
+        self.retry_count = 0
+        self.reopen_count = 0
+        """How often the run was reopened since its latest restart, which deletes the records."""
+        self.has_timeout = True
+        """False once an operator has resumed or retried the run."""
+        self.epoch = "0.0"
+        self.is_start_missing = False
+        """Whether the history has step records that no start record precedes."""
+        self._seen_ids: dict[str, None] = {}
+        self._consumed_ids: dict[str, None] = {}
+        """The IDs of the records that the workflow had consumed before its latest restart."""
+        self._begun_by_step_key: dict[str, Record] = {}
+        self._first_by_key_name: dict[str, Record] = {}
+        self._key_renewals: dict[str, str] = {}
+        """A suffix for the key name of each revoked task that the run sends again."""
+        self._event_count = 0
+        for record in stored_records:
+            self.add(record)
+
+    @property
+    def state(self) -> str:
+        """The run's state: RUNNING, PAUSED, SUCCESS, FAILURE or CANCELLED."""
+        if self.end_record is not None:
+            is_cancelled = self.end_record.step == records.CANCEL
+            return records.CANCELLED if is_cancelled else self.end_record.name
+        return records.STATE_RUNNING if self.pause_record is None else records.STATE_PAUSED
+
+    def has_record(self, id_: str) -> bool:
+        """Return whether the record with this ID has been added."""
+        return id_ in self._seen_ids or id_ in self._consumed_ids
+
+    def step_key(self, step_id: str) -> str:
+        """Return a step's idempotency key.
+
+        The key changes if a retry of the run repeats the step.
+        """
+        first = self.steps.get(step_id)
+        return self.key_named(step_id if first is None else first.key or step_id)
+
+    def key_named(self, name: str) -> str:
+        """Return the idempotency key that is derived from `name`, which is usually a step's ID."""
+        assert self.start is not None
+        first = self._first_by_key_name.get(name)
+        epoch = self.epoch if first is None else first.epoch
+        return records.idempotency_key(
+            self.start.id, epoch, name + self._key_renewals.get(name, "")
+        )
+
+    def last_begun_position(self, lost_workers: Iterable[Record] | None = None) -> float:
+        """Return the last position at which a function may have begun without being recorded.
+
+        lost_workers: the ones to consider, by default all.
+        """
+        released = -1 if self.released_position is None else self.released_position
+        is_lost = any(self.lost_workers if lost_workers is None else lost_workers)
+        return max(released, self.delivered_position) if is_lost else released
+
+    def mark_as_delivered(self) -> None:
+        """Note that an earlier worker may have acted on all records that were added so far."""
+        self.delivered_position = self._event_count
+
+    def add(self, record: Record) -> bool:
+        """Add the next record. Return False if it is ignored, for example as a duplicate."""
+        if record.id:
+            is_known = self.has_record(record.id)
+            self._seen_ids[record.id] = None
+            if is_known:
+                return False
+        if record.reply_to and record.kind != records.QUERY:
+            self.pending_requests[record.id] = record
+        if record.kind in _STEP_KINDS:
+            return self._add_step(record)
+        if record.kind in _INPUT_KINDS:
+            self._append_event(record)
+        elif record.kind == records.START and self.start is None:
+            self.start = self.latest_start = record
+            self.has_old_records = not record.format
+        elif record.kind == records.RESTART and record.after > self.restart_count:
+            return self._apply_restart(record)
+        elif record.kind == records.REOPEN and record.request:
+            return self._reopen_for_parent(record.request)
+        elif record.kind not in {records.START, records.WATCH, records.QUERY}:
+            return record.epoch == self.epoch and self._add_run_record(record)
+        return True
+
+    def consumed_ids_at(self, position: int, unread_ids: set[str]) -> dict[str, None]:
+        """Return the IDs of the records that the workflow had consumed up to `position`."""
+        kept = unread_ids | {event.id for event in self.events if event.position > position}
+        read = (id_ for id_ in self._seen_ids if id_ not in kept)
+        return dict.fromkeys([*list(self._consumed_ids)[-CONSUMED_IDS_KEPT:], *read])
+
+    @staticmethod
+    def with_consumed_ids(restart: Record, consumed_ids: Iterable[str]) -> Record:
+        """Prepend `consumed_ids` to the body of a restart record, as one line of JSON."""
+        restart.body = json.dumps(list(consumed_ids)).encode() + b"\n" + restart.body
+        return restart
+
+    def needed_records(self) -> set[Record | None]:
+        """Return the records that must be kept.
+
+        Any other record before the latest restart can be deleted.
+        """
+        return {self.start, self.latest_start, *self.events, *self.pending_requests.values()}
+
+    def _append_event(self, record: Record) -> None:
+        self._event_count += 1
+        record.position = self._event_count
+        self.events.append(record)
+        if record.kind == records.CANCEL and record.name == records.FORCED_CANCEL:
+            self.forced_cancel = self.forced_cancel or record
+        elif record.epoch and not record.format:
+            # An earlier release let a run continue after a forced cancel.
+            self.has_old_records, self.forced_cancel = True, None
+
+    def _add_step(self, record: Record) -> bool:
+        if self.start is None:
+            self.is_start_missing = True
+            return False
+        # A task or a child workflow wrote this record, and knows only the step's key.
+        if not record.place:
+            begun = self._begun_by_step_key.get(record.request or "")
+            if begun is None:
+                return False
+            record.place, record.name = begun.place, begun.name
+        elif record.epoch != self.epoch:
+            return False
+        step_id = record.place
+        if record.kind == records.STEP_CLOSED and (
+            step_id not in self.steps or step_id in self.closed_steps
+        ):
+            return False
+        if step_id in self.outcomes or (
+            record.kind == records.STEP_STARTED and step_id in self.steps
+        ):
+            return False
+        if self.steps.setdefault(step_id, record) is record:
+            self._first_by_key_name.setdefault(record.key or step_id, record)
+        self.recent_pauses.clear()
+        if record.kind == records.STEP_STARTED:
+            self._begun_by_step_key[self.step_key(step_id)] = record
+        elif record.kind == records.STEP_CLOSED:
+            self.closed_steps[step_id] = record
+        elif record.kind in _OUTCOME_KINDS:
+            self.outcomes[step_id] = record
+            self.pending_requests.pop(record.request or "", None)
+        self._append_event(record)
+        return True
+
+    def _add_run_record(self, record: Record) -> bool:
+        match record.kind:
+            case records.VERSION if record.name not in self.versions:
+                self.versions[record.name] = record
+                self._append_event(record)
+            case records.RETRY if record.place in self.steps:
+                self._apply_retry(record.place)
+            case records.REOPEN if self.state == records.FAILURE:
+                self._apply_reopen()
+            case records.WARNING if record.place not in self.warnings:
+                self.warnings[record.place] = record
+            case records.PAUSED:
+                self.pause_record, self.may_be_listed = record, True
+                self.recent_pauses.append(record)
+            case records.RESUMED:
+                self.pause_record, self.may_be_listed = None, False
+            case records.RELEASED:
+                self.released_position = int(max(self.last_begun_position(()), record.after - 1))
+            case records.ENDED if self.end_record is None and record.after == self.reopen_count:
+                self.end_record, self.may_be_listed = record, True
+                self.released_position = int(self.last_begun_position(()))
+            case _:
+                return False
+        return True
+
+    def _apply_restart(self, record: Record) -> bool:
+        """Forget all steps, but keep the signals and cancel requests not yet consumed."""
+        used, _, record.body = record.body.partition(b"\n")
+        try:
+            self._consumed_ids = dict.fromkeys(json.loads(used))
+        except (ValueError, TypeError, RecursionError):
+            return False  # The record is malformed, so no worker wrote it.
+        self.latest_start, self.restart_count, self.retry_count = record, record.after, 0
+        self.reopen_count, self.has_timeout = 0, record.reason != records.REOPEN
+        self.events = [
+            event
+            for event in self.events
+            if event.kind in _INPUT_KINDS and event.id not in self._consumed_ids
+        ]
+        for event in self.events:
+            event.position = 0
+        self.pending_requests = {
+            id_: request
+            for id_, request in self.pending_requests.items()
+            if request.kind != records.SIGNAL or id_ not in self._consumed_ids
+        }
+        self._event_count = 0
+        self.has_old_records, self.delivered_position = not record.format, -1
+        self._key_renewals, self.stopped_steps, self.reopened_children = {}, set(), set()
+        self._start_new_epoch()
+        return True
+
+    def _apply_retry(self, step_id: str) -> None:
+        """Forget a step, and all steps that the run began after this step had ended."""
+        first = self.steps[step_id]
+        cancels = [
+            event.position
+            for event in self.events
+            if event.kind == records.CANCEL and event.position > first.after
+        ]
+        closed = [self.closed_steps[step_id].after] if step_id in self.closed_steps else []
+        cutoff = min([self.outcomes.get(step_id, first).position, *closed, *cancels])
+        cutoff = max(cutoff, first.after + 1)
+        forgotten = {step_id} | {at for at, step in self.steps.items() if step.after >= cutoff}
+
+        def is_kept(event: Record) -> bool:
+            if event.kind == records.CANCEL:
+                return event.position < cutoff
+            if event.kind == records.VERSION:
+                return event.after < cutoff
+            if event.kind == records.STEP_CLOSED and event.after >= cutoff:
+                return False
+            # The timer of an unfinished step may already have fired. Drop its record, so that it is
+            # set again.
+            is_timer = (
+                event.kind == records.STEP_SENT
+                and self.steps[event.place].due_ms > 0
+                and event.step not in {"task", "workflow"}
+            )
+            return event.place not in forgotten and not is_timer
+
+        self.events = list(filter(is_kept, self.events))
+        self.reopened_children -= forgotten
+        self.retry_count += 1
+        self.has_timeout = False
+        self._start_new_epoch()
+
+    def _reopen_for_parent(self, cancel_id: str) -> bool:
+        """Reopen a child that has failed, or that only its parent has cancelled."""
+        cancels = [event for event in self.events if event.kind == records.CANCEL]
+        if self.state == records.CANCELLED and all(one.id == cancel_id for one in cancels):
+            self.events = [event for event in self.events if event not in cancels]
+            self._seen_ids.pop(cancel_id, None)  # the parent may cancel it again
+        elif self.state != records.FAILURE:
+            return False
+        self._apply_reopen()
+        return True
+
+    def _apply_reopen(self) -> None:
+        """Forget the run's end, its last failed children, and the last steps that did no work."""
+        last_begun = max((step.after for step in self.steps.values()), default=0)
+        tried = {one.place for one in self.events if one.kind == records.ATTEMPT_FAILED}
+        self.stopped_steps = {
+            step_id
+            for step_id, outcome in self.outcomes.items()
+            if outcome.reason in {records.CANCEL, records.NOT_CALLED}
+            and outcome.position > last_begun
+            # A task that has been tried must not come back with another key.
+            and (self.steps[step_id].step == "function" or step_id not in tried)
+        }
+        children = {
+            step_id
+            for step_id, outcome in self.outcomes.items()
+            if self.steps[step_id].step == "workflow"
+            and outcome.kind == records.STEP_FAILED
+            and outcome.position > last_begun
+            and not outcome.epoch  # the child wrote it
+        }
+        self.reopened_children |= children
+        for step_id in children:  # the child's next outcome has the same ID
+            self._seen_ids.pop(self.outcomes[step_id].id, None)
+        self.reopen_count += 1
+        self.has_timeout = False
+        for step_id in self.stopped_steps:
+            if (first := self.steps[step_id]).step == "task":  # its ID stays revoked
+                self._key_renewals[first.key or step_id] = f"~{self.reopen_count}"
+        self.events = [
+            event
+            for event in self.events
+            if event.place not in self.stopped_steps
+            and (event.place not in children or event.kind == records.STEP_STARTED)
+            and not (event.kind == records.STEP_CLOSED and event.after >= last_begun)
+        ]
+        self._drop_forgotten_records()
+
+    def _start_new_epoch(self) -> None:
+        self.epoch = f"{self.restart_count}.{self.retry_count}"
+        self.warnings, self.released_position = {}, -1
+        self._drop_forgotten_records()
+
+    def _drop_forgotten_records(self) -> None:
+        self.end_record = self.pause_record = None
+        kept = set(self.events)
+        if self.forced_cancel not in kept:
+            self.forced_cancel = None
+        self._first_by_key_name = {
+            name: one for name, one in self._first_by_key_name.items() if one in kept
+        }
+        self.steps = {at: one for at, one in self.steps.items() if one in kept}
+        self.outcomes = {at: one for at, one in self.outcomes.items() if one in kept}
+        self.closed_steps = {at: one for at, one in self.closed_steps.items() if one in kept}
+        self._begun_by_step_key = {
+            key: one for key, one in self._begun_by_step_key.items() if one in kept
+        }
+        self.versions = {one.name: one for one in self.events if one.kind == records.VERSION}

@@ -1,0 +1,21 @@
+"""The names of the queues and exchanges that tasks use."""
+
+from __future__ import annotations
+
+from typing import Final
+
+RESULT_STREAM: Final = "celery.results"
+REQUEST_EXCHANGE: Final = "celery.pidbox"
+REPLY_EXCHANGE: Final = "reply.celery.pidbox"
+REVOCATION_STREAM: Final = "celery.revoked"
+"""The stream that stores revoked task IDs for workers that start later."""
+REVOCATION_STREAM_ARGUMENTS: Final = {"x-queue-type": "stream", "x-max-age": "1D"}
+"""Revocations expire after a day, so a revoked task that is delivered later still runs."""
+CHORD_STREAM: Final = "celery.chords"
+"""The stream with the layout of each chord that Celery has started. Its key is the group's ID."""
+CHORD_QUEUE_PREFIX: Final = "celery.chord."
+"""The name of a chord's queue is this prefix plus the group's ID."""
+LEASE_EXCHANGE: Final = "celery.running"
+KEY_QUEUE_PREFIX: Final = "celery.unique."
+BEAT_QUEUE_PREFIX: Final = "celery.beat."
+SCHEDULE_QUEUE_PREFIX: Final = "celery.periodic."

@@ -1,0 +1,120 @@
+"""The message that reports a task's state and result."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, Final, Self
+
+from leveret.amqp import Properties
+
+from . import clock, states
+
+FINISHED_ATTEMPT_HEADER: Final = "x-ended-try"
+"""The result header that holds the number of the task's finished attempt. That attempt must not run
+again."""
+FILTER_VALUE_HEADER: Final = "x-stream-filter-value"
+STATE_HEADER: Final = "told-state"
+"""The result header that holds the task's state. Results from older versions don't have it."""
+EXTENDED_FIELDS: Final = ("name", "args", "kwargs", "worker", "retries", "queue")
+"""The fields that describe the call in a result, if `result_extended` is on."""
+TIMESTAMP_HEADER: Final = "told-at"
+"""The header with the time at which a state was reported."""
+TASK_NAME_HEADER: Final = "told-task"
+WORKER_HEADER: Final = "told-worker"
+RUNTIME_HEADER: Final = "told-runtime"
+"""The header with the task's run time in seconds. Tools that list results show it."""
+
+
+@dataclass
+class TaskMeta:
+    """A task's state and result, with the fields of a result message.
+
+    result: the value; for an exception `exc_type`, `exc_message` and `exc_module`.
+    """
+
+    task_id: str
+    status: str = states.PENDING
+    result: Any = None
+    traceback: str | None = None
+    children: list[Any] = field(default_factory=list)
+    date_done: datetime | None = None
+    history: list[tuple[str, datetime]] = field(default_factory=list)
+    """The states that the task has gone through, each with its time."""
+    extended: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the task has finished."""
+        return self.status in states.READY_STATES
+
+    @classmethod
+    def from_wire(cls, body: dict[str, Any]) -> Self:
+        """Create an instance from the body of a result message."""
+        return cls(
+            task_id=str(body["task_id"]),
+            status=str(body["status"]),
+            result=body.get("result"),
+            traceback=body.get("traceback"),
+            children=body.get("children") or [],
+            extended={name: body[name] for name in EXTENDED_FIELDS if name in body},
+        )
+
+    def to_wire(self) -> dict[str, Any]:
+        """Return the body of the result message."""
+        return {
+            "task_id": self.task_id,
+            "status": self.status,
+            "result": self.result,
+            "traceback": self.traceback,
+            "children": self.children,
+            **self.extended,
+        }
+
+
+def state_properties(
+    task_id: str,
+    state: str,
+    content_type: str,
+    encoding: str,
+    headers: Mapping[str, Any],
+    finished_attempt: int | None = None,
+) -> Properties:
+    """Return the properties of the message that reports a task's state."""
+    return Properties(
+        content_type=content_type,
+        content_encoding=encoding,
+        correlation_id=task_id,
+        delivery_mode=2,
+        headers={
+            **result_headers(task_id, finished_attempt),
+            STATE_HEADER: str(state),
+            TIMESTAMP_HEADER: clock.now().isoformat(),
+            **headers,
+        },
+        priority=0,
+    )
+
+
+def result_headers(task_id: str, finished_attempt: int | None) -> dict[str, Any]:
+    """Return a result's filter headers: the task's ID, and the tag of the calling process.
+
+    finished_attempt: the number of the attempt that this result ends, if any.
+    """
+    headers: dict[str, Any] = {FILTER_VALUE_HEADER: [task_id, task_id[-12:]]}
+    if finished_attempt is not None:
+        headers[FINISHED_ATTEMPT_HEADER] = finished_attempt
+    return headers
+
+
+def revoked_message(task_id: str) -> tuple[Properties, bytes]:
+    """Return the message that reports a task as revoked."""
+    error = {
+        "exc_type": "TaskRevokedError",
+        "exc_message": ["revoked"],
+        "exc_module": "leveret.tasks.exceptions",
+    }
+    properties = state_properties(task_id, states.REVOKED, "application/json", "utf-8", {})
+    return properties, json.dumps(TaskMeta(task_id, states.REVOKED, error).to_wire()).encode()

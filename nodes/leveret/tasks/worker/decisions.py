@@ -1,0 +1,126 @@
+"""The two decisions about a task's delivery: whether it runs, and how it is settled.
+
+Both are pure functions. The executor gathers their facts, and acts on their answers.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+from leveret.tasks import states
+from leveret.tasks.exceptions import Reject, TimeLimitExceeded
+from leveret.tasks.execution.runner import TaskOutcome
+
+POSTPONE_MIN_S: Final = 1.0
+"""A task that is due sooner than this waits in the worker, not in the broker."""
+UNFINISHED_RUNS_MAX: Final = 5
+"""A task fails instead of starting for this many times without having finished."""
+
+
+class Action(Enum):
+    """What to do next with a delivery."""
+
+    WAIT = auto()
+    """Give the previous worker's lease or crash report time to arrive, then decide again."""
+    LOOK_UP = auto()
+    """Find out whether the attempt has finished, then decide again."""
+    SKIP = auto()
+    """Acknowledge the message, because the attempt has finished."""
+    POSTPONE = auto()
+    """Return the message to the broker with a delay."""
+    REVOKE = auto()
+    """Report the task as revoked or expired."""
+    FAIL = auto()
+    """Report the task as failed, because it keeps crashing processes."""
+    ISOLATE = auto()
+    """Run the task in a process of its own."""
+    RUN = auto()
+
+
+@dataclass(slots=True)
+class DeliveryFacts:
+    """What a worker knows about a delivery. The defaults describe an ordinary first delivery."""
+
+    acks_late: bool = True
+    starts_after_confirm: bool = False
+    """Whether the task starts only after the broker has stored its early acknowledgement."""
+    is_redelivered: bool = False
+    is_resent: bool = False
+    """Whether the sender may have published the message before."""
+    has_generated_id: bool = True
+    """Only such a task can be leased."""
+    can_isolate: bool = True
+    """Whether the worker has child processes."""
+    unfinished_runs: int = 0
+    """How often the attempt is known to have started without finishing."""
+    is_name_isolated: bool = False
+    """Whether another call of the same task has recently crashed a process."""
+    is_revoked: bool = False
+    is_expired: bool = False
+    delay_s: float = 0.0
+    """How long the task must still wait, or 0 if the broker can't keep it meanwhile."""
+    has_waited: bool = False
+    has_finished: bool | None = None
+    """Whether this attempt has finished on any worker, or None before the lookup."""
+
+
+def decide_action(facts: DeliveryFacts) -> Action:
+    """Return what to do next with a delivery."""
+    if facts.is_redelivered and not (facts.has_waited or facts.starts_after_confirm):
+        # A crash report shows that the previous worker is dead, so no lease will come.
+        expects_news = not facts.unfinished_runs if facts.can_isolate else facts.has_generated_id
+        if expects_news:
+            return Action.WAIT
+    if facts.has_finished is None and (facts.is_redelivered or facts.is_resent):
+        return Action.LOOK_UP
+    if facts.has_finished:
+        return Action.SKIP
+    if facts.delay_s >= POSTPONE_MIN_S and not facts.is_revoked:
+        return Action.POSTPONE
+    if facts.is_revoked or facts.is_expired:
+        return Action.REVOKE
+    if not facts.can_isolate:
+        return Action.RUN
+    # With early acknowledgements, a redelivered task has never started.
+    runs = facts.unfinished_runs if facts.is_redelivered and facts.acks_late else 0
+    if runs >= UNFINISHED_RUNS_MAX - 1:
+        return Action.FAIL
+    return Action.ISOLATE if runs or facts.is_name_isolated else Action.RUN
+
+
+class Settlement(Enum):
+    """What the broker is told about a message."""
+
+    ACK = auto()
+    REJECT = auto()
+    """The queue drops the message, or dead-letters it."""
+    REQUEUE = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class SettlementFacts:
+    """The options of a task that has ended, and the state of its message."""
+
+    is_registered: bool = True
+    is_acknowledged: bool = False
+    """Whether the message was acknowledged before the task started."""
+    acks_on_failure: bool = True
+    acks_on_timeout: bool = True
+
+
+def decide_settlement(outcome: TaskOutcome, facts: SettlementFacts) -> Settlement:
+    """Return how to settle the message of a task that has ended with `outcome`."""
+    if facts.is_acknowledged:
+        return Settlement.ACK
+    if not facts.is_registered:
+        return Settlement.REJECT
+    if outcome.state == states.REJECTED:
+        return Settlement.REQUEUE if outcome.value.requeue else Settlement.REJECT
+    if not outcome.is_failure:
+        return Settlement.ACK
+    if isinstance(outcome.value, TimeLimitExceeded):
+        return Settlement.ACK if facts.acks_on_timeout else Settlement.REQUEUE
+    is_kept = isinstance(outcome.value, Reject) or not facts.acks_on_failure
+    return Settlement.REJECT if is_kept else Settlement.ACK

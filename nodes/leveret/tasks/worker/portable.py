@@ -1,0 +1,141 @@
+"""Pickles what a child process sends to its worker, also values that pickle can't carry.
+
+Only a task's serializers decide whether its values are acceptable. So a value that can't be pickled
+here, or can't be unpickled in the worker, arrives as the serializer would deliver it.
+"""
+
+from __future__ import annotations
+
+import pickle
+from contextlib import suppress
+from io import BytesIO
+from typing import Any, NoReturn
+
+from leveret.client.type_tags import TYPES_HEADER
+from leveret.task_protocol.calls import truncated_repr
+from leveret.tasks.exceptions import Reject, Retry
+from leveret.tasks.execution.runner import Replaced, exception_to_dict
+from leveret.tasks.execution.step_errors import brief_error_to_dict
+from leveret.tasks.protocol import serialization
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.signature import signature
+
+
+class _PlainPickler(pickle.Pickler):
+    def reducer_override(self, _: object) -> NoReturn:
+        raise pickle.PicklingError  # pickle doesn't ask this about plain data
+
+
+def dumps_if_plain(value: object) -> bytes | None:
+    """Pickle a value that consists only of built-in data. Return None for any other value."""
+    buffer = BytesIO()
+    try:
+        _PlainPickler(buffer).dump(value)
+    except (pickle.PicklingError, RecursionError):
+        return None
+    return buffer.getvalue()
+
+
+class _Call:
+    """Unpickles as the result of a call."""
+
+    def __init__(self, function: Any, *args: object) -> None:
+        self._reduced = function, args
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._reduced
+
+
+def portable(value: object, serializer: str) -> Any:
+    """Return an object that can always be pickled, and that unpickles as `value` if possible."""
+    encoded = None
+    with suppress(Exception):  # a serializer may raise anything
+        body = serialization.encode(value, serializer)
+        encoded = (
+            body.content_type,
+            body.body,
+            serialization.type_headers(value, body).get(TYPES_HEADER),
+        )
+    fallback = encoded, type(value).__name__, truncated_repr(value)
+    return _Call(_load_or_call, _try_dumps(value), _decode, fallback)
+
+
+def portable_error(error: BaseException, serializer: str, pickled_as: object = None) -> Any:
+    """Like `portable`, for an exception. `Retry`, `Replaced` and `Reject` keep their effect.
+
+    pickled_as: what to pickle instead of the exception.
+    """
+    if isinstance(error, Replaced):
+        return _Call(Replaced, _Call(signature, portable(dict(error.sig), serializer)))
+    if isinstance(error, Retry):
+        wrap: Any = portable_error if isinstance(error.exc, BaseException) else portable
+        cause, sig = wrap(error.exc, serializer), error.sig
+        if isinstance(sig, Request):
+            parts = {name: portable(getattr(sig, name), serializer) for name in ("args", "kwargs")}
+            sig = sig.copy(**parts, added_to_chord=[])
+        options = portable(error.options, serializer)
+        return _Call(_retry, Retry(error.message, cause, error.when, sig=sig), options)
+    if isinstance(error, Reject):
+        fallback: tuple[Any, ...] = Reject, (repr(error.reason), error.requeue)
+    else:
+        try:
+            serialized = exception_to_dict(error)
+        except Exception:  # noqa: BLE001 - the exception's own methods may raise
+            serialized = brief_error_to_dict(error)
+        fallback = _UnpicklableError, (portable(serialized, "json"),)
+    return _Call(_load_or_call, _try_dumps(pickled_as or error), *fallback)
+
+
+def _try_dumps(value: object) -> bytes:
+    try:
+        return pickle.dumps(value)
+    except Exception:  # noqa: BLE001 - pickling may raise anything
+        return b""
+
+
+# In the worker
+
+
+def _load_or_call(pickled: bytes, function: Any, args: tuple[Any, ...]) -> object:
+    try:
+        return pickle.loads(pickled)  # noqa: S301 - from our own process
+    except Exception:  # noqa: BLE001 - unpickling may raise anything
+        return function(*args)
+
+
+def _decode(encoded: tuple[str, bytes, object] | None, type_name: str, text: str) -> object:
+    if encoded is not None:
+        content_type, body, types = encoded
+        with suppress(Exception):  # a serializer may raise anything
+            return serialization.decode(content_type, body, frozenset({content_type}), types)
+    return type(type_name, (_UnserializableValue,), {"text": text})()
+
+
+def _retry(retry: Retry, options: object) -> Retry:
+    retry.options = options if isinstance(options, dict) else {}
+    return retry
+
+
+class _UnserializableValue:
+    """Stands for a value that no serializer accepts. That matters only if somebody needs it."""
+
+    text = ""
+
+    def __repr__(self) -> str:
+        return self.text
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(f"cannot pickle {type(self).__name__!r} object")
+
+
+class _UnpicklableError(Exception):
+    """Replaces an exception that can't be pickled. Results show the original's name."""
+
+    def __init__(self, serialized: dict[str, Any]) -> None:
+        self.serialized_exception = serialized
+        super().__init__(serialized)
+
+    def __str__(self) -> str:
+        return (
+            f"{self.serialized_exception['exc_type']}: {self.serialized_exception['exc_message']}"
+        )

@@ -1,0 +1,117 @@
+"""Stores the states that a running task reports: in their order, and before its outcome."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from leveret.task_protocol.calls import truncated_repr
+from leveret.tasks import states
+from leveret.tasks.execution.runner import exception_to_dict
+from leveret.tasks.protocol.message import CustomEvent, Request
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from leveret.tasks.endpoint.batch import OutgoingMessage
+    from leveret.tasks.task import Task
+
+    from .events import EventSender
+    from .finalizer import TaskFinalizer
+
+UNSENT_STATES_MAX: Final = 10_000
+"""If a task is this many states ahead of the broker, its oldest unsent states are dropped."""
+PROGRESS_FIELDS_MAX: Final = 8
+"""The maximum number of keys from `update_state` metadata to include in a progress event."""
+
+
+class ProgressReporter:
+    """Sends the intermediate states and custom events of one attempt."""
+
+    def __init__(
+        self,
+        task: Task[..., Any, Any],
+        request: Request,
+        finalizer: TaskFinalizer,
+        events: EventSender,
+        nursery: trio.Nursery,
+    ) -> None:
+        self._task, self._request = task, request
+        self._finalizer = finalizer
+        self._events = events
+        self._nursery = nursery
+        self._trio_token = trio.lowlevel.current_trio_token()
+        self._unsent: deque[OutgoingMessage] = deque(maxlen=UNSENT_STATES_MAX)
+        self._sent: trio.Event | None = None
+        """While states are being sent: the event that all are sent."""
+        self._is_closed = False
+
+    def report(self, state: str, meta: Any) -> None:
+        """Send a state soon. Any thread may call this.
+
+        Raises:
+            TypeError, ValueError: `meta` can't be serialized.
+        """
+        request = self._request
+        if isinstance(meta, CustomEvent):
+            self._call_in_loop(self._events.add_event, meta.type, request, meta.fields)
+            return
+        if self._is_closed:  # the task was abandoned, and its outcome must stay the last state
+            return
+        if not state:  # from `retry` or `replace`, in case the task's process is killed
+            request.next_attempt = meta
+            return
+        if state in states.EXCEPTION_STATES and isinstance(meta, BaseException):
+            meta = exception_to_dict(meta)
+        # Serialize it now, because the task may change it later.
+        messages = self._finalizer.state_messages(request, self._task, state, meta)
+        if state in states.PROPAGATE_STATES:
+            # Only the first final state is kept, so this one would hide the task's real outcome.
+            request.failure = state, meta
+            return
+        request.direct_reply_to = None  # a direct reply could overtake this state
+        self._unsent.extend(messages)
+        self._call_in_loop(self._send_soon)
+        if state != states.STARTED and self._events.task_events_enabled:
+            add_event = partial(self._events.add_task_event, state=state, meta=_summarize(meta))
+            self._call_in_loop(add_event, "progress", request)
+
+    def _call_in_loop(self, function: Callable[..., object], *args: object) -> None:
+        with suppress(trio.RunFinishedError):  # the task was abandoned
+            self._trio_token.run_sync_soon(function, *args)
+
+    def _send_soon(self) -> None:
+        if self._unsent and self._sent is None and not self._is_closed:
+            self._sent = trio.Event()
+            with suppress(RuntimeError):  # the worker is being cancelled
+                self._nursery.start_soon(self._send, self._sent)
+
+    async def _send(self, sent: trio.Event) -> None:
+        while unsent := self._unsent:
+            await self._finalizer.send_states([unsent.popleft() for _ in range(len(unsent))])
+        self._sent = None
+        sent.set()
+
+    async def flush(self, *, close: bool = False) -> None:
+        """Wait until the broker has the states that the task has reported.
+
+        close: drop all later states.
+        """
+        if self._unsent:
+            self._send_soon()
+        self._is_closed = close
+        if self._sent is not None:
+            await self._sent.wait()
+
+
+def _summarize(meta: object) -> dict[str, Any]:
+    """Shorten a task's progress metadata for a monitoring event."""
+    items = list(meta.items())[:PROGRESS_FIELDS_MAX] if isinstance(meta, dict) else [("info", meta)]
+    return {
+        str(key): value if isinstance(value, int | float) else truncated_repr(value, 64)
+        for key, value in items
+    }

@@ -1,0 +1,133 @@
+"""Gives back the tasks that a worker can't start soon, so that other workers can run them.
+
+A worker stalls if it has prefetched many tasks that turn out to be long, or if a task blocks the
+asyncio loop.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from leveret.client import ClientError
+from leveret.tasks.endpoint import shared_loop
+
+from .attempt import Attempt, Resource
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection
+
+    from leveret.client import Connection
+
+    from .prefetch import AdaptivePrefetch
+
+log = logging.getLogger("leveret.tasks.worker")
+
+CHECK_INTERVAL_S: Final = 1.0
+BLOCKED_AFTER_S: Final = 1.5
+"""The asyncio loop counts as blocked if it hasn't run a callback for this long."""
+UNHEALTHY_AFTER_S: Final = 5.0
+"""A worker whose asyncio loop has been blocked for this long doesn't answer `ping`."""
+RETURNS_MAX: Final = 3
+"""A message that has returned to its queue this often stays, to spare its delivery limit."""
+
+
+class LoopProbe:
+    """Finds out whether the asyncio loop still runs callbacks."""
+
+    def __init__(self) -> None:
+        self._unanswered_since: float | None = None
+        self._blocked_s = 0.0
+
+    def check(self) -> None:
+        """Probe the loop, or note that it hasn't answered the previous probe."""
+        since, was_blocked = self._unanswered_since, self.is_blocked
+        if since is None:
+            self._unanswered_since, self._blocked_s = time.monotonic(), 0.0
+            if not shared_loop.call_soon(self._answer):
+                self._answer()
+            return
+        self._blocked_s = time.monotonic() - since
+        if self.is_blocked and not was_blocked:
+            log.warning(
+                "an async task blocks the event loop, so this worker cannot start other async "
+                "tasks. Move the blocking call to a thread, or write the task with a plain def"
+            )
+
+    def _answer(self) -> None:
+        self._unanswered_since = None
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether an async task would have to wait for its start."""
+        return self._unanswered_since is not None and self._blocked_s >= BLOCKED_AFTER_S
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether the loop has run recently."""
+        return self._unanswered_since is None or self._blocked_s < UNHEALTHY_AFTER_S
+
+    async def wait_until_free(self) -> None:
+        """Wait while the loop is blocked."""
+        while self.is_blocked:  # noqa: ASYNC110 - the answer comes in another thread
+            await trio.sleep(CHECK_INTERVAL_S / 10)
+
+
+async def give_back_stalled_tasks(
+    attempts: Collection[Attempt],
+    *,
+    connection: Connection,
+    loop: LoopProbe,
+    prefetch: AdaptivePrefetch,
+    update_prefetch: Callable[[], Awaitable[None]],
+) -> None:
+    """Periodically withdraw the attempts that have stalled, until cancelled.
+
+    attempts: those that wait or run, oldest first.
+    """
+    oldest, waited_s = None, 0.0
+    while True:
+        await trio.sleep(CHECK_INTERVAL_S)
+        loop.check()
+        if loop.is_blocked:
+            await _give_back(connection, list(attempts), Resource.ASYNCIO_LOOP)
+        first = next((one for one in attempts if Resource.SLOT in one.waits_for), None)
+        waited_s = waited_s + CHECK_INTERVAL_S if first is not None and first is oldest else 0.0
+        oldest = first
+        if waited_s:
+            prefetch.record_stall(waited_s)
+            await update_prefetch()  # first, or the broker would deliver the same tasks again
+            using_credit = [
+                one
+                for one in attempts
+                if Resource.SLOT in one.waits_for
+                or (one.has_started and not one.delivery.is_settled)
+            ]
+            surplus = using_credit[prefetch.count - prefetch.held_count :]
+            await _give_back(connection, list(filter(_may_return, surplus)), Resource.SLOT)
+
+
+def _may_return(attempt: Attempt) -> bool:
+    count = attempt.delivery.headers.get("x-delivery-count")
+    return not isinstance(count, int) or count < RETURNS_MAX
+
+
+async def _give_back(connection: Connection, attempts: list[Attempt], resource: Resource) -> None:
+    """Withdraw the attempts that wait for `resource`, if their queues have other consumers."""
+    by_queue: dict[str, list[Attempt]] = {}
+    for attempt in attempts:
+        if resource in attempt.waits_for:
+            by_queue.setdefault(attempt.request.delivery_info["queue"], []).append(attempt)
+    for queue, waiting in by_queue.items():
+        try:
+            async with connection.channel(confirms=False) as channel:
+                declared = await channel.declare_queue(queue, passive=True)
+        except ClientError as error:
+            log.info("could not count the consumers of queue %s: %s", queue, error)
+            continue
+        if declared.consumer_count > 1:
+            for attempt in waiting:
+                attempt.withdraw(resource)

@@ -1,0 +1,47 @@
+"""The signals that have reached a run, and that its code hasn't asked for yet."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Iterator
+from itertools import count
+
+from leveret.task_protocol.histories.records import Record
+
+
+class UnreadSignals:
+    """Keeps signals by their names, and in the order in which they were stored."""
+
+    def __init__(self) -> None:
+        self._by_name: dict[str, deque[tuple[Record, object]]] = {}
+        self._numbers: OrderedDict[Record, int] = OrderedDict()
+        self._counter = count()
+
+    def __len__(self) -> int:
+        return len(self._numbers)
+
+    def __iter__(self) -> Iterator[Record]:
+        return iter(self._numbers)
+
+    def add(self, record: Record, payload: object) -> None:
+        """Keep a signal."""
+        self._by_name.setdefault(record.name, deque()).append((record, payload))
+        self._numbers[record] = next(self._counter)
+
+    def pop(self, name: str) -> tuple[Record, object]:
+        """Remove the oldest signal of this name, and return it with its payload."""
+        record, payload = self._by_name[name].popleft()
+        del self._numbers[record]
+        return record, payload
+
+    def count(self, name: str) -> int:
+        """Return the number of signals of this name."""
+        return len(self._by_name.get(name, ()))
+
+    def is_oldest(self, name: str) -> bool:
+        """Return whether the oldest of all signals has this name."""
+        return next(iter(self)).name == name
+
+    def first_number(self, name: str) -> int:
+        """Return how many signals were added before the oldest one of this name."""
+        return self._numbers[self._by_name[name][0][0]]

@@ -1,0 +1,110 @@
+"""How the replicas of a full queue judge a burst, and what deleting many queues costs them."""
+
+from __future__ import annotations
+
+import sys
+from types import FrameType
+from typing import Any
+
+from leveret.amqp.delivery import encode_record, encode_route
+from leveret.amqp.properties import Properties
+from leveret.broker.queues.features import QueueFeatures
+from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.admission import Presumed
+from leveret.broker.queues.replicated.incoming import PublisherRange
+from leveret.broker.queues.replicated.message_attributes import read_attributes, read_kinds
+
+UID = 1
+FEATURES = QueueFeatures(max_length=2, max_length_bytes=100, overflow="reject-publish")
+
+
+def apply(shard: machine.ShardMachine, command: Any, at_ms: int = 1) -> object:
+    return shard.apply(1, at_ms, bytes(command), 0)
+
+
+def publish(
+    shard: machine.ShardMachine, count: int, *, term: int = 1, publisher: str = "", **headers: Any
+) -> object:
+    header = Properties(headers=headers or None).encode(10)
+    records = [encode_record(encode_route("", "q"), header, bytes(10))] * count
+    ranges, attributes = [PublisherRange(publisher, 0, count)], read_attributes(records, FEATURES)
+    kinds = read_kinds(records, FEATURES)
+    return apply(shard, machine.admit(UID, records, ranges, attributes, (2, 100), kinds, term))
+
+
+def with_credit(credit: int) -> machine.ShardMachine:
+    shard = machine.ShardMachine()
+    apply(shard, machine.report_room(UID, 0, 0, credit, Presumed(), 1))
+    return shard
+
+
+def test_a_burst_gets_the_credit_of_the_consumers_and_the_room_of_the_queue() -> None:
+    assert publish(with_credit(3), 7) == ("refused", (5, 6))
+
+
+def test_the_credit_of_an_earlier_leaders_consumers_does_not_count() -> None:
+    assert publish(with_credit(3), 3, term=2) == ("refused", (2,))
+
+
+def test_an_ordered_group_uses_the_credit_for_one_message_only() -> None:
+    headers: dict[str, Any] = {"x-message-group": "a", "x-group-limit": 1}
+
+    assert publish(with_credit(100), 4, **headers) == ("refused", (3,))
+
+
+def test_a_report_that_is_overtaken_by_a_burst_does_not_hand_out_its_credit_again() -> None:
+    shard = with_credit(3)
+    publish(shard, 3)
+    apply(shard, machine.report_room(UID, 0, 0, 4, Presumed(), 1))
+
+    assert publish(shard, 4) == ("refused", (3,))
+
+
+def test_a_full_queue_confirms_a_message_that_it_has_stored_before() -> None:
+    shard = with_credit(0)
+    publish(shard, 2, publisher="p")
+
+    assert publish(shard, 3, publisher="p") == ("refused", (2,))
+
+
+def test_a_replica_from_a_snapshot_judges_like_the_others() -> None:
+    shard, restored = with_credit(2), machine.ShardMachine()
+    publish(shard, 1)
+    apply(shard, machine.settle(UID, [(1, 1)]))
+    restored.restore(shard.snapshot())
+
+    assert restored.queues[UID].exempt_bytes == shard.queues[UID].exempt_bytes
+    assert publish(restored, 5) == publish(shard, 5) == ("refused", (3, 4))
+    assert restored.snapshot() == shard.snapshot()
+
+
+def lines_to_drop(count: int) -> int:
+    shard, lines = machine.ShardMachine(), 0
+
+    def trace(_frame: FrameType, _event: str, _argument: object) -> Any:
+        nonlocal lines
+        lines += 1
+        return trace
+
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        for uid in range(count):
+            apply(shard, machine.drop_queue(uid))
+    finally:
+        sys.settrace(before)
+    return lines
+
+
+def test_deleting_ten_times_as_many_queues_takes_ten_times_the_work() -> None:
+    assert lines_to_drop(1000) <= 11 * lines_to_drop(100)
+
+
+def test_a_queue_that_was_dropped_twice_is_remembered_from_the_second_time_on() -> None:
+    shard, ttl_ms = machine.ShardMachine(), machine.TOMBSTONE_TTL_MS
+    for uid, at_ms in ((1, 0), (2, 0), (1, ttl_ms)):
+        apply(shard, machine.drop_queue(uid), at_ms)
+    shard.restore(shard.snapshot())
+    apply(shard, machine.drop_queue(3), ttl_ms + 1)
+
+    assert shard.tombstones.keys() == {1, 3}

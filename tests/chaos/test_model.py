@@ -1,0 +1,236 @@
+"""Queues and streams do what their model says, whichever features are combined."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from chaos.model.clients import CLIENTS
+from chaos.model.command import describe_failure, model
+from chaos.model.generate import generate_script
+from chaos.model.observations import Message
+from chaos.model.runner import run_script, run_seed
+from chaos.model.steps import (
+    Consume,
+    Fault,
+    Get,
+    Leave,
+    LookUpWhileWriting,
+    Publish,
+    Read,
+    Script,
+    SetPolicy,
+    Settle,
+    Step,
+    Wait,
+)
+from chaos.simulation.mutations import SourceEdit, source_edits_applied
+from leveret.broker.arguments import QUEUE_ARGUMENT_TYPES
+
+QUICK_SEEDS = 80
+CHUNK = 20
+DEAD_LETTERS = {"dead-letter-exchange": "amq.direct", "dead-letter-routing-key": "dead"}
+STREAM = {"queue-type": "stream"}
+COMPACTED = {**STREAM, "stream-compact": True}
+ORDERED = {"group-limit": 1, "max-length": 3}
+QUEUES = "leveret.broker.queues."
+
+
+@pytest.mark.parametrize(
+    "first",
+    [
+        pytest.param(first, marks=pytest.mark.soak if first >= QUICK_SEEDS else ())
+        for first in range(0, 3000, CHUNK)
+    ],
+)
+def test_no_script_contradicts_the_model(first: int) -> None:
+    outcomes = {seed: run_seed(seed) for seed in range(first, first + CHUNK)}
+
+    for seed, outcome in outcomes.items():
+        assert not outcome.problem, f"python -m chaos model --seeds {seed}"
+    assert sum(outcome.is_complete for outcome in outcomes.values()) >= CHUNK // 2
+
+
+def test_the_seeds_draw_every_queue_argument_step_and_protocol() -> None:
+    scripts = [generate_script(seed) for seed in range(300)]
+    steps = [step for script in scripts for step in script.steps]
+
+    assert {f"x-{name}" for one in scripts for name in one.arguments} == {*QUEUE_ARGUMENT_TYPES}
+    assert {type(step) for step in steps} == set(Step.__subclasses__())
+    protocols = {step.via for step in steps if isinstance(step, Publish)}
+    assert protocols >= {"amqp", *CLIENTS, "transaction", "rollback", "numbered", "dead-letter"}
+    assert {step.via for step in steps if isinstance(step, Consume | Read)} == {"amqp", *CLIENTS}
+
+
+def test_the_command_reports_how_much_it_has_checked() -> None:
+    result = CliRunner().invoke(model, ["--seeds=0-1", "--jobs=1"])
+
+    assert result.output.startswith("PASS seeds=2 failed=0 drained=")
+
+
+def test_a_failing_script_is_shrunk_to_the_steps_that_matter() -> None:
+    refuses_all = SourceEdit(
+        QUEUES + "replicated.incoming:_is_full", "return (", "return True or ("
+    )
+    limited = {"max-length": 50, "overflow": "reject-publish", "max-priority": 3}
+    long = script(limited, Consume("c"), Wait(500), burst(8, priority=2), Settle("c"), burst(3, 9))
+    with source_edits_applied([refuses_all]):
+        text = describe_failure(long, run_script(long))
+
+    assert "was refused, although it fits" in text
+    assert text.count("Publish(") == text.count("Message(") == 1
+
+
+def burst(count: int, first: int = 1, **options: Any) -> Publish:
+    return Publish(tuple(Message(number, **options) for number in range(first, first + count)))
+
+
+def script(arguments: dict[str, Any], *steps: Step, **options: Any) -> Script:
+    return Script(arguments, steps, **options)
+
+
+def keyed(*keys: str, first: int = 1, via: str = "amqp") -> Publish:
+    """Write these keys. A key with a minus sign is deleted."""
+    messages = (
+        Message(number, key=key.lstrip("-"), is_tombstone=key.startswith("-"))
+        for number, key in enumerate(keys, first)
+    )
+    return Publish(tuple(messages), via)
+
+
+MANY_KEYS = tuple(f"k{number}" for number in range(40))
+FAULTS_OF_THE_PAST = {
+    **{
+        f"an idle consumer gets a whole burst with {limit} {groups}": script(
+            {**limit, **groups}, Consume("c"), burst(150, group="a" if groups else "")
+        )
+        for limit in (
+            {"max-length": 5},
+            {"message-ttl": 0},
+            {"max-length": 5, "overflow": "reject-publish"},
+        )
+        for groups in ({}, {"group-by": "customer"})
+    },
+    "messages that were delivered without acks don't count toward a byte limit": script(
+        {"max-length-bytes": 50, "group-rate": 0.6},
+        Consume("c", no_ack=True),
+        Publish(tuple(Message(number, group=group) for number, group in enumerate("abcade", 1))),
+    ),
+    "a policy doesn't postpone the timeout of a held message": script(
+        {"consumer-timeout": 4450}, burst(1), Consume("c"), Wait(3000), SetPolicy({}), Wait(2500)
+    ),
+    "small messages fit behind a large one": script(
+        {"max-length-bytes": 100, "overflow": "reject-publish-dlx", **DEAD_LETTERS},
+        Publish((Message(1), Message(2, size=200), Message(3), Message(4))),
+    ),
+    "delayed messages of a burst need no room": script(
+        {"max-length": 2, "overflow": "reject-publish"}, burst(5, delay_ms=770)
+    ),
+    "a delayed message with a time to live of 0 reaches an idle consumer": script(
+        {"message-ttl": 0}, Consume("c"), burst(2, delay_ms=770), Wait(1500)
+    ),
+    **{
+        f"a retry needs no room with {overflow}": script(
+            {**ORDERED, "overflow": overflow},
+            Consume("c"),
+            burst(1, group="a"),
+            burst(3, 2, group="a"),
+            burst(1, 5, group="a", is_retry=True),
+            Settle("c"),
+        )
+        for overflow in ("reject-publish", "drop-head")
+    },
+    "the first delayed retry doesn't falsify the queue's length": script(
+        {"delayed-retry-type": "failed", "delayed-retry-min": 910},
+        burst(4),
+        Consume("c", prefetch=3),
+        Leave("c"),
+    ),
+    "a get finds no message that expired while it was held": script(
+        {"queue-type": "quorum", "message-ttl": 1130},
+        burst(1),
+        Get(),
+        Wait(1500),
+        Settle("get", "requeue", then_get=True),
+    ),
+    "a message expires while it waits for its retry": script(
+        {
+            "message-ttl": 1130,
+            "delayed-retry-type": "all",
+            "delayed-retry-min": 9000,
+            **DEAD_LETTERS,
+        },
+        burst(1),
+        Get(),
+        Settle("get", "requeue"),
+    ),
+    "a message from a get has the queue's timeout": script(
+        {"consumer-timeout": 4450}, burst(1), Get(), Wait(6000)
+    ),
+    **{
+        f"read-ahead messages don't overtake a requeued one on node {node}": script(
+            {},
+            Consume("c", prefetch=20, node=node),
+            burst(42),
+            Settle("c"),
+            Settle("c", "requeue"),
+            nodes=3,
+        )
+        for node in (0, 1)
+    },
+    "a crash doesn't flag the backlog of a priority queue": script(
+        {"max-priority": 3}, burst(150), Consume("c", prefetch=1), Fault("kill-all")
+    ),
+    "a crash doesn't flag delayed messages": script(
+        {}, burst(150, delay_ms=29_000), Consume("c"), burst(1, 151), Fault("kill-all")
+    ),
+    "watchers and readers who were away learn of a deletion": script(
+        COMPACTED,
+        keyed("a"),
+        Read("one", key="a"),
+        Read("all", prefix="", via="stomp"),
+        keyed("-a", "b", first=2, via="stomp"),
+        Wait(3000),
+        Fault("kill-all"),
+        Read("by offset", start=1),
+        Read("by key", start=1, key="a"),
+    ),
+    "a tombstone leaves after its time, also under a new leader": script(
+        {**COMPACTED, "stream-delete-retention": 4000},
+        keyed("a", "-a"),
+        Fault("kill-all"),
+        Wait(5000),
+        Read("late"),
+    ),
+    "a look-up ends while others write": script(
+        COMPACTED, keyed(*MANY_KEYS), LookUpWhileWriting(MANY_KEYS[::-1])
+    ),
+    "a policy compacts a stream that has an index": script(
+        STREAM, keyed(*"aabbaabbaa"), Read("r", key="a"), SetPolicy({"stream-compact": True})
+    ),
+    "a full ordered queue takes its own dead letter back": script(
+        {
+            **ORDERED,
+            "overflow": "reject-publish",
+            **DEAD_LETTERS,
+            "dead-letter-routing-key": "self",
+        },
+        Consume("c", 1, answers=("reject", "ack"), think_ms=700),
+        *(step for n in range(1, 5) for step in (Wait(20), burst(1, n, group="a"))),
+        Wait(1500),
+        is_race=True,
+    ),
+    "STOMP declares groups": script(
+        {"group-by": "customer", "group-limit": 1, "group-rate": 0.6}, declared_via="stomp"
+    ),
+    "the stream protocol declares compaction": script(COMPACTED, declared_via="stream"),
+}
+
+
+@pytest.mark.parametrize("name", FAULTS_OF_THE_PAST)
+def test_a_script_that_once_failed_passes(name: str) -> None:
+    outcome = run_script(FAULTS_OF_THE_PAST[name])
+
+    assert (outcome.problem, outcome.is_complete) == ("", True)

@@ -1,0 +1,342 @@
+"""Runs generated workflows, first undisturbed and then disturbed, and checks what must hold.
+
+    python -m tests.tasks.workflows.disturbances 0 100        # the seeds 0 to 99
+    python -m tests.tasks.workflows.disturbances 0 100 every  # and a crash at every point
+
+A *point* is a moment before or after a worker's write, or within a step. Real workers and a real
+node run in memory and in virtual time, so a seed repeats its run. A failure is shrunk.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from itertools import count
+from random import Random
+from unittest.mock import AsyncMock, patch
+
+import trio
+from trio._core._run import _r
+from trio.testing import MockClock
+
+from leveret.management.operations.workflows.watchdog import RunWatchdog
+from leveret.task_protocol import clock
+from tests.support.http_api import managed
+from tests.tasks.kills import EPOCH
+from tests.tasks.workflows import programs
+from tests.tasks.workflows.lives import Life, at_each_write
+from tests.tasks.workflows.programs import FUNCTIONS, SIGNALS, STEPS, Node, World, walk
+
+LOSSES = ("crash", "cut", "node", "crash and deploy")
+"""The disturbances after which nobody knows what a worker has begun."""
+DEPLOYMENTS = ("crash and deploy", "stop and deploy", "deploy beside")
+DISTURBANCES = (*LOSSES, *DEPLOYMENTS[1:], "stop", "cancel", "cancel", "force", "signal", "query")
+THEMES = (
+    ((), DISTURBANCES),
+    (("version", "call", "keyed"), DEPLOYMENTS),
+    (("gather", "nursery", "fail", "call"), ("cancel",)),
+    (("race", "handlers", "call"), ("signal",)),
+    (("flaky", "steps"), LOSSES),
+)
+"""The seeds take turns to favour these kinds of nodes and of disturbances."""
+RUN = "/api/workflow-runs/%2F/main/first"
+LATE_S = 3.0
+"""When the remaining signals are sent, and how often the operator looks at the run."""
+WITHIN_S = 90.0
+
+_life: ContextVar[Life | None] = ContextVar("life", default=None)
+
+
+@dataclass(frozen=True)
+class Case:
+    program: tuple[Node, ...]
+    signals: str = ""
+    early_count: int = 0
+    """How many of the signals are sent before a worker runs."""
+    order: str = ""
+    """If a second run has the same key: whether it waits for the "start" or for the "end"."""
+    disturbances: tuple[tuple[int, str], ...] = ()
+    """The number of a point, and what happens there."""
+
+    def has(self, *kinds: str) -> bool:
+        return any(kind in kinds for _, kind in self.disturbances)
+
+    def smaller(self) -> Iterator[Case]:
+        for index in range(len(self.disturbances)):
+            yield replace(self, disturbances=_without(self.disturbances, index))
+        for program in programs.smaller(self.program):
+            yield replace(self, program=program)
+            for shift in (2, 4, 6) if self.disturbances else ():  # the later points move up
+                moved = tuple((max(at - shift, 0), kind) for at, kind in self.disturbances)
+                yield replace(self, program=program, disturbances=moved)
+        for index in range(len(self.signals)):
+            yield replace(self, signals=_without(self.signals, index))
+        if self.order:
+            yield replace(self, order="")
+
+
+def _without(items, index):
+    return items[:index] + items[index + 1 :]
+
+
+class Scenario:
+    """One run of a case, with its workers, its customer and its operator."""
+
+    def __init__(self, case: Case) -> None:
+        self.case = case
+        self.world = World(case.program, case.signals, self.reach)
+        self.points: dict[str, None] = {}
+        self.is_deployed = not case.has(*DEPLOYMENTS)
+        self.unsent = list(enumerate(case.signals))
+        self.cancelled_s = self.outcome = None
+        self.is_cancelled = False
+        self._sending = trio.Lock()
+
+    def new_app(self, *, is_new: bool):
+        options = {"ordered_by": "account"} if self.case.order else {}
+        options |= {"ordered_until_end": True} if self.case.order == "end" else {}
+        return programs.app_for(self.world, self.here.cluster.url, is_new=is_new, **options)
+
+    async def work(self) -> None:
+        """Run a worker, and replace it with the deployed code whenever it ends."""
+        while True:
+            life = Life(self.new_app(is_new=self.is_deployed))
+            _life.set(life)
+            self.lives.append(life)
+            await life.run()
+            await trio.sleep(0.1)
+
+    async def reach(self, point: str) -> None:
+        """Let the disturbances of this point happen to the worker that has reached it."""
+        life, number = _life.get(), len(self.points)
+        if life is None or point in self.points:
+            return
+        self.points[point] = None
+        for kind in (kind for at, kind in self.case.disturbances if at == number):
+            is_over = trio.Event()
+            self.nursery.start_soon(self.disturb, kind, life, is_over)
+            await is_over.wait()
+
+    async def disturb(self, kind: str, life: Life, is_over: trio.Event) -> None:
+        _life.set(None)  # what follows isn't the worker's doing
+        if kind in DEPLOYMENTS and not self.is_deployed:
+            self.is_deployed = True
+            self.nursery.start_soon(self.replace_old_workers, list(self.lives), kind)
+        if kind.startswith("crash"):
+            life.kill()
+        elif kind.startswith("stop"):
+            life.stop()
+        elif kind == "cut" and life.is_connected:
+            come_back = life.cut_off()
+            is_over.set()
+            await trio.sleep(1.5)
+            come_back()
+        elif kind == "node":
+            async with self._sending:
+                await self.here.cluster.restart(1)
+        elif kind in {"cancel", "force"}:
+            await self.run.cancel_async(force=kind == "force")
+            self.cancelled_s = self.cancelled_s or clock.now().timestamp()
+            await trio.sleep(0.01)
+        elif kind == "signal":
+            await self.send_signals(1)
+        elif kind == "query":
+            self.nursery.start_soon(self.run.status_async)
+            await trio.sleep(0.01)
+        is_over.set()
+
+    async def replace_old_workers(self, lives: list[Life], kind: str) -> None:
+        if kind == "deploy beside":
+            self.nursery.start_soon(self.work)
+            await trio.sleep(4)
+        for life in lives:
+            life.stop()
+
+    async def send_signals(self, count: int) -> None:
+        async with self._sending:
+            sent, self.unsent = self.unsent[:count], self.unsent[count:]
+            for number, name in sent:
+                await self.run.signal_async(name, number)
+
+    async def operate(self) -> None:
+        """Help the run on, knowing only what the management page shows, until it has ended."""
+        world = self.world
+        for turn in count():
+            await trio.sleep(LATE_S if turn else LATE_S / 2)
+            await self.send_signals(len(self.unsent))
+            async with self._sending:
+                api = self.here.api
+                seen = await api.get(RUN)
+                state, self.last_seen = seen["state"], seen
+                if any(one["title"] == "wait for go" for one in seen["waits_for"]):
+                    await api.call("POST", f"{RUN}/signal", {"name": "go"})
+                elif state == "FAILURE" and "NameError" in seen["events"][-1]["error"]:
+                    world.is_bug_fixed = True
+                    await api.call("POST", f"{RUN}/resume")
+                elif state == "FAILURE" and not world.retry_count and not self.cancelled_s:
+                    world.retry_count += 1
+                    await api.call("POST", f"{RUN}/retry")
+                elif state not in {"RUNNING", "PAUSED"}:
+                    self.outcome = state
+                    return
+
+    async def play(self) -> None:
+        self.lives: list[Life] = []
+        async with managed() as self.here:
+            app = self.new_app(is_new=True)
+            async with app.open(), trio.open_nursery() as self.nursery:
+                main = app.workflows["main"]
+                self.run = await main.start_async("first", 7)
+                runs = [self.run]
+                if self.case.order:
+                    runs.append(await main.start_async("second", 7, None))
+                await self.send_signals(self.case.early_count)
+                for _ in range(2):
+                    self.nursery.start_soon(self.work)
+                with trio.move_on_after(WITHIN_S) as scope:
+                    await self.operate()
+                    for run in runs:
+                        with suppress(Exception):
+                            await run
+                self.has_ended = not scope.cancelled_caught
+                self.nursery.cancel_scope.cancel()
+
+    def problems(self, undisturbed: Scenario) -> list[str]:
+        """Return the broken invariants. The text before the colon names the invariant."""
+        if not self.has_ended:
+            seen = self.last_seen
+            return [f"no end: {seen['state']}, {seen.get('reason') or seen['waits_for']}"]
+        found = (*self._keys(), *self._cancel(), *self._order(), *self._effects(undisturbed))
+        return sorted({*self.world.problems, *found})
+
+    def _keys(self) -> Iterator[str]:
+        keys, steps = {}, {}
+        for call in self.world.calls:
+            if keys.setdefault((call.step, call.retry_count), call.key) != call.key:
+                yield f"keys: {call.step} has two keys"
+            if steps.setdefault(call.key, call.step) != call.step:
+                yield f"keys: {call.step} has the key of {steps[call.key]}"
+
+    def _cancel(self) -> Iterator[str]:
+        for call in self.world.calls if self.cancelled_s else ():
+            is_late = call.opened_s > self.cancelled_s + 0.005
+            if is_late and not call.is_protected and not call.retry_count:
+                yield f"lost cancel: {call.step} began after it"
+
+    def _order(self) -> Iterator[str]:
+        calls = [call for call in self.world.calls if not call.retry_count]
+        steps = [call.step for call in calls]
+        if not self.case.order or "next run" not in steps:
+            return
+        earlier = []
+        for node in (*self.case.program, Node("call", 0)):
+            if node.kind in FUNCTIONS:
+                earlier.append(f"{node.kind}{node.number}" if node.number else "ship")
+            elif node.kind == "bug" or self.case.order == "start":
+                break
+        for step in set(earlier) & set(steps[steps.index("next run") :]):
+            yield f"order of runs: the next run overtook {step}"
+
+    def _effects(self, undisturbed: Scenario) -> Iterator[str]:
+        """Compare with the undisturbed run, except where the disturbance may change the path."""
+        case, program = self.case, self.case.program
+        if case.has("cancel", "force"):
+            return
+        may_be_old = case.has(*DEPLOYMENTS, *LOSSES)
+        failing = {"first"} | ({"version"} if may_be_old else set())
+        if any(
+            one.kind == "fail"
+            for node in walk(program)
+            if node.kind in {*failing, "gather", "nursery"}
+            for one in walk(node.parts)
+        ):
+            return
+        if self.outcome != undisturbed.outcome:
+            yield f"outcome: {self.outcome}, but undisturbed {undisturbed.outcome}"
+        certain = walk(program, skip=tuple(failing))
+        names = {"ship", *(f"{one.kind}{one.number}" for one in certain if one.kind in STEPS)}
+        done, expected = (
+            sorted(call.step for call in one.world.calls if call.step in names)
+            for one in (self, undisturbed)
+        )
+        if set(done) != set(expected) or (done != expected and not case.has(*LOSSES)):
+            yield f"steps: {done}, but undisturbed {expected}"
+
+
+def play(case: Case) -> Scenario:
+    _r.seed(0)  # the order in which trio runs its tasks
+    virtual, scenario = MockClock(autojump_threshold=0), Scenario(case)
+
+    def now() -> datetime:
+        return EPOCH + timedelta(seconds=virtual.current_time())
+
+    with ExitStack() as stack:
+        stack.enter_context(patch("leveret.task_protocol.clock.now", now))
+        stack.enter_context(patch("leveret.task_protocol.ids._counter", count()))
+        # The node would replace lost wake-ups, and so hide the workers' mistakes.
+        stack.enter_context(patch.object(RunWatchdog, "run", AsyncMock()))
+        stack.enter_context(at_each_write(scenario.reach))
+        trio.run(scenario.play, clock=virtual)
+    return scenario
+
+
+def problems_of(case: Case) -> list[str]:
+    return play(case).problems(play(replace(case, disturbances=())))
+
+
+def failures(seed: int, *, tries: int = 4, every: bool = False) -> Iterator[tuple[Case, str]]:
+    """Run a seed's program undisturbed, and then `tries` times disturbed. Yield what is wrong.
+
+    every: also crash, or crash and deploy, at each point.
+    """
+    rng = Random(seed)
+    favoured_nodes, favoured = THEMES[seed % len(THEMES)]
+    program = programs.generate(rng, favoured_nodes)
+    kinds = {node.kind for node in walk(program)}
+    names = "ab" * bool(kinds & {"wait", "race"}) + "cd" * ("handlers" in kinds)
+    signals = "".join(rng.choices(names or SIGNALS, k=rng.randint(3, 5) if names else 1))
+    order = rng.choice(("", "", "start", "end"))
+    case = Case(program, signals, rng.randint(0, len(signals)), order)
+    undisturbed = play(case)
+    points = range(len(undisturbed.points))
+    choices = [one for one in DISTURBANCES if "version" in kinds or one not in DEPLOYMENTS]
+    in_steps = [at for at, name in enumerate(undisturbed.points) if name.startswith("in ")]
+
+    def disturbance(kinds) -> tuple[int, str]:
+        return rng.choice(rng.choice((points, in_steps or points))), rng.choice(kinds)
+
+    plans = [
+        (disturbance(favoured), *(disturbance(choices) for _ in range(rng.randint(0, 2))))
+        for _ in range(tries)
+    ]
+    crash = "crash and deploy" if "version" in kinds else "crash"
+    plans += [((point, crash),) for point in points if every]
+    for plan in [(), *plans]:
+        disturbed = replace(case, disturbances=plan)
+        for problem in (play(disturbed) if plan else undisturbed).problems(undisturbed)[:1]:
+            yield disturbed, problem
+
+
+def shrink(case: Case, problem: str) -> tuple[Case, str]:
+    """Return a smaller case that breaks the same invariant."""
+    invariant = problem.partition(":")[0]
+    for smaller in case.smaller():
+        for found in problems_of(smaller):
+            if found.startswith(invariant):
+                return shrink(smaller, found)
+    return case, problem
+
+
+if __name__ == "__main__":
+    logging.getLogger("leveret").setLevel(logging.CRITICAL)
+    failed_count = 0
+    for number in range(int(sys.argv[1]), int(sys.argv[2])):
+        if failure := next(failures(number, every="every" in sys.argv), None):
+            failed_count += 1
+            print(f"seed {number}:", *shrink(*failure), flush=True)
+    sys.exit(failed_count > 0)

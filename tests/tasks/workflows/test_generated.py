@@ -1,0 +1,75 @@
+"""Generated workflows, with a few seeds; `disturbances.py` runs any range of them."""
+
+import pytest
+
+from chaos.simulation.mutations import SourceEdit, source_edits_applied
+from tests.tasks.workflows.disturbances import THEMES, failures, shrink
+from tests.tasks.workflows.programs import walk
+
+HERE = "leveret.tasks.workflows"
+MISTAKES = {
+    "keys": (
+        26,
+        SourceEdit(f"{HERE}.replay:Replay.version", "begun_position(lost)", "begun_position(())"),
+    ),
+    "lost cancel": (
+        67,
+        SourceEdit(f"{HERE}.nursery:Nursery.__aexit__", "if is_cancelled and", "if False and"),
+    ),
+    "order of events": (
+        13,
+        SourceEdit(f"{HERE}.scheduler:BranchScheduler.add_signal_handler", "if 0 <", "if 9 <"),
+    ),
+    "order of runs": (
+        35,
+        SourceEdit(
+            f"{HERE}.wakeup_consumer:_repeat_delay_ms", "if wakeup.ordered_group", "if False"
+        ),
+    ),
+    "no end": (
+        21,
+        SourceEdit(
+            "leveret.task_protocol.histories.history:History._apply_restart",
+            "self.reopen_count,",
+            "_,",
+        ),
+    ),
+}
+"""For each invariant, a mistake that breaks it, and the seed at which the search begins."""
+
+
+def found_with(seeds, **options):
+    """Return the first failure, shrunk, or None."""
+    found = (shrink(*failure) for seed in seeds for failure in failures(seed, **options))
+    return next(found, None)
+
+
+def test_generated_workflows_keep_all_invariants():
+    assert found_with(range(len(THEMES)), tries=3) is None
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("first", range(0, 1000, 100))
+def test_many_generated_workflows_keep_all_invariants(first):
+    assert found_with(range(first, first + 100)) is None
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("first", range(1000, 1050, 10))
+def test_generated_workflows_survive_a_crash_at_every_point(first):
+    assert found_with(range(first, first + 10), every=True) is None
+
+
+@pytest.mark.parametrize("invariant", MISTAKES)
+def test_the_generator_finds_a_planted_mistake(invariant):
+    first, edit = MISTAKES[invariant]
+    seeds = range(first, first + 200, len(THEMES))
+    with source_edits_applied([edit]):
+        assert any(found.startswith(invariant) for seed in seeds for _, found in failures(seed))
+
+
+def test_a_failure_shrinks_to_the_step_that_shows_it():
+    with source_edits_applied([MISTAKES["order of runs"][1]]):
+        case, _ = found_with([19])
+
+    assert (["flaky"], "") == ([node.kind for node in walk(case.program)], case.signals)
