@@ -247,6 +247,26 @@ async def test_work_resumes_within_five_seconds(
         assert set(range(max(here.numbers) + 1)) == set(here.numbers)
 
 
+@pytest.mark.parametrize("delay_s", [0.3, 0.6, 0.9])
+async def test_a_redelivered_task_starts_in_time_if_the_node_fails_while_the_worker_holds_it(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, delay_s: float
+) -> None:
+    real_work_s = 1.0  # Logins, declarations and syncs take no time here.
+    async with scene(monkeypatch, 1) as here:
+        app, echo = _app(here)
+        caller = App("silent", broker=here.healthy_url, backend="rpc://", set_as_current=False)
+        async with caller.open():
+            result = await caller.call_async(echo.s(7))
+            message = await here.healthy.get("celery")
+            async with worker(app, here.url):
+                await message.nack()
+                with trio.fail_after(PAUSE_MAX_S - real_work_s):
+                    await trio.sleep(delay_s)
+                    here.network.cut(1, [CLIENTS])
+                    assert await result == 7
+                here.network.heal()
+
+
 async def slow_link(here: Scene, channel: Channel) -> None:
     here.network.client_bytes_per_s = 20_000
     await channel.publish(bytes(200_000), "q")

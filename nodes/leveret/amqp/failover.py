@@ -14,7 +14,7 @@ QUICK_HEARTBEATS: Final = "quick_heartbeats"
 
 The broker then sends a heartbeat every `QUICK_HEARTBEAT_INTERVAL_S`. It still waits for the client
 as long as they have negotiated, so a pause in the client doesn't cost it the connection."""
-QUICK_HEARTBEAT_INTERVAL_S: Final = 1.0
+QUICK_HEARTBEAT_INTERVAL_S: Final = 2 / 3
 
 CLIENT_ID: Final = "failover_id"
 """The client property with a random text that stays the same when the client reconnects."""

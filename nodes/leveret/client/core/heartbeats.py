@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-QUICK_TICK_S: Final = 0.5
-QUICK_SILENT_TICKS_MAX: Final = 6
-"""With quick heartbeats, the client gives up on a broker after 3 s without a byte from it."""
+QUICK_TICK_S: Final = 0.25
+QUICK_SILENT_TICKS_MAX: Final = 10
+"""With quick heartbeats, the client gives up on a broker after 2.5 s without a byte from it.
+
+Of the promised 5 s, a worker needs the rest to reconnect and to wait for other workers' leases."""
 SILENT_HALF_INTERVALS_MAX: Final = 4
 """The limit without quick heartbeats, in halves of the negotiated interval."""
 
@@ -18,10 +20,10 @@ class Heartbeats:
 
     Examples:
         >>> heartbeats = Heartbeats(60, is_quick=True)
-        >>> for _ in range(6):
+        >>> for _ in range(10):
         ...     is_due = heartbeats.tick()
         >>> heartbeats.is_broker_dead, heartbeats.silent_s
-        (True, 3.0)
+        (True, 2.5)
     """
 
     def __init__(self, interval_s: int, *, is_quick: bool) -> None:

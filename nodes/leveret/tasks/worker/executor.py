@@ -29,6 +29,7 @@ from leveret.tasks.execution.runner import TaskOutcome, run_task
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime.async_library import ASYNCIO
+from leveret.tasks.utils.functional import LRUCache
 
 from . import thread_pool
 from .attempt import Attempt, AttemptRecords, Resource
@@ -41,7 +42,7 @@ from .decisions import (
     decide_settlement,
 )
 from .delays import overflow_delay_s, postpone
-from .duplicates import DuplicateFilter, attempt_key, is_generated_id
+from .duplicates import REMEMBERED_TASKS_MAX, DuplicateFilter, attempt_key, is_generated_id
 from .events import REASON_EXPIRED, REASON_TERMINATED
 from .finalizer import TaskFinalizer
 from .held_messages import HeldMessages, RequeueMessage
@@ -119,6 +120,8 @@ class TaskExecutor:
         self._can_isolate = worker.pools.has_processes
         self._accept = serialization.content_types(app.conf.accept_content)
         self._is_giving_back = False
+        self._held_redeliveries = LRUCache(REMEMBERED_TASKS_MAX)
+        """For each attempt key, how often the worker had reconnected when it began to wait."""
         self.attempts: Collection[Attempt] = self._records.unfinished
         """The attempts that wait or run, oldest first."""
         self.task_ran = trio.Event()
@@ -248,16 +251,14 @@ class TaskExecutor:
             )
             action = decide_action(facts)
             if action is Action.WAIT:
-                # Holding it lets the next message in, and a stalled worker would get them all.
-                is_stalled = self._worker.prefetch.is_stalled
-                await (trio.sleep if is_stalled else self._held_messages.hold_for)(
-                    REDELIVERY_GRACE_S
-                )
+                await self._wait_for_previous_worker(request)
                 facts.has_waited = True
             elif action is Action.LOOK_UP:
                 facts.has_finished = await self._leases.has_finished_elsewhere(
                     request, self._held_messages
                 ) or await self._duplicates.is_duplicate(request)
+                if not delivery.is_stale:
+                    self._held_redeliveries.pop(attempt_key(request), None)
             elif self._is_giving_back and action is not Action.SKIP:
                 raise RequeueMessage
             elif action is not Action.POSTPONE or await postpone(
@@ -266,6 +267,14 @@ class TaskExecutor:
                 return action
             else:
                 can_postpone = False
+
+    async def _wait_for_previous_worker(self, request: Request) -> None:
+        """Hold a redelivered task, unless this worker was holding it when its connection broke."""
+        recoveries = self._transport.connection.recoveries
+        if self._held_redeliveries.setdefault(attempt_key(request), recoveries) == recoveries:
+            # Holding it lets the next message in, and a stalled worker would get them all.
+            is_stalled = self._worker.prefetch.is_stalled
+            await (trio.sleep if is_stalled else self._held_messages.hold_for)(REDELIVERY_GRACE_S)
 
     def _delay_s(self, task: Task[..., Any, Any], request: Request, delivery: Message) -> float:
         """Return how long a task must wait: for its ETA, or because too many wait for permits."""
