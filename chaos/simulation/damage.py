@@ -7,12 +7,14 @@ like a torn write.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from random import Random
 from typing import Final
 
 from chaos.simulation.disk import SECTOR_BYTES, SimulatedDisk
 from chaos.simulation.world import SimulatedCluster
 from leveret.node.members.membership import MEMBER_FILE
+from leveret.storage import DamagedEntry
 from leveret.storage.cache import CommandCache
 from leveret.storage.end_marker import END_MARKER_FILE as END_FILE
 from leveret.storage.end_marker import read_end_marker
@@ -89,6 +91,11 @@ def corrupt_log_entries(world: SimulatedCluster, node: NodeId, rng: Random) -> N
         host.disk.overwrite(segment_name(row.segment), row.offset + start, noise)
         world.trace(f"{host.name} is damaged: entry {row.entry_index} in segment {row.segment}")
     replicas.journal.cache = CommandCache(replicas.journal.cache.bytes_max)
+    # A run is too short to wait until somebody needs an old entry.
+    for log in logs if rng.random() < 0.5 else ():
+        for index in list(log.table.indexes):
+            with suppress(DamagedEntry):
+                log.command_at(index, skip_cache=True)
 
 
 def is_fully_up_to_date(world: SimulatedCluster, node: NodeId) -> bool:

@@ -354,6 +354,14 @@ class SimulatedDisk:
                 image[offset] ^= bit
         return name, offset
 
+    def is_synced(self, name: str, offset: int) -> bool:
+        """Return False if a write to this byte of a file is waiting for a sync."""
+        file = self._folder.files.get(name)
+        return file is None or not any(
+            isinstance(change, _Write) and 0 <= offset - change.offset < len(change.data)
+            for change in file.unsynced_changes
+        )
+
     def read_content(self, name: str) -> bytes:
         """Return a file's whole content."""
         return bytes(self._folder.files[name].content)

@@ -244,7 +244,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             'state.delivery_watermark = cast("int", watermark)',
             "del watermark",
         ),
-        simulator=SCRIPTED,
+        kinds=("kill", "outage"),
     ),
     "trimmed-too-early": Mutation(
         "the log is trimmed before a snapshot covers it",

@@ -26,6 +26,7 @@ from chaos.simulation.amqp10 import Amqp10Clients
 from chaos.simulation.faults import FAULT_KINDS, Nemesis, ScheduledFault, generate_faults
 from chaos.simulation.message_groups import GroupClients, uses_message_groups
 from chaos.simulation.network import NetworkConditions
+from chaos.simulation.storage_invariants import StorageInvariants
 from chaos.simulation.stream_keys import StreamKeyClients, uses_stream_keys
 from chaos.simulation.stream_protocol import StreamProtocolClients, uses_stream_protocol
 from chaos.simulation.streams import StreamClients, StreamPlan, generate_stream_plan
@@ -241,7 +242,8 @@ def simulate(
     results: list[tuple[float, list[str], Counter[str]]] = []
 
     async def main(world: SimulatedCluster) -> None:
-        problems = await _run_until_broken(world, plan, history)
+        with StorageInvariants(world).checked():
+            problems = await _run_until_broken(world, plan, history)
         problems += world.failures + world.apply_recorder.problems
         results.append(
             (
