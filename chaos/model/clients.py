@@ -68,6 +68,7 @@ def headers_of(message: Message, group_header: str) -> dict[str, Any]:
         group_header: message.group,
         "x-delay": message.delay_ms,
         "x-group-first": message.is_retry,
+        "x-group-limit": message.group_limit,
         "x-stream-delete": message.is_tombstone,
     }
     return {name: value for name, value in headers.items() if value}
@@ -442,6 +443,16 @@ class Amqp10Client(Client):
         super().__init__(name, seen, group_header)
         self._numbers = itertools.count()
         self._sent_count = self._received_count = self._credit_end = 0
+
+    async def open(self, address: str, nursery: trio.Nursery) -> None:
+        await super().open(address, nursery)
+        nursery.start_soon(self._send_heartbeats)
+
+    async def _send_heartbeats(self) -> None:
+        with suppress(Disconnected):
+            while not self.is_closed:
+                await self.write(b"\0\0\0\x08\2\0\0\0")
+                await trio.sleep(1.5)
 
     async def _call(self, data: bytes, kind: type[M]) -> M:
         await self.write(data)

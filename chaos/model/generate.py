@@ -59,6 +59,10 @@ QUEUE_FEATURES: Final[Sequence[Feature]] = (
     {"durability": ("synced", "written")},
 )
 """The features that an argument or a policy turns on."""
+DEAD_LETTER_FEATURE: Final[Feature] = {
+    "dead-letter-exchange": ("amq.direct",),
+    "dead-letter-routing-key": ("dead",),
+}
 DECLARED_FEATURES: Final[Sequence[Feature]] = (
     {"max-priority": (1, 5)},
     {"max-priority": (3,)},
@@ -90,9 +94,9 @@ STREAM_FEATURES: Final[Sequence[Feature]] = (
 def generate_script(seed: int) -> Script:
     """Return the script for `seed`."""
     generator = _Generator(seed)
-    if seed % 5 == 4:
-        return generator.stream_script()
-    return generator.queue_script(is_race=seed % 5 >= 2)
+    is_stream, is_race = seed % 5 == 4, seed % 5 >= 2
+    script = generator.stream_script() if is_stream else generator.queue_script(is_race=is_race)
+    return replace(script, has_small_steps=seed % 3 == 0)
 
 
 class _Generator:
@@ -104,6 +108,7 @@ class _Generator:
         self._burst_sizes = [1, *self._some((1, 2, 5, 15, 50, 150), 0.5)]
         self._body_sizes = [10, *self._some((30, 300, 1_200), 0.3)]
         self._fields: dict[str, Sequence[Any]] = {}
+        self._group_limit = 0
         self._protocols = ["amqp", *self._some(("amqp10", "mqtt", "stomp"), 0.3)]
         self._protocols += self._some(("transaction", "rollback", "numbered"), 0.15)
 
@@ -122,6 +127,7 @@ class _Generator:
         messages = []
         for _ in range(rng.choice(self._burst_sizes)):
             drawn = {name: rng.choice(values) for name, values in fields.items()}
+            drawn["group_limit"] = self._group_limit
             message = Message(next(self._ids), rng.choice(self._body_sizes), **drawn)
             messages.append(message if message.key else message._replace(is_tombstone=False))
         via = rng.choice(self._protocols)
@@ -156,6 +162,11 @@ class _Generator:
             key = rng.choice(("dead", "dead", "self", "detour")) if may_cycle else "dead"
             arguments |= {"dead-letter-exchange": "amq.direct", "dead-letter-routing-key": key}
         has_groups = any(name.startswith("group-") for name in used) or rng.random() < 0.1
+        if "dead-letter-exchange" not in arguments and not is_race:
+            features += self._some([DEAD_LETTER_FEATURE], 0.5)
+        if has_groups and rng.random() < 0.2:
+            self._group_limit = rng.choice((1, 1, 2))
+            used.add("group-limit")
         groups = ["", "a", "b", "c"] if rng.random() < 0.7 else [f"g{n}" for n in range(30)]
         optional: list[tuple[str, Sequence[Any]]] = [
             ("ttl_ms", (None, *self._some(TTLS_MS, 0.5))),
@@ -166,7 +177,7 @@ class _Generator:
         self._fields = dict(self._some(optional, 0.2))
         self._fields |= {"group": groups} if has_groups else {}
         self._fields |= {"priority": range(5)} if "max-priority" in arguments else {}
-        self._protocols += self._some(["dead-letter"], 0.15)
+        self._protocols += self._some(["dead-letter", *["move"] * (not is_race)], 0.15)
         # A new active consumer is unpredictable if several wait through a change of leader.
         names = ["c1", "c2"] if "single-active-consumer" in arguments else ["c1", "c2", "c3"]
         names = names[: rng.randint(1, 3)]
@@ -182,6 +193,7 @@ class _Generator:
             answers = ("ack", *rng.choices(outcomes, k=rng.choice((0, 1, 4))))
             if via == "mqtt":
                 prefetch, priority, answers = prefetch or MQTT_PREFETCH_MAX, 0, ("ack",)
+                no_ack &= is_race  # With QoS 0, the node frees the prefetch at an unknown time.
             step = Consume(name, prefetch, priority, no_ack, via, self._node())
             think_ms = rng.choice((0, 0, 3, 30, 700))
             return replace(step, answers=answers[::-1], think_ms=think_ms) if is_race else step
@@ -234,7 +246,7 @@ class _Generator:
             rng.choice(("amqp", "amqp", "amqp10", "stomp")),
             "customer" if "group-by" in used else "x-message-group",
             is_race,
-            self._seed,
+            seed=self._seed,
         )
 
     def stream_script(self) -> Script:

@@ -33,6 +33,8 @@ class Message(NamedTuple):
     group: str = ""
     is_retry: bool = False
     """Whether it has the header `x-group-first`."""
+    group_limit: int = 0
+    """The header `x-group-limit`, which is the same in all messages of a script."""
     key: str = ""
     is_tombstone: bool = False
 

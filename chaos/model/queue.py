@@ -45,7 +45,6 @@ class Entry:
     expires_ms: float
     is_delayed: bool = False
     return_count: int = 0
-    was_delivered: bool = False
     has_outlived_leader: bool = False
 
 
@@ -59,8 +58,8 @@ class Consumer:
     no_ack: bool = False
     credit: float = math.inf
     """How many more messages a consumer of AMQP 1.0 has asked for."""
-    leaves_on_timeout: bool = False
-    """Whether a timeout takes all its messages, because its protocol can't just cancel it."""
+    rest_on_timeout: str = ""
+    """If its protocol can't just cancel it: whether its other messages "failed" or "returned"."""
     is_subscribed: bool = True
     held: dict[Entry, int] = field(default_factory=dict)
     """The unacknowledged messages, and when they were delivered."""
@@ -90,6 +89,10 @@ class QueueModel:
         self.paused_groups: set[str] = set()
         self._active: Consumer | None = None
         self._has_seen_group_header = False
+        self._header_limit = math.inf
+        self._delivered: set[Message] = set()
+        self.step_max: float = math.inf
+        """The broker takes more messages than this back in several steps."""
         self._next_start_ms: dict[str, int] = {}
         self._false_flags_left = 0
         self._positions = itertools.count()
@@ -102,20 +105,37 @@ class QueueModel:
         There is one liberty: with priorities or groups, a consumer may get a later message of the
         burst instead of an earlier one.
         """
-        had_room = bool(self._consumers_with_room())
+        may_reorder = bool(self._consumers_with_room())
+        self._header_limit = messages[0].group_limit or math.inf
         if self._group_header == GROUP_HEADER and not are_dead_letters:
             self._has_seen_group_header |= any(
                 one.group and self._seen.confirms.get(one.id) for one in messages
             )
+        may_reorder &= self._reorders
+        if may_reorder and len(messages) > 1:
+            self._require_known_drops(messages)
+        accepted: list[Message] = []
         for position, message in enumerate(messages, 1):
-            # The replicas that admit a burst can't know which of its groups must wait.
-            may_overshoot = had_room and position > 1 and self._reorders
-            if self._admit(message, may_overshoot=may_overshoot):
+            if self._admit(message, accepted if may_reorder else ()):
                 self._enqueue(message)
+                accepted.append(message)
             self._serve(is_more_coming=position < len(messages))
 
-    def _admit(self, message: Message, *, may_overshoot: bool) -> bool:
-        """Check the broker's answer: a queue refuses exactly the messages that don't fit."""
+    def _require_known_drops(self, arriving: Sequence[Message]) -> None:
+        """End the run if the dropped messages depend on which ones a consumer gets first."""
+        is_ranked = {"max-priority", "max-length-bytes"} <= self.settings.keys()
+        if is_ranked and self._drops_head and self._exceeds_limit([*self._counted(), *arriving]):
+            raise Undecidable
+
+    @property
+    def _drops_head(self) -> bool:
+        return bool(self.settings.get("overflow", "drop-head") == "drop-head")
+
+    def _admit(self, message: Message, unsure: Sequence[Message]) -> bool:
+        """Check the broker's answer: a queue refuses exactly the messages that don't fit.
+
+        unsure: the burst's earlier messages, if the replicas can't know which of them must wait.
+        """
         is_accepted = self._seen.take_confirm(message)
         overflow = self.settings.get("overflow", "drop-head")
         if overflow == "drop-head" or self._is_retry(message):
@@ -125,9 +145,11 @@ class QueueModel:
         staying = [one for one in self._counted() if one.id not in leaving or not self._reorders]
         fits = not self._exceeds_limit([*staying, message])
         if is_accepted:
-            require(fits or may_overshoot, f"message {message.id} was accepted beyond the limit")
+            require(fits or unsure, f"message {message.id} was accepted beyond the limit")
         else:
-            fits = not self._exceeds_limit([*self._counted(), message])
+            counted = self._counted()
+            largest = sorted({*counted, *unsure}, key=lambda one: -one.size)[: len(counted)]
+            fits = not self._exceeds_limit([*largest, message])
             require(not fits, f"message {message.id} was refused, although it fits")
             if overflow == "reject-publish-dlx" and self.target == "open":  # It isn't stored.
                 self._dead_letter(message, "maxlen")
@@ -152,11 +174,7 @@ class QueueModel:
                 got = {one.name: self._next_seen(one) for one in consumers}
                 require(False, f"{names} should get one of {[*allowed]}, but got {got}")
         self._expire()
-        while self.settings.get("overflow", "drop-head") == "drop-head" and self._exceeds_limit(
-            self._counted()
-        ):
-            if is_more_coming and {"max-priority", "max-length-bytes"} <= self.settings.keys():
-                raise Undecidable  # Which messages go depends on how the burst is split.
+        while self._drops_head and self._exceeds_limit(self._counted()):
             head = next(one for one in self.ready() if not self._is_retry(one.message))
             self._remove(head, "maxlen")
 
@@ -188,6 +206,13 @@ class QueueModel:
     def _remove(self, entry: Entry, reason: str) -> None:
         self.waiting.remove(entry)
         self._dead_letter(entry.message, reason)
+        if entry.has_outlived_leader:
+            self._require_known_blockers()
+
+    def _require_known_blockers(self) -> None:
+        """End the run if the leader can't know whether a stuck dead letter was delivered."""
+        if self.group_limit < math.inf and any(one not in self._delivered for one, _ in self.stuck):
+            raise Undecidable
 
     def _dead_letter(self, message: Message, reason: str) -> None:
         """Forward a message. Keep it while its target refuses it, or is missing but must get it."""
@@ -229,7 +254,7 @@ class QueueModel:
         """Return the messages that may be delivered next, by ID."""
         if not self.has_groups:
             return {entry.message.id: entry for entry in self.ready()[:1]}
-        limit, heads = self.settings.get("group-limit", math.inf), dict[str, Entry]()
+        limit, heads = self.group_limit, dict[str, Entry]()
         in_order = sorted(self.ready(), key=lambda entry: entry.position)
         for entry in (
             *(one for one in in_order if self._is_retry(one.message)),
@@ -242,20 +267,29 @@ class QueueModel:
             for consumer in self.consumers.values()
             for entry in consumer.held
         )
-        busy.update(self._group(message) for message, reason in self.stuck if reason == "rejected")
+        busy.update(self._group(message) for message, _ in self.stuck if message in self._delivered)
         if limit == 1:  # An ordered group waits for its delayed retry.
             busy.update(
                 self._group(one.message)
                 for one in self.waiting
                 if one.is_delayed and (one.return_count or one.message.is_retry)
             )
-        return {
-            entry.message.id: entry
+        free = [
+            entry
             for group, entry in heads.items()
             if group not in self.paused_groups
             and not (group and busy[group] >= limit)
             and group not in self._next_start_ms
-        }
+        ]
+        # A limited group is free only a moment after its consumer, so others may go first.
+        is_limited = limit < math.inf or "group-rate" in self.settings
+        rivals = (one for one in free if not (is_limited and self._group(one.message)))
+        needed = max(map(self._priority, rivals), default=0)
+        return {one.message.id: one for one in free if self._priority(one) >= needed}
+
+    @property
+    def group_limit(self) -> float:
+        return float(min(self.settings.get("group-limit", math.inf), self._header_limit))
 
     @property
     def has_groups(self) -> bool:
@@ -283,7 +317,7 @@ class QueueModel:
         entry, delivery = allowed[next_id], self._seen.deliveries[consumer.name].popleft()
         self._check_delivery(entry, delivery)
         self.waiting.remove(entry)
-        entry.was_delivered = True
+        self._delivered.add(entry.message)
         consumer.credit -= 1
         if not consumer.no_ack:
             consumer.held[entry] = delivery.at_ms
@@ -294,7 +328,7 @@ class QueueModel:
     def _check_delivery(self, entry: Entry, delivery: Delivery) -> None:
         name = f"message {delivery.id}"
         require(delivery.at_ms >= self.now_ms - CLOCK_TOLERANCE_MS, f"{name} came too early")
-        if entry.was_delivered:
+        if entry.message in self._delivered:
             require(delivery.is_redelivered is not False, f"{name} came again without the flag")
         elif delivery.is_redelivered:
             require(entry.has_outlived_leader, f"{name} is flagged as redelivered for no reason")
@@ -356,6 +390,12 @@ class QueueModel:
         """Put messages back at their positions, unless they have expired or failed too often."""
         settings = self.settings
         is_paced = bool(cause) and settings.get("delayed-retry-type") in {"all", cause}
+        is_paced &= "delayed-retry-min" in settings
+        is_shuffled = self._reorders or any(
+            a.position > b.position for a, b in itertools.pairwise(entries)
+        )
+        if len(entries) > self.step_max and is_shuffled and (is_paced or self._counts_returns):
+            raise Undecidable  # Each step waits for the log, and may be delivered before the next.
         for entry in entries:
             del consumer.held[entry]
             self.waiting.append(entry)
@@ -405,12 +445,14 @@ class QueueModel:
             if late := [e for e, at in consumer.held.items() if at + self._timeout_ms <= now_ms]:
                 consumer.is_subscribed = False
                 self._take_back(consumer, late, "failed")
-                if consumer.leaves_on_timeout:
+                if consumer.rest_on_timeout:
                     self._serve()
-                    self._take_back(consumer, list(consumer.held), "failed")
+                    self._take_back(consumer, list(consumer.held), consumer.rest_on_timeout)
         due = [entry for entry in self.waiting if entry.is_delayed and entry.due_ms <= now_ms]
         if len({entry.due_ms for entry in due}) > 1:
             raise Undecidable
+        if len(due) > 1:
+            self._require_known_drops([entry.message for entry in due])
         for position, entry in enumerate(sorted(due, key=lambda one: one.position), 1):
             entry.is_delayed = False
             self._serve(is_more_coming=position < len(due))
@@ -429,7 +471,7 @@ class QueueModel:
 
     def purge_group(self, group: str, reported: int) -> None:
         """Remove a group's ready messages, and a delayed retry that holds the group up."""
-        is_ordered = self.settings.get("group-limit") == 1
+        is_ordered = self.group_limit == 1
         entries = [
             one
             for one in self.waiting
@@ -474,12 +516,14 @@ class QueueModel:
         """Apply a policy to the existing messages, too. Only their times to live stay."""
         before, self.settings = self.settings, merge_settings(self._arguments, policy)
         if any(before.get(f"group-{x}") != self.settings.get(f"group-{x}") for x in _GROUP_KEYS):
+            self._require_known_blockers()
             self._next_start_ms.clear()
         self._serve()
 
     def change_leader(self) -> None:
         """Change nothing, except that rates and timeouts restart, and flags may be too cautious."""
         self._next_start_ms.clear()
+        self._require_known_blockers()
         self._false_flags_left += FALSE_FLAGS_MAX
         for entry in self.waiting:
             entry.has_outlived_leader = True

@@ -14,6 +14,7 @@ from itertools import pairwise
 from typing import Any, Final
 
 from chaos.model.observations import CLOCK_TOLERANCE_MS, Delivery, Message, Settings, require
+from chaos.model.queue import GROUP_HEADER
 
 IN_FLIGHT_MS: Final = 300
 """An event can affect the messages and answers that were sent this long before or after it."""
@@ -53,8 +54,10 @@ class Life:
 class RaceModel:
     """The record of a race, and the rules for it."""
 
-    def __init__(self, arguments: Settings) -> None:
+    def __init__(self, arguments: Settings, group_header: str) -> None:
         self.arguments = arguments
+        self._knows_groups = group_header in {GROUP_HEADER, arguments.get("group-by")}
+        """Whether the queue reads the groups' names whatever its policy is."""
         self.policies: list[Settings] = []
         self.lives: dict[int, Life] = {}
         self.prefetch: dict[str, int] = {}
@@ -76,6 +79,7 @@ class RaceModel:
         self._check_losses()
         self._check_holders()
         self._check_order()
+        self._check_ordered_groups()
 
     # What was possible
 
@@ -90,6 +94,14 @@ class RaceModel:
     def _ttl_ms(self, life: Life) -> float:
         own = life.message.ttl_ms
         return float(min([*self._values("message-ttl"), math.inf if own is None else own]))
+
+    def _group_limit(self, life: Life) -> float:
+        """Return the limit that has applied to the message's group all the time."""
+        if not (self._knows_groups and life.message.group):
+            return math.inf
+        # A dead letter doesn't turn groups on.
+        own = 0 if life.publisher.startswith("dead-letter") else life.message.group_limit
+        return float(min(self.arguments.get("group-limit", math.inf), own or math.inf))
 
     def _reasons(self, life: Life) -> Iterator[str]:
         """Yield the reasons for which the message may have become a dead letter."""
@@ -147,6 +159,9 @@ class RaceModel:
         is_calm = not self._is_near(self.leader_moves_ms, life.sent_ms, first.at_ms)
         if is_calm and not self._is_disturbed(life.sent_ms, first.at_ms):
             require(not first.is_redelivered, f"{name} is flagged as redelivered for no reason")
+            if message.ttl_ms is not None and not (self._is_cyclic or self.crashes_ms):
+                latest_ms = earliest_ms + message.ttl_ms + IN_FLIGHT_MS
+                require(first.at_ms <= latest_ms, f"{name} came after its time to live")
         for earlier, later in pairwise(life.attempts):
             again = later.delivery
             if earlier.answer == "reject" and self._is_cyclic:
@@ -201,7 +216,7 @@ class RaceModel:
             for one in life.attempts:
                 holders = [(one.consumer, self.prefetch.get(one.consumer) or math.inf)]
                 if life.message.group and not self._is_disturbed(one.delivery.at_ms, one.ended_ms):
-                    limit = self.arguments.get("group-limit", math.inf)
+                    limit = self._group_limit(life)
                     holders.append((f"group {life.message.group}", limit))
                 if one.delivery.at_ms < one.ended_ms:
                     changes += [(one.delivery.at_ms, 1, holders), (one.ended_ms, -1, holders)]
@@ -211,15 +226,30 @@ class RaceModel:
                 held[name] += change
                 require(held[name] <= limit, f"{name} holds {held[name]} messages at {at_ms} ms")
 
+    def _check_ordered_groups(self) -> None:
+        """Check that no message of an ordered group comes after its successor, whatever fails."""
+        previous: dict[object, Life] = {}
+        for life in self.lives.values():
+            one = life.message
+            is_in_line = not (one.delay_ms or one.is_retry or "dead" in life.publisher)
+            if is_in_line and life.attempts and life.is_accepted and self._group_limit(life) == 1:
+                if earlier := previous.get((life.publisher, one.group)):
+                    last = earlier.attempts[0 if self._is_cyclic else -1]
+                    require(
+                        last.delivery.at_ms <= life.attempts[0].delivery.at_ms,
+                        f"message {earlier.message.id} came after its successor {one.id}",
+                    )
+                previous[life.publisher, one.group] = life
+
     def _check_order(self) -> None:
         """Check that a consumer first gets a publisher's equal messages in their order."""
-        is_ordered = self.arguments.get("group-limit") == 1
         rows: dict[object, list[Life]] = defaultdict(list)
         for life in self.lives.values():
             one = life.message
             if life.attempts and not (one.delay_ms or one.is_retry or "dead" in life.publisher):
-                consumer = "" if is_ordered and one.group else life.attempts[0].consumer
-                rows[life.publisher, consumer, one.group, one.priority].append(life)
+                rows[life.publisher, life.attempts[0].consumer, one.group, one.priority].append(
+                    life
+                )
         for row in rows.values():
             for earlier, later in pairwise(row):
                 first, second = earlier.attempts[0], later.attempts[0]

@@ -21,6 +21,7 @@ from chaos.model.clients import (
     Amqp10Client,
     AmqpClient,
     Client,
+    Disconnected,
     StompClient,
     StreamProtocolClient,
     now_ms,
@@ -48,6 +49,8 @@ DEAD_LETTER_QUEUE: Final = "dead"
 DETOUR_QUEUE: Final = "detour"
 """Its messages expire at once, and go to the queue as dead letters."""
 MOVED_QUEUE: Final = "moved"
+SOURCE_QUEUE: Final = "source"
+"""Operators move its messages to the queue."""
 SHARD: Final = 1
 
 
@@ -140,6 +143,7 @@ class Run(ABC):
         tables: dict[str, Any] = {
             DEAD_LETTER_QUEUE: {},
             MOVED_QUEUE: {},
+            SOURCE_QUEUE: {},
             DETOUR_QUEUE: {"x-message-ttl": 0, **back},
         }
         for name, table in tables.items():
@@ -189,8 +193,8 @@ class Run(ABC):
         """Run one of the operations of `leveret ctl`."""
         node = self._world.nodes[0]
         process = self._world.hosts[node].process
-        assert process is not None
-        assert process.cluster_rpc is not None
+        if process is None or process.cluster_rpc is None:
+            raise Disconnected("the operator's node is down")
         token = CURRENT_PROCESS.set(process)
         try:
             call: Callable[..., Awaitable[Any]] = process.cluster_rpc.call
@@ -280,11 +284,15 @@ class Run(ABC):
             await other.wait_for_confirms()
         else:
             data = client.encode_publishes(
-                DETOUR_QUEUE if via == "dead-letter" else QUEUE, messages
+                {"dead-letter": DETOUR_QUEUE, "move": SOURCE_QUEUE}.get(via, QUEUE), messages
             )
             if via == "transaction":
-                await client.call(spec.TxCommit(), spec.TxCommitOk, after=data)
-                self._seen.confirms |= {one.id: True for one in messages}
+                answer = await client.call(spec.TxCommit(), object, after=data)
+                if not (is_stored := isinstance(answer, spec.TxCommitOk)):
+                    require("partial tx completion" in str(answer), f"a commit got {answer}")
+                    client.close()
+                if is_stored or len(messages) == 1:
+                    self._seen.confirms |= {one.id: is_stored for one in messages}
             elif via == "rollback":
                 await client.call(spec.TxRollback(), spec.TxRollbackOk, after=data)
             elif step.then_count:
@@ -293,13 +301,18 @@ class Run(ABC):
             else:
                 await client.write(data)
         await client.wait_for_confirms()
+        if via == "move":
+            sent_ms = now_ms()
+            await self._operate(
+                actions.move_messages, source=SOURCE_QUEUE, destination=QUEUE, count=len(messages)
+            )
         return sent_ms, count
 
     # Faults
 
     def _current_term(self) -> int:
         running = filter(None, map(self._world.replicas, self._world.nodes))
-        return max(replicas.groups[SHARD].term for replicas in running)
+        return max((replicas.groups[SHARD].term for replicas in running), default=0)
 
     def _victims(self, fault: Fault) -> list[NodeId]:
         """Return the nodes that a fault kills."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 import trio
@@ -12,6 +13,7 @@ from chaos.model.observations import Undecidable, require
 from chaos.model.queue import Consumer, QueueModel
 from chaos.model.run import DEAD_LETTER_QUEUE, FAULT_S, Run
 from chaos.model.steps import (
+    SMALL_STEP,
     Consume,
     Fault,
     Get,
@@ -43,6 +45,7 @@ class QueueRun(Run):
     def __init__(self, script: Script, world: SimulatedCluster) -> None:
         super().__init__(script, world)
         self._model = QueueModel(script.arguments, script.group_header, self._seen)
+        self._model.step_max = SMALL_STEP if script.has_small_steps else math.inf
 
     async def _take_step(self, step: Step) -> None:
         model = self._model
@@ -63,7 +66,7 @@ class QueueRun(Run):
                 await self._settle(step, model.consumers[step.name])
             case Leave() if step.name in model.consumers:
                 await self._leave(step, model.consumers[step.name])
-            case SetPolicy():
+            case SetPolicy() if not model.stuck or "dead-letter-exchange" in self._script.arguments:
                 await self._set_policy(step.definition)
                 await self._wait_until_quiet()
                 model.set_policy(step.definition)
@@ -108,7 +111,7 @@ class QueueRun(Run):
         model = self._model
         steps: list[Step] = [SetTarget("open"), *(Leave(name) for name in model.consumers)]
         steps += (Pause(group, is_paused=False) for group in (None, *sorted(model.paused_groups)))
-        for step in (*steps, Consume("last", no_ack="group-limit" not in model.settings)):
+        for step in (*steps, Consume("last", no_ack=model.group_limit == math.inf)):
             await self._take_step(step)
             await self._check()
         for _ in range(DRAIN_TIMERS_MAX):
@@ -127,8 +130,12 @@ class QueueRun(Run):
     async def _publish_burst(self, step: Publish) -> None:
         model = self._model
         may_refuse = model.settings.get("overflow", "drop-head") != "drop-head"
-        if may_refuse and step.via in {"transaction", "dead-letter", "numbered"}:
+        if may_refuse and step.via == "transaction":
+            step = replace(step, messages=step.messages[:1])  # A commit fails as a whole.
+        elif may_refuse and step.via in {"dead-letter", "numbered"}:
             step = replace(step, via="amqp")  # These don't say clearly which message was refused.
+        elif step.via == "move" and {"max-length", "max-length-bytes"} & model.settings.keys():
+            step = replace(step, via="amqp")  # A move stops at the limit.
         model.now_ms, count = await self._publish(step)
         await self._wait_until_quiet()
         if step.via != "rollback":
@@ -145,7 +152,7 @@ class QueueRun(Run):
         consumer = Consumer(step.name, step.prefetch, step.priority, step.no_ack)
         if step.via == "amqp10" and step.prefetch and not step.no_ack:
             consumer.credit = step.prefetch
-        consumer.leaves_on_timeout = step.via in {"amqp10", "mqtt"}
+        consumer.rest_on_timeout = {"amqp10": "returned", "mqtt": "failed"}.get(step.via, "")
         self._model.subscribe(consumer)
 
     @property
@@ -232,8 +239,7 @@ class QueueRun(Run):
             return
         if fault.kind != "kill-all" and self._script.nodes == 1:
             return
-        # A new leader may deliver stuck dead letters again. The races cover that.
-        if model.stuck or self._has_timer_within(FAULT_S * 1000 + 2_000):
+        if self._has_timer_within(FAULT_S * 1000 + 2_000):
             return
         names = self._clients_on(self._victims(fault))
         await self._inject(fault)

@@ -47,7 +47,7 @@ class RaceRun(Run):
 
     def __init__(self, script: Script, world: SimulatedCluster) -> None:
         super().__init__(script, world)
-        self._model = RaceModel(script.arguments)
+        self._model = RaceModel(script.arguments, script.group_header)
         self._turns: dict[str, trio.StrictFIFOLock] = defaultdict(trio.StrictFIFOLock)
         self._consumers: dict[str, Client] = {}
         self._busy_count = self._write_count = 0
@@ -81,6 +81,16 @@ class RaceRun(Run):
         await super()._set_up()
         await self._collect(DEAD_LETTER_QUEUE)
         self._term = 0  # Any leader will do.
+        if self._script.nodes > 1:
+            self._world.nursery.start_soon(self._watch_leader)
+
+    async def _watch_leader(self) -> None:
+        """Write down each change of leader, because the cluster also moves leaders by itself."""
+        while True:
+            term = self._current_term()
+            await trio.sleep(0.1)
+            if term != self._current_term():
+                self._model.leader_moves_ms.append(now_ms())
 
     def _start(self, lane: str, work: Callable[[Any], Awaitable[None]], step: Step) -> None:
         async def run() -> None:
@@ -112,8 +122,14 @@ class RaceRun(Run):
         model = self._model
         tables = [model.arguments, *(one.definition for one in self._steps_of(SetPolicy))]
         may_refuse = any(one.get("overflow", "drop-head") != "drop-head" for one in tables)
-        if may_refuse and step.via in {"transaction", "numbered"}:
-            return  # These don't say clearly which message was refused.
+        if may_refuse and step.via == "numbered":
+            return  # The two copies of a message may get different answers.
+        size = max(message.size for message in step.messages)
+        never_fits = any(
+            one.get("max-length") == 0 or one.get("max-length-bytes", size) < size for one in tables
+        )
+        if may_refuse and never_fits and step.via == "dead-letter":
+            return  # Its source keeps it until an operator raises the limit.
         for message in step.as_sent:
             is_accepted = False if step.via == "rollback" else None
             model.lives[message.id] = Life(message, now_ms(), self._lane(step), is_accepted)

@@ -3,15 +3,43 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from chaos.model.generate import generate_script
 from chaos.model.run import Outcome
 from chaos.model.run_queue import QueueRun
 from chaos.model.run_race import RaceRun
 from chaos.model.run_stream import StreamRun
-from chaos.model.steps import Script
-from chaos.simulation.world import SimulatedCluster, run_simulated_cluster
+from chaos.model.steps import SMALL_STEP, Script
+from chaos.simulation.world import SimulatedCluster, changed_constants, run_simulated_cluster
+from leveret.broker.queues import enqueue_batcher
+from leveret.broker.queues.leader import (
+    dead_letterer,
+    dispatch,
+    groups,
+    incremental,
+    limits,
+    order,
+    stream_leader,
+    tracker,
+)
 from leveret.transport import TransportConfig
+
+SMALL_STEPS: Final = (
+    *(
+        (module, "STEP_MESSAGES_MAX", SMALL_STEP)
+        for module in (enqueue_batcher, groups, incremental, tracker)
+    ),
+    (dead_letterer, "IN_FLIGHT_MAX", 5),
+    (dispatch, "DISPATCH_ROUND_BYTES", 12_000),
+    (dispatch, "PARKING_CONSUMERS_MIN", 2),
+    (stream_leader, "PARKING_CONSUMERS_MIN", 2),
+    (stream_leader, "ROUND_MESSAGES_MAX", 9),
+    (groups, "SKIPPED_GROUPS_MAX", 3),
+    (limits, "MEASURE_MESSAGES_MAX", 11),
+    (order, "TAKEN_AHEAD_MAX", 2),
+)
+"""With these values, short scripts reach the code for long queues and crowds of consumers."""
 
 
 def run_script(script: Script, print_trace: Callable[[str], None] | None = None) -> Outcome:
@@ -21,14 +49,15 @@ def run_script(script: Script, print_trace: Callable[[str], None] | None = None)
         kind = StreamRun if script.is_stream else RaceRun if script.is_race else QueueRun
         return await kind(script, world).run()
 
-    return run_simulated_cluster(
-        script.seed,
-        main,
-        nodes=script.nodes,
-        snapshot_entries=30,
-        transport_config=TransportConfig(),
-        print_trace=print_trace,
-    )[0]
+    with changed_constants(SMALL_STEPS if script.has_small_steps else ()):
+        return run_simulated_cluster(
+            script.seed,
+            main,
+            nodes=script.nodes,
+            snapshot_entries=30,
+            transport_config=TransportConfig(),
+            print_trace=print_trace,
+        )[0]
 
 
 def run_seed(seed: int) -> Outcome:

@@ -5,11 +5,14 @@ Any step may be left out of a script, because a step that makes no sense at its 
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
 from chaos.model.observations import Message, Settings
+
+SMALL_STEP: Final = 7
+"""How many messages the broker handles at a time if a script `has_small_steps`."""
 
 
 class Step(msgspec.Struct, frozen=True, repr_omit_defaults=True):
@@ -20,7 +23,8 @@ class Publish(Step, frozen=True):
     """Send messages in one write.
 
     via: "amqp", "amqp10", "mqtt", "stomp", "stream"; "transaction" or "rollback"; "dead-letter" for
-        a detour through another queue; "numbered" for sending them twice, with the same numbers.
+        a detour through another queue; "move" if an operator moves them from there; "numbered" for
+        sending them twice, with the same numbers.
     then_count: ask for the queue's length in the same write.
     """
 
@@ -35,6 +39,7 @@ class Publish(Step, frozen=True):
         lost = {
             "mqtt": ("priority", "ttl_ms", "delay_ms", "is_retry", "is_tombstone"),
             "dead-letter": ("ttl_ms", "delay_ms"),
+            "move": ("ttl_ms", "delay_ms"),
             "stream": ("key", "is_tombstone"),
         }.get(self.via, ())
         defaults = {name: Message._field_defaults[name] for name in lost}
@@ -155,6 +160,7 @@ class Script(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     declared_via: "amqp", "amqp10", "stomp" or "stream".
     group_header: the header in which publishers name a message's group.
     is_race: whether each step starts without waiting for the earlier ones.
+    has_small_steps: whether the broker treats a few messages or consumers like thousands.
     seed: decides the simulator's delays.
     """
 
@@ -165,6 +171,7 @@ class Script(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     declared_via: str = "amqp"
     group_header: str = "x-message-group"
     is_race: bool = False
+    has_small_steps: bool = False
     seed: int = 0
 
     @property

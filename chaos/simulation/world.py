@@ -15,7 +15,7 @@ import gc
 import hashlib
 import logging
 import tempfile
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
@@ -576,7 +576,7 @@ def run_simulated_cluster(
     with (
         tempfile.TemporaryDirectory(prefix="leveret-sim-") as folder,
         _deterministic(seed),
-        _reduced_constants(),
+        changed_constants(REDUCED_CONSTANTS),
         _capture_logs(print_trace, crashes),
         instrumented(),
     ):
@@ -652,12 +652,13 @@ REDUCED_CONSTANTS: Final[tuple[tuple[object, str, int], ...]] = (
 
 
 @contextmanager
-def _reduced_constants() -> Iterator[None]:
-    before = [getattr(module, name) for module, name, _ in REDUCED_CONSTANTS]
-    for module, name, value in REDUCED_CONSTANTS:
+def changed_constants(constants: Sequence[tuple[object, str, int]]) -> Iterator[None]:
+    """Set constants, each given by module, name and value, for the duration of the block."""
+    before = [getattr(module, name) for module, name, _ in constants]
+    for module, name, value in constants:
         setattr(module, name, value)
     try:
         yield
     finally:
-        for (module, name, _), value in zip(REDUCED_CONSTANTS, before, strict=True):
+        for (module, name, _), value in zip(constants, before, strict=True):
             setattr(module, name, value)

@@ -22,6 +22,7 @@ from chaos.model.steps import (
     Read,
     Script,
     SetPolicy,
+    SetTarget,
     Settle,
     Step,
     Wait,
@@ -222,6 +223,40 @@ FAULTS_OF_THE_PAST = {
         Wait(1500),
         is_race=True,
     ),
+    "a large message doesn't push the rest of its burst out of a priority queue": script(
+        {"max-priority": 3, "max-length-bytes": 100, **DEAD_LETTERS},
+        Publish((Message(1), Message(2, size=200), Message(3, priority=2), Message(4))),
+    ),
+    "a refused message doesn't use up its group's turn": script(
+        {"group-limit": 1, "max-length-bytes": 400, "overflow": "reject-publish"},
+        Consume("c"),
+        Publish(tuple(Message(n, size, group="a") for n, size in enumerate((999, 300, 300), 1))),
+    ),
+    **{
+        f"the count right after a long burst is exact with {arguments or options}": script(
+            arguments, Publish(burst(60, **options).messages, then_count=True), has_small_steps=True
+        )
+        for arguments, options in (
+            ({}, {"delay_ms": 770}),
+            ({"message-ttl": 0}, {}),
+            ({"max-length": 1}, {}),
+        )
+    },
+    "moved messages keep their group's order in a new queue": script(
+        {}, Consume("c"), Publish(burst(3, group="a", group_limit=1).messages, "move")
+    ),
+    **{
+        f"waiting dead letters stay dead through a restart, after a {outcome}": script(
+            {"queue-type": "quorum", "delivery-limit": 0, "max-length": 1, **DEAD_LETTERS},
+            SetTarget("full"),
+            burst(2),
+            Get(),
+            Settle("get", outcome),
+            Fault("kill-all"),
+            Get(),
+        )
+        for outcome in ("reject", "requeue")
+    },
     "STOMP declares groups": script(
         {"group-by": "customer", "group-limit": 1, "group-rate": 0.6}, declared_via="stomp"
     ),

@@ -10,7 +10,7 @@ from leveret.amqp.delivery import encode_record, encode_route
 from leveret.amqp.properties import Properties
 from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.replicated import machine
-from leveret.broker.queues.replicated.admission import Presumed
+from leveret.broker.queues.replicated.admission import MessageKind, Presumed
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.message_attributes import read_attributes, read_kinds
 
@@ -40,6 +40,15 @@ def with_credit(credit: int) -> machine.ShardMachine:
 
 def test_a_burst_gets_the_credit_of_the_consumers_and_the_room_of_the_queue() -> None:
     assert publish(with_credit(3), 7) == ("refused", (5, 6))
+
+
+def test_a_repeated_move_recognizes_the_messages_that_have_filled_the_queue() -> None:
+    shard = with_credit(0)
+    records = [encode_record(encode_route("", "q"), Properties().encode(10), bytes(10))] * 3
+    fields = UID, records, [PublisherRange("move 2", 1, 4)], read_attributes(records, FEATURES)
+    move = machine.admit(*fields, (2, 100), [MessageKind.MOVED] * 3, 1)
+
+    assert apply(shard, move) == apply(shard, move) == ("refused", (2,))
 
 
 def test_the_credit_of_an_earlier_leaders_consumers_does_not_count() -> None:

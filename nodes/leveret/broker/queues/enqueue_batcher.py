@@ -22,7 +22,7 @@ from .leader.incremental import STEP_MESSAGES_MAX
 from .logs.transient import RemoteTransientLog
 from .messages import ResumeWork
 from .replicated import machine
-from .replicated.admission import ADMISSION_FORMAT
+from .replicated.admission import ADMISSION_FORMAT, MessageKind
 from .replicated.incoming import PublisherRange
 from .replicated.message_attributes import read_attributes, read_kinds
 from .replicated.ranges import to_ranges
@@ -128,12 +128,15 @@ class EnqueueBatcher:
         elif has_attributes:
             attributes = read_attributes(records, features)
             fields = self._uid, records, publisher_ranges(batches), attributes
-            if limit is None or batches[0].is_queue_move or not self._can_admit_singly():
+            if limit is None or not self._can_admit_singly():
                 command = machine.enqueue_with_attributes(*fields, limit)
             else:
-                command = machine.admit(
-                    *fields, limit, read_kinds(records, features), self._log.term
+                kinds = (
+                    [MessageKind.MOVED] * len(records)
+                    if batches[0].is_queue_move
+                    else read_kinds(records, features)
                 )
+                command = machine.admit(*fields, limit, kinds, self._log.term)
         elif is_deduplicated:
             command = machine.enqueue_deduplicated(self._uid, records, publisher_ranges(batches))
         else:

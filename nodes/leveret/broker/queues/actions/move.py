@@ -19,6 +19,7 @@ from leveret.amqp.delivery import Record
 from leveret.amqp.properties import Properties
 from leveret.broker.publishing.batch import PublishBatch
 from leveret.broker.publishing.publisher_sequence import PublisherSequence
+from leveret.broker.queues.group_headers import turns_groups_on
 from leveret.broker.queues.messages import QueueGone
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.message_attributes import (
@@ -28,7 +29,7 @@ from leveret.broker.queues.replicated.message_attributes import (
 )
 from leveret.broker.queues.replicated.ranges import to_ranges
 
-from .action import LeaderAction, NotForStreams
+from .action import LeaderAction, NotForStreams, NotLeader
 from .operator_actions import (
     LeaderBusy,
     acquire_fencing_token,
@@ -152,10 +153,12 @@ class MoveMessages(LeaderAction[MoveResult]):
             self.fail(LeaderBusy())
             return
         chosen = _select_messages(leader, self._count, self._choice)
-        if not chosen:
+        if chosen:
+            _MoveTask(leader, destination, chosen, self).start(self._random_bytes)
+        elif leader.messages.ready.unscanned_from is not None:
+            self.fail(NotLeader())  # The caller tries again, because ready messages may follow.
+        else:
             self.reply(MoveResult(0, is_full=False))
-            return
-        _MoveTask(leader, destination, chosen, self).start(self._random_bytes)
 
 
 class MoveBatch(PublishBatch):
@@ -247,9 +250,10 @@ class _MoveTask:
         ]
         if len(located) < len(self._sequences):  # some were purged or settled meanwhile
             self._sequences = [s for s in self._sequences if leader.state.locate(s) is not None]
-        attributes = read_attributes(
-            [bytes(leader.read_record(location)) for location in located], features
-        )
+        records = [bytes(leader.read_record(location)) for location in located]
+        if leader.state.paused_groups is not None and any(map(turns_groups_on, records)):
+            leader.submit(machine.set_groups(self._destination.uid, {}), lambda _: None)
+        attributes = read_attributes(records, features)
         attributes.clear_delays()
         limit = (features.max_length, features.max_length_bytes)
         if self._destination.uid == leader.uid:

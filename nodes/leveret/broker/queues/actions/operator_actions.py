@@ -76,6 +76,9 @@ class CancelDelayed(LeaderAction[int]):
         """Reply when the log has applied the removal, or fail with `LeaderBusy`."""
         leader.scan_new_messages()
         messages = leader.messages
+        if messages.ready.unscanned_from is not None:
+            self.fail(NotLeader())  # The caller tries again, until all delays are known.
+            return
         if self._sequence is None:
             chosen = messages.timers.next_delayed(CANCEL_MESSAGES_MAX)
         else:

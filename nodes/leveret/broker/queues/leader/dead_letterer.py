@@ -3,6 +3,9 @@
 A dead letter has to wait if a destination queue is full, or if it is unroutable and the queue uses
 the at-least-once strategy. A few waiting ones are retried every second, and each success releases
 more. So even a large backlog costs little and blocks nothing.
+
+A waiting dead letter gets an expiry time in the past, so that no later leader delivers it.
+That time also encodes its reason.
 """
 
 from __future__ import annotations
@@ -22,6 +25,8 @@ from leveret.broker.queues.dead_letters import DeadLetter, DeadLetterCopy, DeadL
 from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.interfaces import QueueActorState, QueueContext, QueueLog, read_record
 from leveret.broker.queues.messages import LeaderEvent, ResumeWork
+from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.storage import DamagedEntry
 
@@ -43,6 +48,13 @@ RETRY_MESSAGES_MAX: Final = 32
 """The maximum number of dead letters that are republished per retry interval."""
 WARNING_INTERVAL_MS: Final = 60_000
 """The minimum time between a queue's log warnings of one kind."""
+
+REASON_BY_DEADLINE: Final[dict[int, DeadLetterReason]] = {
+    1: "rejected",
+    2: "maxlen",
+    3: "delivery_limit",
+}
+"""The expiry times of waiting dead letters. These numbers are stored."""
 
 _UNUSED: Final[deque[Any]] = deque()
 """Stands in until a queue's first dead letter, because even an empty deque is large."""
@@ -82,6 +94,8 @@ class DeadLetterer:
 
         The size is 0 if the queue doesn't track body sizes."""
         self._awaiting_retry_bytes = 0
+        self._unmarked: dict[int, DeadLetterReason] = {}
+        """The waiting dead letters that still need their expiry time."""
         self._stored_in_queues: dict[int, frozenset[str]] = {}
         """For each dead letter that some queues refused, the names of the queues that did store
         it."""
@@ -102,7 +116,9 @@ class DeadLetterer:
         """
         if not self._features.dead_letters_at_least_once:
             return 0, 0
-        return len(self._awaiting_retry), self._awaiting_retry_bytes
+        retrying_bytes = sum(self._state.attribute("body", one) for one in self._retrying)
+        count = len(self._awaiting_retry) + len(self._retrying)
+        return count, self._awaiting_retry_bytes + retrying_bytes
 
     def set_state(self, state: QueueState) -> None:
         """Switch to the queue state that the log has created."""
@@ -117,7 +133,9 @@ class DeadLetterer:
         """Dead-letter messages that were taken out of delivery, as the in-flight limit allows."""
         if self._to_publish is _UNUSED:
             self._to_publish, self._awaiting_retry = deque(), deque()
-        self._to_publish.extend((sequence, reason) for sequence in sequences)
+        for sequence in sequences:
+            deadline = self._state.attribute("deadline", sequence) if reason == "expired" else 0
+            self._to_publish.append((sequence, REASON_BY_DEADLINE.get(deadline, reason)))
         self._publish_pending()
 
     def on_complete(self, letter: DeadLetter) -> None:
@@ -153,6 +171,11 @@ class DeadLetterer:
         if not self._awaiting_retry and not self._retrying:
             self._next_retry_ms = math.inf
         self.deadline_ms = self._next_retry_ms
+        unmarked, self._unmarked = self._unmarked, {}
+        for time_ms, reason in REASON_BY_DEADLINE.items():
+            if ranges := to_ranges(one for one, why in unmarked.items() if why == reason):
+                command = machine.set_deadline(self._state.uid, ranges, time_ms)
+                self._log.submit(command, lambda _: None)
 
     def _retry_oldest(self, count: int) -> None:
         for _ in range(min(count, len(self._awaiting_retry))):
@@ -170,6 +193,12 @@ class DeadLetterer:
         now_ms = self._log.now_ms()
         self._next_retry_ms = min(self._next_retry_ms, now_ms + RETRY_DELAY_MS)
         self.deadline_ms = min(self.deadline_ms, self._next_retry_ms)
+        if (
+            reason != "expired"
+            and self._state.attribute("deadline", sequence) not in REASON_BY_DEADLINE
+            and self._context.cluster_format() >= machine.SET_DEADLINE_FORMAT
+        ):
+            self._unmarked[sequence], self.deadline_ms = reason, 0
         if is_refused and (
             self._last_warning_ms is None or now_ms - self._last_warning_ms >= WARNING_INTERVAL_MS
         ):

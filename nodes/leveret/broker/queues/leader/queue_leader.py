@@ -35,7 +35,7 @@ from .consumer import Consumer, ConsumerKey
 from .consumer_timeouts import ConsumerTimeouts
 from .deliverer import Deliverer
 from .dispatch import Dispatcher
-from .incremental import STEP_MESSAGES_MAX, IncrementalWork, PendingRequeues
+from .incremental import IncrementalWork, PendingRequeues
 from .limits import BURST_MAX, BodySizeMeasurer
 from .read_ahead import ReadAhead
 from .requeue_sample import RequeueSample
@@ -295,7 +295,7 @@ class QueueLeader(Leader):
             settler.update_limit_exemption(self.dispatcher.idle_credit())
         elif excess := messages.withdraw_excess():
             settler.dead_letter_or_drop(excess, "maxlen")
-            if len(excess) == STEP_MESSAGES_MAX:
+            if messages.has_more_excess:
                 self.schedule_flush()
 
     def _is_behind_consumers(self) -> bool:
@@ -616,12 +616,13 @@ class QueueLeader(Leader):
             done()
 
     def _handle_count(self, node: int, message: protocol.GetCounts) -> None:
-        if (
-            self._lapses.is_watching and self._lapse_barrier.is_closed()
-        ):  # The reply renews a lease.
+        # The reply renews a lease, so it must wait if another node may lead.
+        is_in_doubt = self._lapses.is_watching and self._lapse_barrier.is_closed()
+        if not is_in_doubt:
+            self._dispatch_before_request()
+        if is_in_doubt or self.messages.is_count_too_high:
             self._deliverer.deferred_requests.append(partial(self._handle_count, node, message))
             return
-        self._dispatch_before_request()
         ready = self.messages.ready.count + self._read_ahead.buffered_count
         if isinstance(message, protocol.CountMatches):
             consumer = self.dispatcher.consumers.get((node, message.consumer))
@@ -689,6 +690,9 @@ class QueueLeader(Leader):
 
     def _purge(self, node: int, request: int) -> None:
         self._dispatch_before_request()
+        if self.messages.is_count_too_high:
+            self._deliverer.deferred_requests.append(partial(self._purge, node, request))
+            return
         reply = partial(self._sender.send_reply, node, request)
         self.settler.purge(self.incremental_work, lambda count: reply(protocol.Purged(count)))
 

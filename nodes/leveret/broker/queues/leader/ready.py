@@ -108,6 +108,11 @@ class ReadyMessages:
             self._taken_in_heap.discard(sequence)
         return None
 
+    def heap_entry(self, sequence: int) -> int:
+        """Return a number that sorts messages as `in_order` does. See `heaps`."""
+        rank = -self.state.attribute("priority", sequence) if self.has_priorities else 0
+        return rank << RANK_SHIFT | sequence
+
     def in_order(self) -> Iterator[int]:
         """Yield all ready messages, by priority and then by arrival."""
         if self.first_returned() is not None:

@@ -11,11 +11,15 @@ is up to its `order`.
 from __future__ import annotations
 
 import math
+from functools import partial
+from heapq import heappop, heappush
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from leveret.broker.queues.features import DEFAULT_FEATURES, GroupSettings
 
 from .groups import GroupScheduler
+from .heaps import SEQUENCE_MASK
 from .incremental import STEP_MESSAGES_MAX
 from .limits import BodySizes
 from .order import ArrivalOrder, GroupOrder, PriorityOrder
@@ -23,7 +27,7 @@ from .ready import ReadyMessages
 from .timers import NEW_MESSAGE_GRACE_MS, MessageTimers
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from collections.abc import Set as AbstractSet
 
     from leveret.broker.queues.features import QueueFeatures
@@ -69,6 +73,10 @@ class MessageTracker:
 
         Both are handled in steps of `STEP_MESSAGES_MAX`."""
         self._first_new = state.next_sequence
+        self._limited_until = state.next_sequence
+        """The messages from this number on have arrived since the length limit was applied."""
+        self.has_more_excess = False
+        """Whether `withdraw_excess` has stopped at the end of a step."""
         self._never_due_from_ms = state.due_watermark_ms or math.inf
         self._holders: dict[int, Consumer] = {}
         self.unparked: dict[Consumer, None] = {}
@@ -102,6 +110,7 @@ class MessageTracker:
         """Apply new features. Existing messages and consumers keep their priorities."""
         if features.groups != self.features.groups:
             self.groups = None  # the next scan starts over
+        self._limited_until, self.has_more_excess = self.state.next_sequence, False
         self.features, self.ready.has_priorities = features, features.max_priority > 0
         self.order = self._choose_order()
         self._update_catching_up()
@@ -117,6 +126,14 @@ class MessageTracker:
     def ready_count(self) -> int:
         """The number of ready messages."""
         return self.ready.count
+
+    @property
+    def is_count_too_high(self) -> bool:
+        """Whether the next steps may find ready messages to be delayed, expired or in excess."""
+        if not self.is_catching_up:
+            return self.has_more_excess
+        has_times = not self.state.attribute_names.isdisjoint(("due", "deadline"))
+        return has_times or self.features.drops_head
 
     @property
     def ready_bytes(self) -> int:
@@ -411,18 +428,15 @@ class MessageTracker:
         """
         count_max, bytes_max = self.features.max_length, self.features.max_length_bytes
         retries = self.ready_retries()
-        count = 0 if count_max is None else self.ready_count - len(retries) - count_max
-        size = 0 if bytes_max is None else self.ready_bytes - bytes_max
+        count = -math.inf if count_max is None else self.ready_count - len(retries) - count_max
+        size = -math.inf if bytes_max is None else self.ready_bytes - bytes_max
         size -= sum(self.state.attribute("body", one) for one in retries)
-        excess: list[int] = []
+        arrived = range(self._limited_until, self.state.next_sequence)
+        self._limited_until, self.has_more_excess = arrived.stop, False
         if count <= 0 and size <= 0:
-            return excess
-        for sequence in self.ready.in_order():
-            if (len(excess) >= count and size <= 0) or len(excess) == STEP_MESSAGES_MAX:
-                break
-            if sequence not in retries:
-                excess.append(sequence)
-                size -= self.state.attribute("body", sequence)
+            return []
+        excess = list(islice(self._find_excess(count, size, arrived, retries), STEP_MESSAGES_MAX))
+        self.has_more_excess = len(excess) == STEP_MESSAGES_MAX
         self.withdraw(excess)
         if excess and excess[-1] >= self.ready.cursor:
             # Move the cursor past them. Otherwise they would be subtracted from `ready_count`
@@ -434,6 +448,33 @@ class MessageTracker:
                     )
             self.ready.advance_cursor(excess[-1] + 1)
         return excess
+
+    def _find_excess(
+        self, count: float, size: float, arrived: range, retries: AbstractSet[int]
+    ) -> Iterator[int]:
+        """Yield messages from the head, until `count` messages and `size` bytes are gone.
+
+        With priorities, the head changes during a burst. So its messages join one by one, or a
+        large one would also push out those that came after it.
+        """
+        size_of = partial(self.state.attribute, "body")
+        late: list[int] = []
+        if self.features.max_priority and self.features.max_length_bytes is not None:
+            late = [one for one in self.ready.among(arrived) if one not in retries]
+        count, size = count - len(late), size - sum(map(size_of, late))
+        skipped = {*late, *retries}
+        old = (one for one in self.ready.in_order() if one not in skipped)
+        heads = list(map(self.ready.heap_entry, islice(old, 1)))
+        for newcomer in (*late, None):
+            self._limited_until = newcomer or arrived.stop
+            while heads and (count > 0 or size > 0):
+                yield (sequence := heappop(heads) & SEQUENCE_MASK)
+                count, size = count - 1, size - size_of(sequence)
+                if sequence not in skipped and (following := next(old, None)):
+                    heappush(heads, self.ready.heap_entry(following))
+            if newcomer:
+                heappush(heads, self.ready.heap_entry(newcomer))
+                count, size = count + 1, size + size_of(newcomer)
 
     def withdraw_held(
         self, consumer: Consumer, sequences: Iterable[int], *, is_requeue: bool

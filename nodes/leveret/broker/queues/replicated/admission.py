@@ -8,6 +8,7 @@ presume that new messages go to these consumers, until the leader reports again.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
 
@@ -18,10 +19,15 @@ class MessageKind(IntEnum):
     """How a new message relates to its queue's limit. The publisher's node finds that out."""
 
     ORDINARY = 0
-    BLOCKED = 1
-    """It must wait for earlier messages of its group, even beside an idle consumer."""
+    MOVED = 1
+    """An operator moves it. It must not overtake a message that was refused."""
     RETRY = 2
     """It takes the place of a message that a consumer holds, so it needs no room."""
+
+
+Kinds = Sequence[int | tuple[int, int]]
+"""A `MessageKind` for each message of a command. A message of a limited group has a pair instead:
+a number for its group, and how many of that group idle consumers may take at once."""
 
 
 class Presumed(NamedTuple):

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from leveret.broker.queues.features import LengthLimit
 
+    from .admission import Kinds
     from .deduplication import Span
     from .state import AttributeColumns, QueueState, Range
 
@@ -61,7 +62,7 @@ class IncomingMessages:
         """Append messages until the queue is full. Return how many were stored or were duplicates.
 
         Appending stops at the first message that doesn't fit, so that later ones can't overtake it.
-        Moves use this, and so did publishes before format 7.
+        From format 7 on, `admit` replaces this.
         """
         bodies = self.attributes.get("body")
         done = 0
@@ -81,13 +82,14 @@ class IncomingMessages:
         queue: QueueState,
         publisher_ranges: Iterable[PublisherRange],
         limit: LengthLimit,
-        kinds: bytes,
+        kinds: Kinds,
         term: int,
     ) -> list[int]:
         """Append each message that fits, as `admission` describes. Return the other positions."""
         if term > queue.credit_term:
             queue.credit = 0  # The consumers may have gone with their leader.
         refused: list[int] = []
+        taken_by_group: dict[int, int] = {}
         presumed_count, presumed_bytes, used_credit = queue.presumed or Presumed()
         unset = (0,) * len(self._sizes)
         bodies, dues, deadlines = (self.attributes.get(name, unset) for name in _LIMIT_ATTRIBUTES)
@@ -100,7 +102,10 @@ class IncomingMessages:
         for at, (publisher, number) in enumerate(numbers):
             if queue.deduplication is not None and queue.deduplication.has(publisher, number):
                 continue
-            if kinds[at] != MessageKind.RETRY and _is_full(queue, limit, bodies[at]):
+            kind = kinds[at]
+            if (refused and kind == MessageKind.MOVED) or (
+                kind != MessageKind.RETRY and _is_full(queue, limit, bodies[at])
+            ):
                 refused.append(at)
                 continue
             if publisher:
@@ -108,11 +113,16 @@ class IncomingMessages:
                 queue.deduplication.add(publisher, number, number + 1, self._stamp_ms)
             columns = {name: column[at : at + 1] for name, column in self.attributes.items()}
             queue.append(self._entry, offsets[at], self._sizes[at : at + 1], columns)
-            if kinds[at] == MessageKind.ORDINARY and queue.credit and not dues[at]:
+            is_deliverable = kind == MessageKind.ORDINARY
+            if isinstance(kind, tuple) and not dues[at]:
+                group, group_limit = kind
+                taken_by_group[group] = taken_by_group.get(group, 0) + 1
+                is_deliverable = taken_by_group[group] <= group_limit
+            if is_deliverable and queue.credit and not dues[at]:
                 queue.credit -= 1
                 used_credit += 1
-            elif not (
-                kinds[at] == MessageKind.RETRY or dues[at] or deadlines[at] == self._stamp_ms
+            elif kind == MessageKind.MOVED or not (
+                kind == MessageKind.RETRY or dues[at] or deadlines[at] == self._stamp_ms
             ):
                 continue  # It will be ready.
             queue.exempt_count += 1

@@ -55,6 +55,7 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
   credit, and the presumptions that the leader has seen. Needs format 7.
 - ``(ADVANCE_DUE_WATERMARK, uid, time)``: permit the delivery of delayed messages that are due
   before `time`. Needs format 7.
+- ``(SET_DEADLINE, uid, bounds, time)``: replace the expiry time of these messages. Needs format 7.
 
 The commands of the stream protocol are in `stream_commands`.
 
@@ -80,7 +81,7 @@ from leveret.consensus import Command, join_lazily
 from leveret.storage import NewerFormat
 
 from . import stream_commands
-from .admission import Presumed
+from .admission import Kinds, Presumed
 from .arrivals import ArrivalTimes
 from .incoming import IncomingMessages, PublisherRange, move_messages
 from .labels import add_span, span_index
@@ -127,6 +128,8 @@ ADMIT: Final = 37
 REPORT_ROOM: Final = 38
 ADVANCE_DUE_WATERMARK: Final = 39
 DUE_WATERMARK_FORMAT: Final = 7
+SET_DEADLINE: Final = 45
+SET_DEADLINE_FORMAT: Final = 7
 LABEL: Final = 48
 LABEL_FORMAT: Final = 7
 
@@ -286,10 +289,10 @@ def admit(
     publisher_ranges: Iterable[PublisherRange],
     attributes: MessageAttributes,
     limit: LengthLimit,
-    kinds: bytes,
+    kinds: Kinds,
     term: int,
 ) -> Command:
-    """Return the command that appends those of `records` that fit. Each has a `MessageKind`."""
+    """Return the command that appends those of `records` that fit."""
     origins = _pack_publisher_ranges(publisher_ranges)
     return _encode_enqueue(ADMIT, uid, records, *origins, attributes.to_wire(), limit, kinds, term)
 
@@ -443,6 +446,11 @@ def advance_watermark(uid: int, sequence: int, cleared: Sequence[int] = ()) -> b
     return _encode_command((ADVANCE_WATERMARK, uid, sequence))
 
 
+def set_deadline(uid: int, ranges: Iterable[Range], time_ms: int) -> bytes:
+    """Return the command that replaces the expiry time of messages."""
+    return _encode_command((SET_DEADLINE, uid, [*chain.from_iterable(ranges)], time_ms))
+
+
 def label(uid: int, text: str, first: int) -> bytes:
     """Return the command that labels the newest messages, and reports the labels from `first`."""
     return _encode_command((LABEL, uid, text, first))
@@ -548,7 +556,7 @@ class ShardMachine:
         flat: Sequence[int],
         attributes: Iterable[bytes] | None = None,
         limit: LengthLimit | None = None,
-        kinds: bytes | None = None,
+        kinds: Kinds | None = None,
         term: int = 0,
     ) -> object:
         """Append the messages that aren't duplicates, and that fit."""
@@ -639,6 +647,14 @@ class ShardMachine:
                     queue.set_attribute("due", sequence, min(origin[2] + wait_ms, TIME_MAX_MS))
         if ranges:
             self._effects.append(RequeueCounted(queue.uid, ranges))
+        return OK
+
+    def _set_deadline(
+        self, queue: QueueState, _: _Origin, bounds: Sequence[int], time_ms: int
+    ) -> object:
+        for low, high in [live for pair in _pairs(bounds) for live in queue.live_ranges(*pair)]:
+            for sequence in range(low, high + 1):
+                queue.set_attribute("deadline", sequence, time_ms)
         return OK
 
     def _annotate(
@@ -790,6 +806,7 @@ class ShardMachine:
         SETTLE: (_settle, False),
         SETTLE_AND_REPORT: (_settle_and_report, False),
         COUNT_REQUEUE: (_count_requeue, False),
+        SET_DEADLINE: (_set_deadline, False),
         ANNOTATE: (_annotate, False),
         LABEL: (_label, False),
         EXEMPT: (_exempt, False),

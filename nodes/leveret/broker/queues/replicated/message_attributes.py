@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 import re
 from array import array
-from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
 from functools import lru_cache
@@ -29,7 +28,7 @@ from leveret.broker.queues.group_headers import (
     read_options,
 )
 
-from .admission import MessageKind
+from .admission import Kinds, MessageKind
 from .state import AttributeColumns
 
 T = TypeVar("T")
@@ -129,9 +128,10 @@ def read_attributes(records: Iterable[bytes], features: QueueFeatures) -> Messag
     return attributes
 
 
-def read_kinds(records: Sequence[bytes], features: QueueFeatures) -> bytes:
-    """Return the `MessageKind` of each message that arrives at a queue with `features`."""
-    kinds, counts = bytearray(len(records)), Counter[bytes]()
+def read_kinds(records: Sequence[bytes], features: QueueFeatures) -> Kinds:
+    """Return the kind of each message that arrives at a queue with `features`."""
+    kinds: list[int | tuple[int, int]] = [MessageKind.ORDINARY] * len(records)
+    numbers: dict[bytes, int] = {}
     settings = features.groups or GroupSettings()
     group_by = encode_group_name(settings.group_by)
     for at, data in enumerate(records):
@@ -142,14 +142,11 @@ def read_kinds(records: Sequence[bytes], features: QueueFeatures) -> bytes:
             continue
         options = read_options(header)
         has_rate = settings.rate or (options.rate and not options.rate_threshold)
-        counts[name] += read_delay_or_none(header) is None
         if options.is_first:
             kinds[at] = MessageKind.RETRY
-        elif any(
-            0 < limit < counts[name] for limit in (settings.limit, options.limit, bool(has_rate))
-        ):
-            kinds[at] = MessageKind.BLOCKED
-    return bytes(kinds)
+        elif limits := [*filter(None, (settings.limit, options.limit, 1 if has_rate else 0))]:
+            kinds[at] = numbers.setdefault(name, at), min(*limits, len(records))
+    return kinds
 
 
 @lru_cache(maxsize=256)
