@@ -5,7 +5,7 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from leveret.tasks.exceptions import (
     TimeLimitExceeded,
     WorkerLostError,
 )
+from tests.client.test_tls import secured  # noqa: F401 - a fixture
 
 MILL = """
 import os
@@ -337,10 +338,19 @@ def test_gevent_runs_tasks_side_by_side_and_can_end_them(mill):
         mill.run("call")
         assert 1 == len({result.get(timeout=TIMEOUT_S) for result in waiting})
         assert 1 == mill.run("wait_for_echo")
+        assert 8_000_000 == len(mill.run("echo", "x" * 8_000_000))  # it fills the socket's buffer
         with pytest.raises(TimeLimitExceeded):
             mill.run("wait", 500, time_limit=0.5)
         wait_until(lambda: "left500" in notes())
         mill.terminate_a_task()
+
+
+@needs_gevent
+@pytest.mark.parametrize("patch", ["", "1"], ids=["by the worker", "by the project"])
+def test_a_patched_worker_uses_tls(mill, secured, patch):  # noqa: F811
+    mill = Mill(secured.url(f"cacertfile={secured.authority}"))
+    with closing(mill.app), mill.worker("-P", "threads" if patch else "gevent", PATCH=patch):
+        mill.app.AsyncResult(mill.run("call")).get(timeout=TIMEOUT_S)
 
 
 @needs_gevent

@@ -9,6 +9,7 @@ from __future__ import annotations
 import _thread
 import importlib
 import select
+import socket
 import sys
 import time
 import warnings
@@ -59,12 +60,31 @@ def adapt_event_loop() -> None:
     if monkey.is_module_patched("select"):  # gevent has removed epoll and kqueue
         original = SimpleNamespace(**{**vars(select), **monkey.saved["select"]})
         vars(sys.modules[manager.__module__])["select"] = original
+    if monkey.is_module_patched("socket"):
+        _rebind_socket_methods()
     if is_patched():
         _replace_thread_primitives(monkey.saved)
         # trio insists on the C class for this lock, which no greenlet holds while it waits.
         entry_queue = sys.modules["trio._core._entry_queue"].EntryQueue
         entry_queue.__init__.__globals__["__attr_factory_lock"] = _thread.RLock
         manager.get_events = _cooperative(manager.get_events)
+
+
+def _rebind_socket_methods() -> None:
+    """Make trio call gevent's socket methods. It has kept those of the unpatched class."""
+    module = sys.modules["trio._socket"]
+    for name in (
+        "send",
+        "recv",
+        "recv_into",
+        "recvfrom",
+        "recvfrom_into",
+        "recvmsg",
+        "recvmsg_into",
+    ):
+        wait = trio.lowlevel.wait_writable if name == "send" else trio.lowlevel.wait_readable
+        method = module._make_simple_sock_method_wrapper(getattr(socket.socket, name), wait)
+        setattr(module._SocketType, name, method)
 
 
 def _cooperative(get_events: Callable[[Any, float], T]) -> Callable[[Any, float], T]:
