@@ -113,7 +113,7 @@ class Fleet(AbstractContextManager["Fleet"]):
         for library in setup.workers:
             name = f"{library}-{setup.pool}"
             if not self._ask(setup.caller, "barrier", [name, self._timeout_s]):
-                raise StuckError(name, (self._folder / f"{name}.log").read_text()[-1000:])
+                raise StuckError(name, (self._folder / f"{name}.log").read_text()[-6000:])
 
     def start(self, setup: Setup, programs: list[Program]) -> list[str]:
         """Send the programs, and return a name for the run of each."""

@@ -54,7 +54,7 @@ def comparable(program: Program, answer: Answer) -> Answer:
         if call.get("raises") == "reject":  # Celery sends task_failure after task_postrun
             seen.sort()
         kept[f"{number} sees"] = seen
-        if any(map(_reports_otherwise, calls_of(call))) or call.get("progress") == "failure":
+        if any(map(_reports_otherwise, calls_of(call))) or _reports_failure(call):
             continue
         # Only Leveret's callers store REVOKED, whether or not a worker ever would.
         if call.get("skipped") == "revoked" and (not seen or call.get("task") == "ignored"):
@@ -76,6 +76,12 @@ def _is_unserializable(call: Program) -> bool:
     return call.get("returns") in {"lock", "object", "generator", "exception"}
 
 
+def _reports_failure(part: Program) -> bool:
+    """Return whether `update_state` reports FAILURE under the ID of this part's result."""
+    heir = part["chain"][-1] if "chain" in part else part.get("body") or part.get("replace")
+    return part.get("progress") == "failure" or (heir is not None and _reports_failure(heir))
+
+
 def _has_broken_hooks(call: Program) -> bool:
     """Return whether Celery skips or repeats hooks, because its own handling is interrupted."""
     is_killed = call.get("interrupted") in {"hard_limit", "terminate", "crash"}
@@ -93,9 +99,10 @@ def _reports_otherwise(call: Program) -> bool:
 
 
 def _goes_on_twice(call: Program) -> bool:
-    """Return whether one attempt may ask for two more. Celery sends both, and Leveret the last."""
+    """Return whether one attempt may ask for two more. Celery sends both, and Leveret one."""
     asks_early = call.get("retry") in CAUGHT_RETRIES or {"replace", "swallows_replace"} <= set(call)
-    reasons = ("retry" in call, "replace" in call, call.get("task") == "autoretry")
+    requeues = (call.get("task"), call.get("raises")) == ("acks_late", "requeue")
+    reasons = ("retry" in call, "replace" in call, call.get("task") == "autoretry", requeues)
     if call.get("retries_in") not in {None, "before_start"}:
         return any(reasons)
     return asks_early and sum(reasons) > 1

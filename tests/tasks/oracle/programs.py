@@ -93,6 +93,10 @@ def single_calls() -> list[Program]:
         {"replace": {"call": 1}},
         {"replace": {"call": 1}, "swallows_replace": True},
         {"task": "ignored", "returns": "lock", "link": {"call": 1, "immutable": True}},
+        {"task": "autoretry", "fails_in": "before_start"},
+        {"replace": {"call": 1, "link": {"call": 2}}, "link": {"call": 3}},
+        {"raises": "reject", "retries_in": "task_failure"},
+        {"replace": {"group": [{"call": 1}, {"chain": [{"call": 2}, {"call": 3}]}]}},
     ]
     return [{"call": 0, "errback": "task"} | one for one in behaviours]
 

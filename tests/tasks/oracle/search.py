@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Iterator
 from importlib.util import find_spec
-from itertools import count, cycle
+from itertools import count
 from pathlib import Path
 from random import randrange
 from tempfile import TemporaryDirectory
@@ -94,7 +94,9 @@ def _simplest_first(program: Program) -> list[Program]:
 def search(setups: list[Setup], first_seed: int, seconds: float) -> int:
     """Print each difference until the time is up, and return their number."""
     deadline, found_count, program_count = time.monotonic() + seconds, 0, 0
-    batches = zip(cycle(setups), count(first_seed, BATCH_SIZE))
+    # The seed chooses the setup, so that short searches don't all begin with the same one.
+    seeds = count(first_seed, BATCH_SIZE)
+    batches = ((setups[seed // BATCH_SIZE % len(setups)], seed) for seed in seeds)
     while time.monotonic() < deadline:
         with TemporaryDirectory() as folder, Fleet(Path(folder), STUCK_AFTER_S) as fleet:
             try:
@@ -112,10 +114,12 @@ def search(setups: list[Setup], first_seed: int, seconds: float) -> int:
 def _search_batch(fleet: Fleet, setup: Setup, first_seed: int) -> int:
     seeds = range(first_seed, first_seed + BATCH_SIZE)
     programs = [generate(seed, pool=setup.pool, is_timed=True) for seed in seeds]
-    differing = [program for program, _ in find(fleet, setup, programs)]
+    differing = find(fleet, setup, programs)
     print(f"{setup}, seeds from {first_seed}: {len(differing)} to run again", flush=True)
+    for program, found in differing:  # a race may not show again
+        print(f"  seed {seeds[programs.index(program)]}: {found}", flush=True)
     shown = set()
-    for program, found in shrink(fleet, setup, differing):
+    for program, found in shrink(fleet, setup, [program for program, _ in differing]):
         if (text := json.dumps(program)) not in shown:
             shown.add(text)
             print(text)

@@ -214,7 +214,7 @@ def plan_messages_incrementally(
         for index, member in enumerate(flatten_group(task.tasks)):
             position = {"group_id": for_last.get("group_id"), "group_index": index}
             links = {name: for_last[name] for name in ("link", "chord") if for_last.get(name)}
-            yield from plan_messages_incrementally(
+            yield from _plan_member(
                 batch, member, app, args, kwargs, {**others, **position, **links}
             )
     elif isinstance(task, chord):
@@ -225,6 +225,21 @@ def plan_messages_incrementally(
         yield
         task.take(args, kwargs)
         plan_single_task(batch, add_options(task, options), app, next_steps)
+
+
+def _plan_member(
+    batch: OutgoingBatch,
+    member: Signature,
+    app: SignatureApp,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any] | None,
+    options: Mapping[str, Any],
+) -> Resumable[None]:
+    """Plan a member of a group, or of a chord's header."""
+    if isinstance(member, chain):  # as in Celery, only its first step counts as a replacement
+        nesting, options = split_options(options, frozenset({"replaced_task_nesting"}))
+        add_options(member.tasks[0], nesting)
+    return plan_messages_incrementally(batch, member, app, args, kwargs, options)
 
 
 def plan_single_task(
@@ -319,9 +334,7 @@ def plan_chord(
     _, for_header = split_options({**for_first, **for_all}, frozenset({"link_error"}))
     for index, member in enumerate(members):
         position = {"chord": body, "group_id": group_id, "group_index": index}
-        yield from plan_messages_incrementally(
-            batch, member, app, args, kwargs, {**for_header, **position}
-        )
+        yield from _plan_member(batch, member, app, args, kwargs, {**for_header, **position})
 
 
 def chord_parts_queue(group_id: str, size: int | None, expires_s: float | None) -> Queue:

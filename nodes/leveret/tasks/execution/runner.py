@@ -146,10 +146,11 @@ def run_task(task: RunnableTask[..., Any, Any], request: Request) -> TaskOutcome
 
 def run_untraced(task: RunnableTask[..., Any, Any], request: Request) -> TaskOutcome:
     """Run a synchronous task without any tracer, and return its outcome."""
-    started_at = time.perf_counter()
+    started_at, has_begun = time.perf_counter(), False
     with _CurrentTaskScope(task, request):
         try:
             _before_run(task, request)
+            has_begun = True
             entry = task.entry
             request.is_called_by_worker = entry is task
             args, kwargs = task._convert_arguments(request.args, request.kwargs)
@@ -159,7 +160,7 @@ def run_untraced(task: RunnableTask[..., Any, Any], request: Request) -> TaskOut
         except BaseException as error:
             if _should_propagate(request, error):
                 raise
-            return _handle_exception(task, request, error, started_at)
+            return _handle_exception(task, request, error, started_at, may_autoretry=has_begun)
         return _handle_return(task, request, value, started_at)
 
 
@@ -196,10 +197,11 @@ async def _run_in_current_loop(
 ) -> TaskOutcome:
     if on_start is not None:
         on_start()
-    started_at = time.perf_counter()
+    started_at, has_begun = time.perf_counter(), False
     with _CurrentTaskScope(task, request):
         try:
             _before_run(task, request)
+            has_begun = True
             entry = task.entry
             request.is_called_by_worker = entry is task
             args, kwargs = task._convert_arguments(request.args, request.kwargs)
@@ -208,7 +210,7 @@ async def _run_in_current_loop(
             if _should_propagate(request, error):
                 raise
             explain_wrong_library(error, library)
-            return _handle_exception(task, request, error, started_at)
+            return _handle_exception(task, request, error, started_at, may_autoretry=has_begun)
         return _handle_return(task, request, value, started_at)
 
 
@@ -269,7 +271,7 @@ def fail_externally(
 ) -> TaskOutcome:
     """Run the hooks and return the outcome for a task killed by a time limit or a crash."""
     with _CurrentTaskScope(task, request):
-        return _handle_exception(task, request, error, time.perf_counter())
+        return _handle_exception(task, request, error, time.perf_counter(), may_autoretry=True)
 
 
 def check_serializable(task: AnyTask, request: Request, value: object) -> None:
@@ -294,7 +296,7 @@ def _handle_return(
             if is_needed and not request.is_eager:
                 check_serializable(task, request, value)
         except Exception as error:  # noqa: BLE001 - a serializer may raise anything
-            return _handle_exception(task, request, error, started_at, may_autoretry=False)
+            return _handle_exception(task, request, error, started_at)
     outcome = TaskOutcome(states.SUCCESS, value, runtime_s=time.perf_counter() - started_at)
     finishing_tasks[request.id] = states.SUCCESS, value, None
     call = request.id, request.args, request.kwargs
@@ -334,9 +336,12 @@ def _handle_exception(
     error: BaseException,
     started_at: float,
     *,
-    may_autoretry: bool = True,
+    may_autoretry: bool = False,
 ) -> TaskOutcome:
-    """Convert a task's exception to an outcome, and call its hooks and signal handlers."""
+    """Convert a task's exception to an outcome, and call its hooks and signal handlers.
+
+    may_autoretry: the exception comes from the task's function, and not from a hook.
+    """
     if may_autoretry:
         error = task.autoretry(error)
     text = "".join(
@@ -361,7 +366,9 @@ def _handle_exception(
     if not is_rejected:
         text += _call_hook(request, task.on_failure, error, *call, info)
     details = {"exception": error, "traceback": error.__traceback__, "einfo": info}
-    signals.task_failure.send(task, **_call_fields(request), **details)
+    # As in Celery, a handler can't retry a call that has rejected its message.
+    with _CurrentTaskScope(task, request.copy(called_directly=True) if is_rejected else request):
+        signals.task_failure.send(task, **_call_fields(request), **details)
     if not is_rejected:
         text += _call_hook(request, task.after_return, states.FAILURE, error, *call, info)
     outcome = TaskOutcome(states.FAILURE, error, text, runtime_s)

@@ -336,14 +336,17 @@ class TaskFinalizer:
     ) -> None:
         """Add the callbacks, and the next task of the chain."""
         callback_results: list[Any] = []
-        for callback in request.callbacks or ():
+        callbacks, group_id = request.callbacks or (), new_id()
+        for index, callback in enumerate(callbacks):
             linked = signature(callback, app=self._app)
             freeze(linked, self._app, request.reply_to)
             callback_results += first_result_tuples(linked)
-            plan_messages(batch, linked, self._app, (value,), {}, inherited)
-        # Record several callbacks as a group, because Celery calls them as one.
+            # Celery calls several callbacks as one group.
+            is_member = len(callbacks) > 1 and not isinstance(linked, group)
+            position = {"group_id": group_id, "group_index": index} if is_member else {}
+            plan_messages(batch, linked, self._app, (value,), {}, {**inherited, **position})
         request.children += (
-            [((new_id(), None), callback_results)]
+            [((group_id, None), callback_results)]
             if len(callback_results) > 1
             else callback_results
         )
