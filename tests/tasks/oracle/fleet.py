@@ -113,7 +113,9 @@ class Fleet(AbstractContextManager["Fleet"]):
         for library in setup.workers:
             name = f"{library}-{setup.pool}"
             if not self._ask(setup.caller, "barrier", [name, self._timeout_s]):
-                raise StuckError(name, (self._folder / f"{name}.log").read_text()[-6000:])
+                self._processes[name].send_signal(signal.SIGUSR1)  # it logs its stacks
+                time.sleep(1)
+                raise StuckError(name, (self._folder / f"{name}.log").read_text()[-20_000:])
 
     def start(self, setup: Setup, programs: list[Program]) -> list[str]:
         """Send the programs, and return a name for the run of each."""

@@ -28,7 +28,7 @@ RECORDED = Path(__file__).with_name("celery_answers.jsonl")
 RECORDED_SEEDS = range(40)
 BATCH_SIZE = 60
 CANDIDATES_AT_ONCE = 12
-STUCK_AFTER_S = 90
+STUCK_AFTER_S = 45
 IDLE_S = 2.5
 """A program has ended if nothing has changed for this long."""
 POOLS = ("prefork", "threads", "solo", *(["gevent"] if find_spec("gevent") else []))
