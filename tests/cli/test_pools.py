@@ -229,6 +229,27 @@ def test_children_are_forked_after_the_initialisation_and_keep_no_connection(mil
     assert 1 == notes().count("worker_exit")
 
 
+STARTS_A_PROCESS = """
+from leveret.tasks import install_as_celery; install_as_celery()
+from mill import *
+pid = os.getpid()
+signals.worker_ready.connect(lambda **_: os.kill(pid, signal.SIGTERM), weak=False)
+multiprocessing.Process(target=time.sleep, args=[600], daemon=True).start()
+app.worker_main(["worker", "-c", "1"])
+"""
+
+
+def test_a_program_with_its_own_processes_ends_its_worker_without_a_traceback(mill):
+    output = subprocess.check_output(
+        [sys.executable, "-c", STARTS_A_PROCESS],
+        env={**os.environ, "CELERY_BROKER_URL": mill.url},
+        stderr=subprocess.STDOUT,
+        timeout=TIMEOUT_S,
+    )
+
+    assert b"Traceback" not in output
+
+
 def test_tasks_in_a_forked_child_can_do_what_they_do_in_celery(mill):
     with mill.worker("-c", "1"):
         assert "x" * 1_000_000 == mill.run("echo", "x" * 1_000_000)

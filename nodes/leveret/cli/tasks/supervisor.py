@@ -158,6 +158,9 @@ class _WorkerSupervisor:
 
         After a crash, report the crash, and back off if crashes repeat.
         """
+        # Processes that the program has started belong to the parent. Don't join them at exit.
+        for module in {"multiprocessing.process", "billiard.process"} & sys.modules.keys():
+            sys.modules[module]._children.clear()  # noqa: SLF001 - there is no public way
         pid = os.getpid()
         # Processes that a task forks also run this handler, so check the PID.
         atexit.register(lambda: self._crash_journal.mark_stopped() if os.getpid() == pid else None)
