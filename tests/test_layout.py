@@ -225,7 +225,7 @@ def test_no_module_outside_consensus_imports_pickle_or_pysyncobj() -> None:
         name(path)
         for path in PRODUCT
         # Tasks may be pickled, as Celery's, between processes whose configuration says so.
-        if not {"consensus", "tasks"} & set(path.parts)
+        if not {"consensus", "tasks"} & set(path.relative_to(ROOT).parts)
         and top_level(path) & {"pickle", "pysyncobj", "marshal", "shelve", "dill", "cloudpickle"}
     ]
     # Loading is what is unsafe. This module only dumps a value, to check its types.
