@@ -645,7 +645,7 @@ REDUCED_CONSTANTS: Final[tuple[tuple[object, str, int], ...]] = (
     # A run has only hundreds of messages, so shrink these step sizes to make it take several steps.
     (order, "WATERMARK_STEP", 12),
     (order, "WATERMARK_MARGIN", 6),
-    (stream_leader, "RETENTION_STEP_MAX", 8),
+    (stream_leader, "STEP_ROWS_MAX", 8),
     (key_indexer, "BATCH_MESSAGES_MAX", 4),
 )
 """The constants of Leveret that the simulation lowers, so that short runs reach rare code paths."""

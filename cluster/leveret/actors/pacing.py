@@ -44,6 +44,15 @@ LOOP_ITERATIONS_BETWEEN_SLICES: Final = 12
 message."""
 STEPS_BETWEEN_CLOCK_READS: Final = 32
 """Work with fewer steps is never interrupted, however slow the machine is."""
+STEP_MESSAGES_MAX: Final = 2_000
+"""The number of messages in a step that is counted instead of timed, for example because it becomes
+a command in the log. Such a step takes about 5 ms, and so do those of the next three limits."""
+STEP_BYTES_MAX: Final = 4 << 20
+"""The size of the messages that one step reads or sends. Its last message may exceed this."""
+STEP_ROWS_MAX: Final = 20_000
+"""The number of rows of an index that one step visits, without reading their messages."""
+STEP_WORK_MAX: Final = 5_000
+"""The limit for a step that adds up different kinds of work, in estimated microseconds."""
 INITIAL_S_PER_BYTE: Final = 1e-6
 """The assumed processing time per byte, until a client's work has been measured."""
 S_PER_BYTE_MIN: Final = 1e-10
@@ -331,6 +340,15 @@ def run_at_once(steps: Steps[T]) -> T:
             next(steps)
     except StopIteration as end:
         return end.value  # type: ignore[no-any-return]
+
+
+def run_one_slice(steps: Steps[None]) -> bool:
+    """Run steps until a time slice has passed. Return whether they have finished."""
+    deadline = Deadline(SLICE_S)
+    for number, _ in enumerate(steps, 1):
+        if not number % STEPS_BETWEEN_CLOCK_READS and deadline.has_passed():
+            return False
+    return True
 
 
 async def run_paced(steps: Steps[T]) -> T:

@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from leveret.actors import Actor, EndBatch, EndSlice, Pacer, tell
+from leveret.actors.pacing import STEP_MESSAGES_MAX, STEP_WORK_MAX
 from leveret.amqp.delivery import Record
 from leveret.amqp.editing import HeaderEditor
 from leveret.amqp.errors import AmqpError
@@ -28,16 +29,10 @@ if TYPE_CHECKING:
     from .routing.router import Router, RoutingIterator
 
 
-WORK_BEFORE_YIELD_MAX: Final = 5_000
-"""The maximum work that an exchange does before it lets other actors run.
-
-One unit of work is about a microsecond."""
 WORK_PER_QUEUE: Final = 20
-"""The fixed cost, in work units, of sending a batch to one queue. Each message adds one unit."""
+"""The fixed cost, in microseconds, of sending a batch to one queue. Each message adds one."""
 LARGE_MESSAGE_BYTES: Final = 8 * 1024
 """The batch size above which parsing headers counts as work, even for a single message."""
-QUEUES_BEFORE_YIELD_MAX: Final = 100
-"""If a batch goes to more queues than this, the exchange yields while distributing it."""
 
 
 class RoutingState:
@@ -165,14 +160,14 @@ class ExchangeActor(Actor[PublishBatch]):
                 if not state.backlog:
                     break
                 batch = state.batch = state.backlog.popleft()
-            if self._work_done >= WORK_BEFORE_YIELD_MAX:
+            if self._work_done >= STEP_WORK_MAX:
                 self._work_done = 0
                 # If this fails, the exchange was deleted, so finish the batch without yielding.
                 if tell(self.ref, batch):
                     if self._paused_routing is not None:
-                        raise EndSlice(partial(Pacer().wait, WORK_BEFORE_YIELD_MAX))
+                        raise EndSlice(partial(Pacer().wait, STEP_WORK_MAX))
                     raise EndBatch
-        if self._work_done >= WORK_BEFORE_YIELD_MAX:
+        if self._work_done >= STEP_WORK_MAX:
             self._work_done = 0
             raise EndBatch
 
@@ -205,10 +200,10 @@ class ExchangeActor(Actor[PublishBatch]):
                 else:
                     self._route_batch(router, part)
                     if self._paused_routing is not None:
-                        self._work_done = WORK_BEFORE_YIELD_MAX
+                        self._work_done = STEP_WORK_MAX
                         return False
             while state.targets:
-                if self._work_done >= WORK_BEFORE_YIELD_MAX:
+                if self._work_done >= STEP_WORK_MAX:
                     return False
                 ref = self._find_queue(state.targets[0].uid)
                 queue_batch = _batch_for_queue(part, state.targets.popleft().name)
@@ -218,7 +213,7 @@ class ExchangeActor(Actor[PublishBatch]):
                     queue_batch.on_queue_done(accepted=0)
                 self._work_done += WORK_PER_QUEUE + len(part.records)
             state.sub_batches.popleft()
-            if self._work_done >= WORK_BEFORE_YIELD_MAX and state.sub_batches:
+            if self._work_done >= STEP_WORK_MAX and state.sub_batches:
                 return False
         batch.finish_routing()
         return True
@@ -246,7 +241,7 @@ class ExchangeActor(Actor[PublishBatch]):
                 queue for queue in destinations if queue.name not in batch.excluded_queues
             )
             batch.on_queues_excluded(routed - len(destinations))
-        if len(destinations) > QUEUES_BEFORE_YIELD_MAX:
+        if len(destinations) > STEP_MESSAGES_MAX // WORK_PER_QUEUE:
             self._state.targets.extend(destinations)
             queues: list[tuple[str, Ref[PublishBatch]]] = []
             target_count = len(destinations)

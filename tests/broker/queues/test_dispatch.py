@@ -10,10 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from leveret.actors.pacing import STEP_BYTES_MAX
 from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.leader.consumer import WINDOW_MESSAGES, Consumer
 from leveret.broker.queues.leader.dispatch import (
-    DISPATCH_ROUND_BYTES,
     MESSAGE_COST_BYTES,
     PARKING_CONSUMERS_MIN,
     Dispatcher,
@@ -570,7 +570,7 @@ def test_a_turn_hands_out_a_round_and_the_next_one_goes_on_behind_it() -> None:
 
     sizes = [sum(map(len, one.values())) for one in rounds]
     assert 9_000 == sum(sizes)
-    assert max(sizes) <= DISPATCH_ROUND_BYTES // MESSAGE_COST_BYTES
+    assert max(sizes) <= STEP_BYTES_MAX // MESSAGE_COST_BYTES
     for number in range(1, 6):
         got = [sequence for one in rounds for sequence in one.get(number, [])]
         assert got == sorted(got)

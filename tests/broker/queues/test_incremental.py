@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from leveret.broker.queues.leader.incremental import STEP_MESSAGES_MAX, IncrementalWork
+from leveret.actors.pacing import STEP_MESSAGES_MAX
+from leveret.broker.queues.leader.incremental import IncrementalWork
 
 
 def test_a_turn_has_a_part_of_the_work_and_what_comes_later_waits() -> None:

@@ -10,10 +10,10 @@ import msgpack
 import pytest
 from trio.testing import MockClock, wait_all_tasks_blocked
 
+from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.amqp import spec
 from leveret.amqp.events import ContentReceived
 from leveret.amqp.method import Method
-from leveret.broker.queues.leader.incremental import STEP_MESSAGES_MAX
 from leveret.broker.queues.leader.tracker import MessageTracker
 from leveret.broker.queues.messages import FeaturesChanged
 from leveret.broker.queues.protocol import LinkMessage

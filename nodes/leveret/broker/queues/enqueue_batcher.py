@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from leveret.actors import tell
+from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.consensus import UnknownReply
 from leveret.task_protocol.histories.records import is_history_queue
 
@@ -18,7 +19,6 @@ from .dead_letters import DeadLetterCopy
 from .group_headers import GROUP_HEADER_ENCODED, turns_groups_on
 from .interfaces import UNREACHABLE
 from .leader.dead_letterer import on_queue_full
-from .leader.incremental import STEP_MESSAGES_MAX
 from .logs.transient import RemoteTransientLog
 from .messages import ResumeWork
 from .replicated import machine

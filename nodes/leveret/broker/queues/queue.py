@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from leveret.actors import Actor, EndBatch, tell
+from leveret.actors.pacing import STEP_WORK_MAX
 from leveret.broker.publishing.batch import PublishBatch
 from leveret.storage import DamagedEntry
 
@@ -99,10 +100,8 @@ QueueMessage = (
 
 REPAIR_WAIT_RANGE_S: Final = (0.05, 1.0)
 """The shortest and the longest time to wait for the repair of a damaged log entry."""
-DEAD_LETTERS_BEFORE_YIELD_MAX: Final = 50
-"""The maximum number of completed dead letters that the actor handles before it yields.
-
-Each completion publishes the next dead letter, which takes about 100 µs."""
+DEAD_LETTER_WORK: Final = 100
+"""The microseconds that a completed dead letter takes, because it publishes the next one."""
 
 _MESSAGES_WITHOUT_FLUSH: Final = frozenset((PublishBatch, Settle, CommandsApplied, PeerMessage))
 """The messages that need a flush of the leader only in some cases, or never."""
@@ -210,7 +209,7 @@ class QueueActor(Actor[QueueMessage]):
                     message, sender, self._features, self._context, self._actor_state
                 )
                 self._completed_dead_letters += 1
-                if self._completed_dead_letters % DEAD_LETTERS_BEFORE_YIELD_MAX == 0:
+                if self._completed_dead_letters % (STEP_WORK_MAX // DEAD_LETTER_WORK) == 0:
                     raise EndBatch
             case PublishBatch():
                 if self._is_deleted:

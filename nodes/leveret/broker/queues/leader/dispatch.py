@@ -13,18 +13,15 @@ from itertools import takewhile
 from operator import attrgetter, is_not
 from typing import Final
 
+from leveret.actors.pacing import STEP_BYTES_MAX
+
 from .consumer import WINDOW_BYTES, Consumer, ConsumerKey, Delivery
 from .limits import BURST_MAX
 from .single_active import SingleActiveConsumer
 from .tracker import MessageTracker
 
-DISPATCH_ROUND_BYTES: Final = 4 << 20
-"""The maximum number of bytes dispatched before the leader yields to other actors.
-
-It then also checks again for congested nodes. The last message may exceed this limit."""
-
 MESSAGE_COST_BYTES: Final = 1024
-"""The fixed cost of each message, which counts toward `DISPATCH_ROUND_BYTES` along with its
+"""The fixed cost of each message, which counts toward `STEP_BYTES_MAX` along with its
 size."""
 
 PARKING_CONSUMERS_MIN: Final = 64
@@ -163,7 +160,7 @@ class Dispatcher:
         elif ready_max <= 0 and not messages.features.single_active_consumer:
             return []
         assigned: dict[Consumer, list[Delivery]] = {}
-        self._left_bytes = DISPATCH_ROUND_BYTES
+        self._left_bytes = STEP_BYTES_MAX
         for consumers in self._eligible_consumers():
             credits_left: dict[Consumer, int] = {}
             busy: list[Consumer] = []

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
+from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.amqp.delivery import record_offsets
 from leveret.broker.queues.group_headers import (
     NO_OPTIONS,
@@ -30,7 +31,6 @@ from leveret.broker.queues.group_headers import (
 from leveret.broker.queues.replicated.arrivals import SECOND_MS, ArrivalTimes
 
 from .heaps import RANK_SHIFT, SEQUENCE_MASK, prune
-from .incremental import STEP_MESSAGES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from typing import Protocol
 
 import msgspec
 
 from leveret.actors import Ref
+from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.broker.queues.interfaces import QueueContext, TimerHandle
 from leveret.broker.queues.messages import LeaderEvent, LeaderTimerFired
-
-STEP_MESSAGES_MAX: Final = 2_000
-"""The maximum number of messages handled in one step or one command. A step takes up to 5 ms."""
 
 
 class _Job(msgspec.Struct):

@@ -23,6 +23,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.actors import Pacer, is_time_slice_used_up, tell
+from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import Properties, raw_correlation_id
@@ -51,7 +52,6 @@ BATCH_BYTES_MAX: Final = 8 << 20
 This limits how much the next leader has to read again."""
 PENDING_COMMANDS_MAX: Final = 8
 """Indexing pauses while this many commands wait for the log."""
-STEPS_BEFORE_YIELD_MAX: Final = 2_000
 STEP_BYTES: Final = 256
 """The amount of work that the pacer assumes for reading one message's key."""
 COMMIT_POLL_INTERVAL_MS: Final = 10
@@ -247,7 +247,7 @@ class KeyIndexer:
         now_ms = self._log.now_ms()
         has_work = backlog > 0 or not self._is_caught_up or self._next_tombstone_ms <= now_ms
         if has_work and not self._is_deferred and len(self._pending) < PENDING_COMMANDS_MAX:
-            self._run_time_slice(STEP_BYTES * min(backlog + 1, STEPS_BEFORE_YIELD_MAX))
+            self._run_time_slice(STEP_BYTES * min(backlog + 1, STEP_MESSAGES_MAX))
         if now_ms < self._next_tombstone_ms < math.inf:
             self._timer.wake_no_later_than(int(self._next_tombstone_ms), now_ms)
         if not self._pending:
@@ -260,7 +260,7 @@ class KeyIndexer:
         self._is_caught_up = False
         if not self._pacer.must_wait(size_bytes):
             with self._pacer.time_slice(size_bytes):
-                for _ in islice(self._steps, STEPS_BEFORE_YIELD_MAX):
+                for _ in islice(self._steps, STEP_MESSAGES_MAX):
                     if self._is_caught_up or len(self._pending) >= PENDING_COMMANDS_MAX:
                         return
                     if is_time_slice_used_up():

@@ -14,6 +14,7 @@ from functools import partial
 from operator import sub
 from typing import Final, NamedTuple
 
+from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.amqp.delivery import Record
 from leveret.broker.queues.interfaces import QueueLog, read_record
 from leveret.broker.queues.replicated import machine
@@ -22,10 +23,6 @@ from leveret.broker.queues.replicated.state import QueueState
 
 BURST_MAX: Final = 20_000
 """How far a burst may exceed a length limit while it is on its way to idle consumers."""
-MEASURE_MESSAGES_MAX: Final = 1_000
-"""The maximum number of messages whose body sizes are measured for one command.
-
-Each message is read from the log, which blocks the queue."""
 
 
 class BodySizes:
@@ -78,7 +75,7 @@ class BodySizeMeasurer:
         first, sizes = 0, array("I")
         for sequence, location in state.iter_without_body_size(self._next_sequence):
             first = first or sequence
-            if sequence >= self._end_sequence or sequence - first >= MEASURE_MESSAGES_MAX:
+            if sequence >= self._end_sequence or sequence - first >= STEP_MESSAGES_MAX:
                 break
             sizes.extend((0,) * (sequence - first - len(sizes)))
             sizes.append(Record(read_record(self._log, location)).body_size)

@@ -21,6 +21,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from leveret.actors import is_time_slice_used_up, tell
+from leveret.actors.pacing import STEP_BYTES_MAX, STEP_MESSAGES_MAX, STEP_ROWS_MAX
 from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.messages import LeaderTimerFired, ResumeWork
@@ -34,7 +35,7 @@ from .base import Leader
 from .chunk_unpacker import UNPACK_STEP_BYTES, ChunkCursor, ChunkUnpacker
 from .consumer import WINDOW_BYTES, Consumer, Delivery
 from .delivery_sender import read_records
-from .dispatch import PARKING_CONSUMERS_MIN
+from .dispatch import MESSAGE_COST_BYTES, PARKING_CONSUMERS_MIN
 from .filters import FilterValueCache
 from .key_indexer import STEP_BYTES, KeyIndexer
 from .key_search import END_MARKER, KeySearch
@@ -52,26 +53,10 @@ if TYPE_CHECKING:
     from .consumer import ConsumerKey
     from .delivery_sender import DeliveryBatch
 
-SKIPPED_BEFORE_YIELD_MAX: Final = 1_000
-"""The maximum number of messages that a consumer's filter may skip before the actor yields."""
-
-UNPACKED_BYTES_PER_ROUND_MAX: Final = 4 << 20
-"""The maximum number of bytes unpacked from chunks in one round of deliveries.
-
-Beyond it, each remaining reader gets only one unpacking step."""
 
 TIME_CHECK_BYTES_MIN: Final = 16 << 10
 """Once a round has unpacked this many bytes, it also ends if the actor's time slice is over."""
 
-ROUND_MESSAGES_MAX: Final = 4_000
-"""The work budget of one round of deliveries, shared by all readers.
-
-Each message and each KiB counts as one unit."""
-
-RETENTION_STEP_MAX: Final = 20_000
-"""The maximum number of messages or chunks that one retention command removes.
-
-A larger command would stall the node."""
 
 FORMAT_POLL_INTERVAL_MS: Final = 1_000
 """How often a stream that is to be compacted checks whether the cluster's format allows that."""
@@ -171,7 +156,7 @@ class StreamLeader(Leader):
                     yield sequence, read_record(self._unpacker, location)
                 else:
                     skipped += 1
-                if skipped == SKIPPED_BEFORE_YIELD_MAX or self._has_unpacked_enough(
+                if skipped == STEP_MESSAGES_MAX or self._has_unpacked_enough(
                     16 * UNPACK_STEP_BYTES
                 ):
                     if has_yielded:
@@ -185,7 +170,7 @@ class StreamLeader(Leader):
 
     def _has_unpacked_enough(self, timed_bytes_min: int) -> bool:
         size_bytes = self._unpacker.unpacked_bytes
-        return size_bytes > UNPACKED_BYTES_PER_ROUND_MAX or (
+        return size_bytes > STEP_BYTES_MAX or (
             size_bytes > timed_bytes_min and is_time_slice_used_up()
         )
 
@@ -215,7 +200,7 @@ class StreamLeader(Leader):
 
     def _deliver(self, state: QueueState) -> None:
         """Deliver one round of messages to the readers that have credit, round-robin."""
-        left, served, active = ROUND_MESSAGES_MAX, [], self._active_readers
+        left, served, active = STEP_BYTES_MAX, [], self._active_readers
         if self._awaited_sequence != state.next_sequence:
             self._awaited_sequence = state.next_sequence
             active |= self._caught_up_readers
@@ -237,7 +222,7 @@ class StreamLeader(Leader):
                 self._sender.deliver(reader, deliveries, self._make_delivery_batch)
             if deliveries:
                 served.append(reader)
-                left -= len(deliveries) + sum(one.location.size for one in deliveries) // 1024
+                left -= sum(MESSAGE_COST_BYTES + one.location.size for one in deliveries)
                 if left <= 0:
                     self._ref.tell(
                         LeaderTimerFired()
@@ -370,7 +355,7 @@ class StreamLeader(Leader):
                 and not self._filter_values.matches(stream_filter, sequence, location)
             ):
                 skipped += 1
-                if skipped == SKIPPED_BEFORE_YIELD_MAX:
+                if skipped == STEP_MESSAGES_MAX:
                     # Continue after the other messages in the mailbox.
                     self._ref.tell(LeaderTimerFired())
                     break
@@ -455,7 +440,7 @@ class StreamLeader(Leader):
                     reader.unwritten_bytes += delivery.location.size
                 if not search.has_work or reader.available_credit() <= 0:
                     break
-                if count == SKIPPED_BEFORE_YIELD_MAX or is_time_slice_used_up():
+                if count == STEP_MESSAGES_MAX or is_time_slice_used_up():
                     self._defer_reader(reader, size_bytes)
                     break
         for is_marker, group in groupby(deliveries, lambda one: one.sequence < 0):
@@ -500,7 +485,7 @@ class StreamLeader(Leader):
             state.messages_and_chunks_from(keep_from) if excess > 0 else ()
         ):
             keep_from = sequence
-            if excess <= 0 or count == RETENTION_STEP_MAX:
+            if excess <= 0 or count == STEP_ROWS_MAX:
                 break
             excess -= part.size
         return keep_from
@@ -521,12 +506,12 @@ class StreamLeader(Leader):
 def _retention_step_end(state: QueueState, keep_from: int) -> int:
     """Return the first sequence number that remains after one retention command.
 
-    This is `keep_from`, unless that would remove more than `RETENTION_STEP_MAX` messages or chunks.
+    This is `keep_from`, unless that would remove more than `STEP_ROWS_MAX` messages or chunks.
     """
     if state.stream is None:
-        return min(keep_from, state.first_sequence + RETENTION_STEP_MAX)
+        return min(keep_from, state.first_sequence + STEP_ROWS_MAX)
     for count, (sequence, _) in enumerate(state.messages_and_chunks_from(state.first_sequence)):
-        if sequence >= keep_from or count == RETENTION_STEP_MAX:
+        if sequence >= keep_from or count == STEP_ROWS_MAX:
             return sequence
     return keep_from
 

@@ -16,11 +16,11 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.broker.queues.features import DEFAULT_FEATURES, GroupSettings
 
 from .groups import GroupScheduler
 from .heaps import SEQUENCE_MASK
-from .incremental import STEP_MESSAGES_MAX
 from .limits import BodySizes
 from .order import ArrivalOrder, GroupOrder, PriorityOrder
 from .ready import ReadyMessages
