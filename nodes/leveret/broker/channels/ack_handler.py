@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import groupby, takewhile
-from operator import attrgetter
+import math
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, groupby, takewhile
+from operator import attrgetter, itemgetter
 from typing import Final
 
 from leveret.amqp import errors
@@ -20,12 +21,20 @@ from .interfaces import Connection
 from .notifications import send_to_queue
 from .shared_prefetch import SharedPrefetch
 from .transaction import AckOutcome, Settlement, Transaction
-from .unacked import UnackedMessage, UnackedMessages
+from .unacked import REVOKED_UID, AckedTag, UnackedMessage, UnackedMessages
 
 ASSUMED_PREFETCH: Final = 4_000
 """The prefetch assumed for a consumer without a limit, to decide whether its acks are urgent."""
 
 _source_of, _sequence_of = attrgetter("uid", "consumer"), attrgetter("sequence")
+_uid_of, _consumer_of = attrgetter("uid"), attrgetter("consumer")
+
+
+def _by_consumer(messages: Iterable[UnackedMessage]) -> dict[LocalConsumer, list[int]]:
+    sequences: dict[LocalConsumer, list[int]] = {}
+    for consumer, group in groupby(messages, _consumer_of):
+        sequences.setdefault(consumer, []).extend(map(_sequence_of, group))
+    return sequences
 
 
 class AckHandler:
@@ -52,6 +61,7 @@ class AckHandler:
         self.client_identity = ChannelIdentity(session.vhost, session.name, channel, session.user)
         """The client's identity, for message traces."""
         self.unacked = UnackedMessages()
+        self._held_cache: tuple[int, dict[LocalConsumer, list[int]]] | None = None
         self.shared_prefetch: SharedPrefetch | None = None
         """Divides the channel-wide prefetch limit among the consumers. None if there is no such
         limit."""
@@ -67,17 +77,36 @@ class AckHandler:
         yet."""
 
     def unsettled(self) -> Iterator[UnackedMessage]:
-        """Yield the unacknowledged messages, including those settled in an open transaction."""
-        yield from self.unacked.values()
-        for _, unacked in self._transaction.settled_messages():
-            yield unacked
+        """Return the unacknowledged messages, including those settled in an open transaction."""
+        in_transaction = map(itemgetter(1), self._transaction.settled_messages())
+        return chain(self.unacked.values(), in_transaction)
+
+    def held_by(self, consumer: LocalConsumer, last_tag: int) -> Sequence[int]:
+        """Return the sequence numbers of a consumer's unsettled messages, unless they were revoked.
+
+        A new leader asks for all consumers, so they share one pass over the messages.
+
+        last_tag: the channel's newest delivery tag.
+        """
+        if self._held_cache is None or self._held_cache[0] != last_tag:
+            self._held_cache = last_tag, _by_consumer(filter(_uid_of, self.unsettled()))
+        return self._held_cache[1].get(consumer, ())
+
+    def revoke(self, consumer: LocalConsumer, sequences: Iterable[int]) -> None:
+        """Let the client's acks for these messages have no effect."""
+        self._held_cache, lost = None, set(sequences)
+        for unacked in self.unsettled():
+            if unacked.consumer is consumer and unacked.sequence in lost:
+                unacked.uid = REVOKED_UID
 
     # Requests from the client
 
-    def settle(self, tags: Iterable[tuple[int, bool]], outcome: AckOutcome) -> None:
+    def settle(
+        self, tags: Iterable[AckedTag], outcome: AckOutcome, count_max: float = math.inf
+    ) -> Sequence[AckedTag]:
         """Apply acks, nacks or rejects. In a transaction, hold them until the commit.
 
-        tags: for each, the delivery tag and whether it covers all earlier deliveries too.
+        Return the tags that remain after about `count_max` messages.
 
         Raises:
             AmqpError: 406 for an unknown delivery tag, 540 for a nack or reject on a stream. The
@@ -86,10 +115,10 @@ class AckHandler:
         if self._transaction.is_selected:
             for tag, multiple in tags:
                 self._hold_until_commit(tag, outcome, multiple=multiple)
-            return
+            return ()
         messages: list[UnackedMessage] = []
         try:
-            self.unacked.take(tags, messages)
+            return self.unacked.take(tags, messages, count_max)
         finally:
             if outcome != "ack":
                 self._check_outcome(outcome, messages)
@@ -133,7 +162,8 @@ class AckHandler:
             AmqpError: 540 if any of them came from a stream.
         """
         self._raise_if_from_stream("basic.recover", self.unacked.values())
-        self._apply_outcome("requeue", self.unacked.take_all())
+        self._apply_outcome("requeue", self.unacked.values())
+        self.unacked.clear()
 
     def commit(self) -> None:
         """Apply the acks, nacks and rejects of the transaction.
@@ -179,6 +209,7 @@ class AckHandler:
                     raise not_supported_error(operation, queue)
 
     def _apply_outcome(self, outcome: AckOutcome, messages: Collection[UnackedMessage]) -> None:
+        self._held_cache = None
         if self.shared_prefetch is not None:
             for unacked in messages:
                 self.shared_prefetch.on_settled(unacked)
@@ -284,9 +315,7 @@ class AckHandler:
         consumers: maps each consumer to its queue's uid.
         is_unacked_complete: False after a crash, when the client may hold unrecorded messages.
         """
-        held: dict[LocalConsumer, list[int]] = {}
-        for unacked in self.unsettled():
-            held.setdefault(unacked.consumer, []).append(unacked.sequence)
+        self._held_cache, held = None, _by_consumer(self.unsettled())
         for consumer, uid in {**self.cancelled_consumers, **consumers}.items():
             if consumer in held and uid not in self._recorder.untraced_queues:
                 self._recorder.on_settled(uid, self.client_identity, "returned", held[consumer])

@@ -10,12 +10,14 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
 import trio
 
 from leveret.actors import current_turn, tell
+from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.amqp import errors
 from leveret.amqp.events import split_route
 from leveret.broker.clients.permissions import PermissionPending
@@ -36,6 +38,7 @@ from .operations.exchanges import ensure_exchange_exists
 from .operations.requests import to_amqp_error
 from .state import ChannelState
 from .transaction import AckOutcome
+from .unacked import AckedTag
 
 log = logging.getLogger(__name__)
 
@@ -67,6 +70,7 @@ class Channel(ChannelState):
         self._backlog: deque[tuple[Callable[[], None], int]] | None = None
         """The requests that wait for the running operation to finish, each with its size in
         bytes."""
+        self._unfinished_settlement: tuple[Sequence[AckedTag], AckOutcome] | None = None
         self._is_operation_running = False
         self._operation_scope: trio.CancelScope | None = None
         self._operations_done: trio.Event | None = None
@@ -111,6 +115,20 @@ class Channel(ChannelState):
         if outcome != "ack":
             self.publish_handler.flush_batch()
         self.ack_handler.settle([(tag, False)], outcome)
+
+    def _settle_later(self, tags: Sequence[AckedTag], outcome: AckOutcome) -> None:
+        """Continue a large settlement in the next turn, before any other request."""
+
+        def resume() -> None:
+            self._unfinished_settlement = None
+            if rest := self.ack_handler.settle(tags, outcome, STEP_MESSAGES_MAX):
+                self._settle_later(rest, outcome)
+
+        self._unfinished_settlement = tags, outcome
+        self._add_to_backlog(resume)
+        assert self._backlog is not None
+        self._backlog.rotate()
+        self._start_operation(_pause_operation())
 
     def fail(self, error: errors.AmqpError) -> None:
         """Report that a request has failed, after the confirms of all earlier messages."""
@@ -256,6 +274,9 @@ class Channel(ChannelState):
         self.is_closed = True
         if self._operation_scope is not None:
             self._operation_scope.cancel()
+        if self._unfinished_settlement is not None:
+            with suppress(errors.AmqpError):
+                self.ack_handler.settle(*self._unfinished_settlement)
         self.flush()
         self.delivery_handler.close(has_crashed=has_crashed)
         self._discard_transaction()
@@ -263,6 +284,10 @@ class Channel(ChannelState):
         self._backlog = None
         self.publish_handler.close()
         self._wake_waiters()
+
+
+async def _pause_operation() -> None:
+    await trio.lowlevel.checkpoint()
 
 
 async def _error_operation(error: errors.AmqpError) -> None:

@@ -19,7 +19,7 @@ from .notifications import (
     send_to_queue,
     trace_deliveries,
 )
-from .unacked import REVOKED_UID, UnackedMessage
+from .unacked import UnackedMessage
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -113,11 +113,7 @@ class DeliveryHandler:
 
     def sequences_held_by(self, consumer: LocalConsumer) -> list[int]:
         """Return the sequence numbers of a consumer's unacknowledged and buffered messages."""
-        held = [
-            unacked.sequence
-            for unacked in self._ack_handler.unsettled()
-            if unacked.consumer is consumer and unacked.uid != REVOKED_UID
-        ]
+        held = list(self._ack_handler.held_by(consumer, self._last_delivery_tag))
         entry = self._consumers.get(consumer.tag or "")
         if entry is not None and entry.consumer is consumer:
             held += [sequence for message in entry.buffered for sequence in message.sequences]
@@ -166,10 +162,7 @@ class DeliveryHandler:
         self._recorder.on_settled(
             message.uid, self._ack_handler.client_identity, "timed_out", message.sequences
         )
-        lost = set(message.sequences)
-        for unacked in self._ack_handler.unsettled():
-            if unacked.consumer is message.consumer and unacked.sequence in lost:
-                unacked.uid = REVOKED_UID
+        self._ack_handler.revoke(message.consumer, message.sequences)
 
     def has_consumer(self, uid: int, consumer: LocalConsumer) -> bool:
         """Return whether a consumer or basic.get pseudo-consumer still belongs to this channel."""

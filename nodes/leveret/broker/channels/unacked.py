@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
@@ -12,6 +13,9 @@ if TYPE_CHECKING:
 
     from leveret.broker.queues.messages import LocalConsumer
 
+
+AckedTag = tuple[int, bool]
+"""A delivery tag, and whether it covers all earlier deliveries too. Then 0 means the newest."""
 
 REVOKED_UID: Final = 0
 """The placeholder queue uid of a message that was taken back after a consumer timeout."""
@@ -36,29 +40,28 @@ class UnackedMessage:
 class UnackedMessages(OrderedDict[int, UnackedMessage]):
     """Unacknowledged messages by delivery tag, in ascending order."""
 
-    def take(self, tags: Iterable[tuple[int, bool]], taken: list[UnackedMessage]) -> None:
-        """Move the messages that some acks or nacks cover to `taken`.
+    def take(
+        self, tags: Iterable[AckedTag], taken: list[UnackedMessage], count_max: float = math.inf
+    ) -> Sequence[AckedTag]:
+        """Move the messages that some acks or nacks cover to `taken`. Return the remaining tags.
 
-        tags: for each, the delivery tag and whether it covers all earlier deliveries too.
+        count_max: with so many messages taken, stop within a tag that covers several.
 
         Raises:
             AmqpError: 406, there is no such delivery (any more).
         """
-        for tag, multiple in tags:
-            if multiple and tag == 0:
-                taken += self.take_all()
-            elif tag not in self:
+        remaining = iter(tags)
+        for tag, multiple in remaining:
+            if tag not in self and (tag or not multiple):
                 raise errors.precondition_failed(f"unknown delivery tag {tag}")
-            elif not multiple:
+            if not multiple:
                 taken.append(self.pop(tag))
-            else:
-                first = 0
-                while first != tag:
-                    first, unacked = self.popitem(last=False)
-                    taken.append(unacked)
-
-    def take_all(self) -> Sequence[UnackedMessage]:
-        """Remove and return all messages."""
-        taken = list(self.values())
-        self.clear()
-        return taken
+                continue
+            first, room = 0, count_max - len(taken)
+            last = tag or next(reversed(self), 0)
+            while first != last:
+                if (room := room - 1) < 0:
+                    return [(last, True), *remaining]
+                first, unacked = self.popitem(last=False)
+                taken.append(unacked)
+        return ()

@@ -13,12 +13,20 @@ before it delivers; see `recovery`.
 
 from __future__ import annotations
 
+from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
 from leveret.actors import Actor, EndBatch, tell
-from leveret.actors.pacing import STEP_WORK_MAX
+from leveret.actors.pacing import (
+    STEP_MESSAGES_MAX,
+    STEP_WORK_MAX,
+    Steps,
+    run_at_once,
+    run_one_slice,
+    run_paced,
+)
 from leveret.broker.publishing.batch import PublishBatch
 from leveret.storage import DamagedEntry
 
@@ -142,7 +150,7 @@ class QueueActor(Actor[QueueMessage]):
         """Whether a command that replaces an earlier leader's fencing token is pending."""
         self._own_fencing_token = 0
         """The fencing token that this actor acquired."""
-        self._completed_dead_letters = 0
+        self._completed_dead_letters = self._settled_in_batch = 0
         self._damaged_entry_count = 0
         """How often the leader has hit a damaged log entry."""
         self._is_deleted = False
@@ -191,12 +199,22 @@ class QueueActor(Actor[QueueMessage]):
             self._needs_leader_flush = True
         match message:  # The most frequent messages come first.
             case CommandsApplied():
+                effects, later = message.effects, None
+                for at, effect in enumerate(effects if self._log.is_durable else ()):
+                    if self._settled_in_batch >= STEP_MESSAGES_MAX:
+                        effects, later = effects[:at], effects[at:]
+                        break
+                    for low, high in effect.ranges if type(effect) is machine.Settled else ():
+                        self._settled_in_batch += high - low + 1
                 if self._leader is not None:
-                    self._leader.on_applied(message.effects)
-                if _ONLY_SETTLED.issuperset(map(type, message.effects)):
+                    self._leader.on_applied(effects)
+                if _ONLY_SETTLED.issuperset(map(type, effects)):
                     self._on_room_freed()
                 else:
                     self._needs_leader_flush = True
+                if later:  # One log entry can hold many steps of a purge or an acknowledgement.
+                    self.ref.push_front(CommandsApplied(later))
+                    raise EndBatch
             case PeerMessage():
                 self._on_peer_message(message.node, message.body)
                 if type(message.body) is protocol.ReleaseSettled:
@@ -307,8 +325,9 @@ class QueueActor(Actor[QueueMessage]):
                 self._leader = self._actor_state.leader = None
                 del self._proxy, self._leader_handoff
 
-    def flush(self) -> None:
+    def flush(self) -> Coroutine[Any, Any, None] | None:
         """Submit the collected publishes and acks, and deliver ready messages."""
+        self._settled_in_batch = 0
         if self._actor_state.pending_publishes:
             if len(self._actor_state.pending_publishes[0].records) > 1 and self._leader is not None:
                 self._leader.before_publishes()
@@ -322,7 +341,9 @@ class QueueActor(Actor[QueueMessage]):
             if self._recovery_reporter.pending_requests:
                 self._recovery_reporter.send_report_if_ready(self._proxy, self._send_to_leader)
             if self._recovery is not None and self._recovery.is_complete():
-                self._end_recovery(self._recovery)
+                steps = self._end_recovery(self._recovery)
+                if not run_one_slice(steps):
+                    return self._finish_in_slices(steps)
             self._actor_state.leader = queue_leader = self._current_leader()
             if queue_leader is not None:
                 queue_leader.flush()
@@ -332,6 +353,15 @@ class QueueActor(Actor[QueueMessage]):
                 self._receive_own_effects()
                 if self._needs_leader_flush:
                     tell(self.ref, ResumeWork())
+        return None
+
+    async def _finish_in_slices(self, steps: Steps[None]) -> None:
+        """Let other actors run between the steps. This actor's messages wait until the end."""
+        try:
+            await run_paced(steps)
+        except DamagedEntry as error:
+            self.handle_error(error)
+        tell(self.ref, ResumeWork())
 
     def _receive_own_effects(self) -> None:
         """Handle the effects of the commands that a transient log has just applied.
@@ -514,7 +544,7 @@ class QueueActor(Actor[QueueMessage]):
             elif nodes := self._recovery_nodes(state):
                 self._start_recovery(nodes)
             else:
-                self._start_leader()
+                run_at_once(self._start_leader())
 
     def _recovery_nodes(self, state: QueueState | None) -> list[int]:
         """Return the nodes that must report their consumers before a new leader can deliver."""
@@ -543,9 +573,9 @@ class QueueActor(Actor[QueueMessage]):
             self._recovery_reporter.on_request(self._context.node, number)
             self._proxy.reattach_all()
 
-    def _end_recovery(self, recovery: LeaderRecovery) -> None:
+    def _end_recovery(self, recovery: LeaderRecovery) -> Steps[None]:
         if recovery.leader_epoch == self._log.leader_epoch:
-            self._start_leader()
+            yield from self._start_leader()
         self._set_recovery(None)
 
     def _set_recovery(self, recovery: LeaderRecovery | None) -> None:
@@ -554,7 +584,7 @@ class QueueActor(Actor[QueueMessage]):
         for action in actions:
             self._handle_action(action)
 
-    def _start_leader(self) -> None:
+    def _start_leader(self) -> Steps[None]:
         queue_leader = self._leader = self._make_leader()
         self._leader_handoff.on_leader_started(queue_leader)
         self._has_announced_consumer = False
@@ -565,6 +595,7 @@ class QueueActor(Actor[QueueMessage]):
         with queue_leader.taking_over(self._actor_state):
             for node, body in sort_requests_for_new_leader(early):
                 self._handle_as_leader(node, body)
+                yield
 
     def _make_leader(self) -> Leader:
         return (QueueLeader if self._features.stream is None else StreamLeader)(

@@ -14,6 +14,7 @@ Spec: docs/decisions/0006-deliveries-carry-bodies-from-the-leader.md.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from leveret.actors import tell
@@ -134,12 +135,11 @@ class LeaderRecovery:
             context.after(TICK_MS / 1000, self._ref, RecoveryTick(self.recovery_id))
 
 
-def sort_requests_for_new_leader(requests: Iterable[RequestFromNode]) -> list[RequestFromNode]:
+def sort_requests_for_new_leader(requests: Iterable[RequestFromNode]) -> Iterator[RequestFromNode]:
     """Reorder the requests that waited for a new leader, so that get, count and purge come last.
 
     The leader must first learn which messages consumers hold or have rejected.
     """
-    first: list[RequestFromNode] = []
     rejected: list[RequestFromNode] = []
     reads: list[RequestFromNode] = []
     for request in requests:
@@ -158,9 +158,11 @@ def sort_requests_for_new_leader(requests: Iterable[RequestFromNode]) -> list[Re
             ]
         if isinstance(message, _READ_REQUEST_TYPES):
             reads.append(request)
+        elif isinstance(message, protocol.RecentlyRejected):
+            rejected.append(request)
         else:
-            (rejected if isinstance(message, protocol.RecentlyRejected) else first).append(request)
-    return first + rejected + reads
+            yield request
+    yield from rejected + reads
 
 
 class RecoveryReporter:

@@ -7,11 +7,13 @@ while a cache hit costs one dict lookup.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
-from itertools import chain
+from itertools import chain, repeat
 from typing import Final, Literal
 
+from leveret.actors.pacing import STEP_WORK_MAX, STEPS_BETWEEN_CLOCK_READS
 from leveret.broker.routing import exchange_types
 from leveret.broker.routing.headers import HeadersMatcher
 from leveret.broker.routing.load_balancing import (
@@ -33,6 +35,9 @@ With short keys that is about 2 MiB. The cache is cleared when it is full."""
 
 HOPS_BEFORE_PAUSE_MAX: Final = 1_000
 """The number of exchange-to-exchange hops after which routing pauses (about 5 ms of work)."""
+
+WORK_PER_BINDING: Final = 10
+"""The microseconds that it takes to compile a binding."""
 
 _NO_HEADERS: Headers = {}
 
@@ -56,9 +61,6 @@ class Router:
 
     def __init__(self, registry: RouterRegistry, exchange: Exchange) -> None:
         self.exchange = exchange
-        self._matcher = registry.build_matcher(exchange)
-        self._pending_unbinds: list[Binding] = []
-        """Deleted bindings that haven't been removed from the matcher yet."""
         self._registry = registry
         self._find_queue_by_name = (
             registry.queue_finder(exchange.vhost) if exchange.name == "" else None
@@ -73,25 +75,27 @@ class Router:
         messages."""
         self.is_downstream = False
         """Whether another exchange's cached routes may depend on this exchange's bindings."""
+        self.recompile()
 
     @property
     def matcher(self) -> Matcher:
         """The matcher for the exchange's outgoing bindings."""
-        if self._pending_unbinds:
-            unbound, self._pending_unbinds = self._pending_unbinds, []
-            if len(unbound) > len(self._registry.bindings_of(self.exchange)):
-                self._matcher = self._registry.build_matcher(self.exchange)
-            else:
-                for binding in unbound:
-                    self._matcher.remove(binding)
+        if self.pending_changes:
+            self.compile_step(len(self.pending_changes))
         return self._matcher
 
-    def unbind(self, binding: Binding) -> None:
-        """Remove a binding lazily, before the next message is routed.
+    @property
+    def matches_per_message(self) -> bool:
+        """Whether the exchange's own bindings look at more than the routing key."""
+        return self._matcher.routes_by in PER_MESSAGE_INPUTS
 
-        Deleting a queue or exchange may remove tens of thousands at once.
-        """
-        self._pending_unbinds.append(binding)
+    def compile_step(self, count_max: int) -> None:
+        """Apply some of the pending changes to the matcher."""
+        if len(self.pending_changes) > 2 * len(self._registry.bindings_of(self.exchange)):
+            self.recompile()
+        for _ in range(min(len(self.pending_changes), count_max)):
+            binding, is_present = self.pending_changes.popleft()
+            (self._matcher.add if is_present else self._matcher.remove)(binding)
 
     def route(
         self,
@@ -143,7 +147,9 @@ class Router:
 
     def recompile(self) -> None:
         """Compile the bindings again from the catalog."""
-        self._matcher, self._pending_unbinds = self._registry.build_matcher(self.exchange), []
+        self._matcher = self._registry.empty_matcher(self.exchange)
+        self.pending_changes = deque(zip(self._registry.bindings_of(self.exchange), repeat(True)))
+        """The bindings to add to the matcher (True) or to remove, before a message is routed."""
         self.clear_cache()
 
     def clear_cache(self) -> None:
@@ -225,8 +231,8 @@ class RouterRegistry:
                     else:
                         del self._routers[key]
 
-    def build_matcher(self, exchange: Exchange) -> Matcher:
-        """Return a matcher with the bindings that start from `exchange`."""
+    def empty_matcher(self, exchange: Exchange) -> Matcher:
+        """Return a matcher of the right type for `exchange`."""
         matcher: Matcher
         match exchange_types.effective_type(exchange.type, self._decode(exchange.arguments)):
             case "direct":
@@ -247,8 +253,6 @@ class RouterRegistry:
                 matcher = RandomMatcher(self._is_local_binding)
             case other:
                 raise AssertionError(f"the exchange has an unknown type: {other!r}")
-        for binding in self.bindings_of(exchange):
-            matcher.add(binding)
         return matcher
 
     def _is_local_binding(self, binding: Binding) -> bool:
@@ -283,6 +287,10 @@ class RouterRegistry:
         routers_to_visit = [start]
         while routers_to_visit:
             router = routers_to_visit.pop()
+            while router.pending_changes:
+                router.compile_step(STEP_WORK_MAX // WORK_PER_BINDING)
+                if router.pending_changes:
+                    yield None
             matcher = router.matcher
             if router.exchange.name == "":
                 # The default exchange's bindings are implicit, so no event would invalidate a
@@ -346,7 +354,7 @@ class RouterRegistry:
         while routers_to_visit:
             router = routers_to_visit.pop()
             exchange = router.exchange
-            if router.matcher.routes_by in PER_MESSAGE_INPUTS:
+            if router.matches_per_message:
                 return True
             onward = {
                 binding.destination
@@ -369,10 +377,9 @@ class RouterRegistry:
         router = self._routers.get((binding.vhost, binding.source))
         if router is None:
             return
-        if is_present:
-            router.matcher.add(binding)
-        else:
-            router.unbind(binding)
+        router.pending_changes.append((binding, is_present))
+        if is_present:  # Removals wait, because a deleted queue may have had very many bindings.
+            router.compile_step(STEPS_BETWEEN_CLOCK_READS)
         router.clear_cache()
         if router.is_downstream:
             # Clear the caches of all upstream routers, because finding exactly those that lead here

@@ -7,6 +7,7 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, ClassVar, Final, Protocol
 
+from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.amqp import errors, spec
 from leveret.amqp.delivery import encode_get_ok
 from leveret.amqp.events import Ack, Publish
@@ -16,6 +17,7 @@ from leveret.broker.channels.confirms import ConfirmTracker
 from leveret.broker.channels.interfaces import Connection
 from leveret.broker.channels.operations import bindings, consumers, exchanges, queues, requests
 from leveret.broker.channels.operations.names import no_queue_error
+from leveret.broker.channels.transaction import AckOutcome
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.direct_reply_to import REPLY_QUEUE
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
@@ -71,7 +73,8 @@ class Amqp091Channel(Channel):
             self._add_to_backlog(partial(self.receive_acks, events), count=len(events))
             return
         self._request_type = spec.BasicAck
-        self.ack_handler.settle(map(_tag_of, events), "ack")
+        if rest := self.ack_handler.settle(map(_tag_of, events), "ack", STEP_MESSAGES_MAX):
+            self._settle_later(rest, "ack")
 
     def receive_method(self, method: Method) -> None:
         """Handle any other method."""
@@ -96,9 +99,10 @@ class Amqp091Channel(Channel):
                     permissions.authorize_publish(method.exchange, method.routing_key)
             case spec.BasicNack() | spec.BasicReject():
                 multiple = isinstance(method, spec.BasicNack) and method.multiple
-                self.ack_handler.settle(
-                    [(method.delivery_tag, multiple)], "requeue" if method.requeue else "reject"
-                )
+                outcome: AckOutcome = "requeue" if method.requeue else "reject"
+                tags = [(method.delivery_tag, multiple)]
+                if rest := self.ack_handler.settle(tags, outcome, STEP_MESSAGES_MAX):
+                    self._settle_later(rest, outcome)
             case spec.BasicQos():
                 if method.prefetch_size:
                     raise errors.not_implemented(f"prefetch_size!=0 ({method.prefetch_size})")

@@ -196,7 +196,8 @@ class Dispatcher:
                 self._rotate_past(last)
             if credits_left or not has_more or self._left_bytes <= 0:
                 break  # nothing is left for lower priorities
-        self.has_more_to_dispatch = self._left_bytes <= 0
+        self.has_more_to_dispatch = self._left_bytes <= 0 or ready.is_skipping
+        ready.is_skipping = False
         if messages.selections:
             self.has_more_to_dispatch |= any(
                 one.is_searching for one in messages.selections.values()

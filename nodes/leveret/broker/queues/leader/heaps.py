@@ -9,6 +9,8 @@ from __future__ import annotations
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Final
 
+from leveret.actors.pacing import STEP_MESSAGES_MAX
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -33,7 +35,8 @@ def prune(heap: list[int], needed_max: int, is_needed: Callable[[int], bool]) ->
     """
     if not needed_max:
         heap.clear()
-    length_max = 2 * needed_max + STALE_ENTRIES_MIN
+    # `needed_max` may be many steps ahead of the messages that have left.
+    length_max = max(2 * needed_max + STALE_ENTRIES_MIN, len(heap) - 2 * STEP_MESSAGES_MAX)
     while len(heap) > length_max and not is_needed(heap[0] & SEQUENCE_MASK):
         heappop(heap)
     for probe in range(_PROBES_PER_ENTRY * (len(heap) - length_max)):

@@ -52,8 +52,8 @@ class BodySizes:
 class BodySizeMeasurer:
     """Measures the body sizes of existing messages after a byte limit is added."""
 
-    def __init__(self, uid: int, log: QueueLog, on_measured: Callable[[], None]) -> None:
-        """on_measured: called whenever the log has applied more sizes."""
+    def __init__(self, uid: int, log: QueueLog, on_measured: Callable[[range], None]) -> None:
+        """on_measured: called with the messages whose sizes the log has applied."""
         self._uid = uid
         self._log = log
         self._on_measured = on_measured
@@ -84,11 +84,12 @@ class BodySizeMeasurer:
             return
         self._next_sequence = first + len(sizes)
         self._is_command_pending = True
-        self._log.submit(machine.record_body_sizes(self._uid, first, sizes), self._on_applied)
+        on_applied = partial(self._on_applied, range(first, self._next_sequence))
+        self._log.submit(machine.record_body_sizes(self._uid, first, sizes), on_applied)
 
-    def _on_applied(self, _: object) -> None:
+    def _on_applied(self, sequences: range, _: object) -> None:
         self._is_command_pending = False
-        self._on_measured()
+        self._on_measured(sequences)
 
 
 class _Report(NamedTuple):

@@ -11,6 +11,7 @@ from __future__ import annotations
 from itertools import islice, repeat
 from typing import TYPE_CHECKING, Final
 
+from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.broker.queues.replicated import machine
 
 from .consumer import Delivery, new_delivery
@@ -52,9 +53,14 @@ class ArrivalOrder:
             if location is None or not self.may_deliver(sequence):
                 return  # This happens only in a priority queue, until the watermark has advanced.
             yield Delivery(sequence, location, ready.returned[sequence])
+        skipped_count = 0
         for sequence, location in state.live_from(ready.cursor):
             if sequence in ready.taken_after_cursor:
-                continue
+                if (skipped_count := skipped_count + 1) <= STEP_MESSAGES_MAX:
+                    continue
+                ready.advance_cursor(sequence)
+                ready.is_skipping = True
+                return
             if sequence >= state.delivery_watermark:
                 # All earlier messages were delivered or removed, perhaps by another leader. Move
                 # the cursor up, or the watermark would seem far ahead and never advance.

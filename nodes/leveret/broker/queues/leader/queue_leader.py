@@ -118,7 +118,7 @@ class QueueLeader(Leader):
             self.dispatcher.single_active.deadline_ms = log.now_ms() + REATTACH_GRACE_MS
         self._timeouts = ConsumerTimeouts(features.consumer_timeout_ms)
         self.auto_deleter = AutoDeleter(uid, features, self.dispatcher, log=log, context=context)
-        self._body_measurer = BodySizeMeasurer(uid, log, self.messages.forget_body_sizes)
+        self._body_measurer = BodySizeMeasurer(uid, log, self.messages.on_measured)
         if features.max_length_bytes is not None:
             self._body_measurer.start(self._state)
         self._background_parts = (
@@ -492,7 +492,8 @@ class QueueLeader(Leader):
             case protocol.SeenByClient():
                 consumer = self.dispatcher.consumers.get((node, message.consumer))
                 if consumer is not None:
-                    consumer.seen_by_client = {*message.sequences, *(consumer.seen_by_client or ())}
+                    seen = consumer.seen_by_client = consumer.seen_by_client or set()
+                    seen.update(message.sequences)
             case protocol.Reject():
                 consumer = self.dispatcher.consumers.get((node, message.consumer))
                 if consumer is not None:
@@ -668,6 +669,10 @@ class QueueLeader(Leader):
             ready = self.messages.ready.count
             got = protocol.GetOk(delivery.sequence, delivery.redelivered, record, ready)
             self._sender.send_reply(key[0], request, got)
+        elif self.messages.ready.is_skipping and not self._state.is_paused:
+            self.messages.ready.is_skipping = False
+            self._deliverer.deferred_requests.append(partial(self._handle_get, holder, request))
+            self.schedule_flush()
         elif self._waits_for_watermark():
             self._deliverer.advance_watermark(partial(self._handle_get, holder, request))
         elif awaits_acks and (acked := self.messages.awaited_removals(key[0])):
@@ -717,9 +722,13 @@ class QueueLeader(Leader):
                 self.incremental_work.run(requeue, held[:count])
                 self.incremental_work.run(partial(self.messages.requeue, consumer), held[count:])
             else:
-                unseen = partial(self.messages.requeue, consumer, delivered=False)
-                self.incremental_work.run(unseen, [s for s in held if s not in seen])
-                self.incremental_work.run(requeue, [s for s in held if s in seen])
+
+                def requeue_part(part: Sequence[int]) -> None:
+                    unseen = [s for s in part if s not in seen]
+                    self.messages.requeue(consumer, unseen, delivered=False)
+                    requeue([s for s in part if s in seen])
+
+                self.incremental_work.run(requeue_part, held)
             self.auto_deleter.on_consumer_left(subscribed_before)
 
     def forget_node(self, node: int) -> None:

@@ -33,6 +33,7 @@ class ReadyMessages:
         "_taken_in_heap",
         "cursor",
         "has_priorities",
+        "is_skipping",
         "maybe_delivered_below",
         "never_delivered",
         "redelivered_after_cursor",
@@ -55,6 +56,9 @@ class ReadyMessages:
         The exceptions are listed in `taken_after_cursor`."""
         self.taken_after_cursor: set[int] = set()
         """The messages at or after the cursor that aren't ready, but held, delayed or settling."""
+        self.is_skipping = False
+        """Whether the search for the next message has paused among very many taken ones. Whoever
+        searched resets it, and searches again in a later turn."""
         self.taken_until = 0
         """No message at or above this sequence number has been delivered out of order."""
         self.unscanned_from: int | None = None

@@ -88,7 +88,7 @@ class MessageTracker:
         self._pending_requeues: dict[int, Consumer] = {}
         """For each message whose requeue is pending, the consumer whose prefetch slot it still
         uses."""
-        self._unready_sizes: BodySizes | None = None
+        self._unready_sizes = None if features.max_length_bytes is None else BodySizes(state)
         """The sizes of the held, delayed and settling messages, once a limit has needed them."""
         self.now_ms = 0
         """The leader's current time, which is recorded with each delivery."""
@@ -104,7 +104,7 @@ class MessageTracker:
         """Switch to the replicated state, which the log creates with the queue's first command."""
         self.state = self.ready.state = self.timers.state = state
         self._scanned_until = 1
-        self.forget_body_sizes()
+        self._unready_sizes = None
 
     def set_features(self, features: QueueFeatures) -> None:
         """Apply new features. Existing messages and consumers keep their priorities."""
@@ -114,11 +114,15 @@ class MessageTracker:
         self.features, self.ready.has_priorities = features, features.max_priority > 0
         self.order = self._choose_order()
         self._update_catching_up()
-        self.forget_body_sizes()
+        if features.max_length_bytes is not None:
+            self.unready_bytes()  # Start the total before the messages are measured.
 
-    def forget_body_sizes(self) -> None:
-        """Read the body sizes from the replicated state again, because they have changed."""
-        self._unready_sizes = None
+    def on_measured(self, sequences: range) -> None:
+        """Read these messages' body sizes from the replicated state again."""
+        if (sizes := self._unready_sizes) is not None:
+            sizes.remove(sequences)
+            for unready in self._holders, self._settling, self.timers.delayed:
+                sizes.add(filter(unready.__contains__, sequences))
 
     # Queries
 
@@ -144,7 +148,8 @@ class MessageTracker:
         """Return the body bytes of the messages that aren't ready."""
         if self._unready_sizes is None:
             self._unready_sizes = BodySizes(self.state)
-            self._unready_sizes.add((*self._holders, *self._settling, *self.timers.delayed))
+            if self.state.body_bytes:
+                self._unready_sizes.add((*self._holders, *self._settling, *self.timers.delayed))
         return self._unready_sizes.total_without(without)
 
     @property
