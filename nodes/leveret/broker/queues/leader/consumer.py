@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from leveret.broker.queues.replicated.state import Location
 
 from .selection import SelectorMatches
+from .windows import WindowScaler
 
 ConsumerKey = tuple[int, int]
 """Identifies a consumer by its node's ID and its consumer number on that node."""
@@ -36,6 +37,7 @@ class Consumer:
     """A consumer as the leader sees it."""
 
     __slots__ = (
+        "_window_scaler",
         "activation_stamp",
         "attachment",
         "default_timeout_ms",
@@ -55,6 +57,8 @@ class Consumer:
         "timeout_ms",
         "unwritten_bytes",
         "unwritten_count",
+        "window_bytes",
+        "window_messages",
     )
 
     def __init__(
@@ -98,6 +102,8 @@ class Consumer:
         Messages that were requeued without reaching the client don't count."""
         self.unwritten_count = 0
         self.unwritten_bytes = 0
+        self.window_messages, self.window_bytes = WINDOW_MESSAGES, WINDOW_BYTES
+        self._window_scaler: WindowScaler | None = None
         self.paused = False
         """Whether the consumer's channel has reached its own prefetch limit."""
         self.is_parked = False
@@ -117,11 +123,21 @@ class Consumer:
         """The number of read-ahead messages that are buffered on the consumer's node."""
         return max(len(self.held_messages) - self.prefetch, 0) if self.reads_ahead else 0
 
+    def scale_window(self, count: int, size_bytes: int, now_ms: int) -> None:
+        """Adapt the window to the distance, after another node has reported written deliveries."""
+        if (scaler := self._window_scaler) is None:
+            self._window_scaler = WindowScaler(self.unwritten_count, now_ms)
+            return
+        windows = max(count / WINDOW_MESSAGES, size_bytes / WINDOW_BYTES)
+        scaler.on_written(count, windows, self.unwritten_count, now_ms)
+        self.window_messages = scaler.scale * WINDOW_MESSAGES
+        self.window_bytes = scaler.scale * WINDOW_BYTES
+
     def available_credit(self) -> int:
         """Return how many messages may be delivered to this consumer now."""
-        if self.paused or self.unwritten_bytes >= WINDOW_BYTES:
+        if self.paused or self.unwritten_bytes >= self.window_bytes:
             return 0
-        room = WINDOW_MESSAGES - self.unwritten_count
+        room = self.window_messages - self.unwritten_count
         if self.prefetch and not self.no_ack:
             room = min(room, self.prefetch + self.read_ahead_limit - len(self.held_messages))
         return max(room, 0)

@@ -20,8 +20,10 @@ from leveret.broker.queues.group_headers import FENCING_TOKEN_HEADER
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.replicated import machine
 
+from . import order
 from .delivery_sender import read_records
 from .timers import DUE_WATERMARK_STEP_MS
+from .windows import WatermarkScaler
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -63,6 +65,7 @@ class Deliverer:
         self.fencing_tokens: Iterator[int] = itertools.count(1)
         self.is_advancing_watermark = False
         """Whether a command that advances the delivery watermark is pending in the log."""
+        self._watermark_scaler = WatermarkScaler()
         self._is_advancing_due_watermark = False
         self._watermark_callbacks: list[Callable[[], None]] = []
         self.deferred_requests: list[Callable[[], None]] = []
@@ -114,6 +117,9 @@ class Deliverer:
         if not self.is_advancing_watermark:
             self.is_advancing_watermark = True
             messages = self._messages
+            messages.order.watermark_scale = self._watermark_scaler.on_submitted(
+                messages.ready.cursor / order.WATERMARK_STEP, self._log.now_ms()
+            )
             command = machine.advance_watermark(
                 messages.state.uid, *messages.order.next_watermark()
             )
@@ -139,6 +145,7 @@ class Deliverer:
     def on_watermark_applied(self, *, is_leader: bool) -> None:
         """Resume the requests that waited for the watermark, which the log has now applied."""
         self.is_advancing_watermark = False
+        self._watermark_scaler.on_applied(self._log.now_ms())
         self._messages.order.on_watermark_applied()
         waiting, self._watermark_callbacks = self._watermark_callbacks, []
         # If there is a new leader, the clients send their requests to it again.

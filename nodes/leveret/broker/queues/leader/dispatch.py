@@ -10,12 +10,12 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from itertools import takewhile
-from operator import attrgetter, is_not
+from operator import attrgetter, is_not, sub
 from typing import Final
 
 from leveret.actors.pacing import STEP_BYTES_MAX
 
-from .consumer import WINDOW_BYTES, Consumer, ConsumerKey, Delivery
+from .consumer import Consumer, ConsumerKey, Delivery
 from .limits import BURST_MAX
 from .single_active import SingleActiveConsumer
 from .tracker import MessageTracker
@@ -28,6 +28,7 @@ PARKING_CONSUMERS_MIN: Final = 64
 """In a round robin of this size, consumers without credit are parked, so that a round doesn't grow
 with the number of busy consumers."""
 
+_window_bytes_of: Final = attrgetter("window_bytes")
 _unwritten_bytes_of: Final = attrgetter("unwritten_bytes")
 
 
@@ -216,7 +217,8 @@ class Dispatcher:
             # The batch is so small that nobody can exceed a limit before its last message.
             step, half_bytes = len(rotation), self._left_bytes // 2
             count_max = step * min(map(credits_left.__getitem__, rotation))
-            room_bytes = WINDOW_BYTES - max(map(_unwritten_bytes_of, rotation))
+            windows = map(_window_bytes_of, rotation)
+            room_bytes = min(map(sub, windows, map(_unwritten_bytes_of, rotation)))
             batch = messages.order.take_fresh_batch(
                 min(count_max, half_bytes // MESSAGE_COST_BYTES or 1), min(room_bytes, half_bytes)
             )
@@ -228,7 +230,7 @@ class Dispatcher:
                 assigned.setdefault(consumer, []).extend(share)
                 self._left_bytes -= messages.assign_fresh_batch(consumer, share)
                 credits_left[consumer] -= len(share)
-                if not credits_left[consumer] or consumer.unwritten_bytes >= WINDOW_BYTES:
+                if not credits_left[consumer] or consumer.unwritten_bytes >= consumer.window_bytes:
                     del credits_left[consumer]
                     is_anybody_full = True
             self._left_bytes -= len(batch) * MESSAGE_COST_BYTES
@@ -262,7 +264,7 @@ class Dispatcher:
             last = rotation[0]
             assigned.setdefault(last, []).append(messages.assign(last, delivery))
             credits_left[last] -= 1
-            if credits_left[last] and last.unwritten_bytes < WINDOW_BYTES:
+            if credits_left[last] and last.unwritten_bytes < last.window_bytes:
                 rotation.rotate(-1)
             else:
                 del credits_left[rotation.popleft()]

@@ -40,10 +40,12 @@ It is small, because workers pause before each redelivery, and a limited group's
 class ArrivalOrder:
     """Delivers the oldest ready message first."""
 
-    __slots__ = ("_ready",)
+    __slots__ = ("_ready", "watermark_scale")
 
     def __init__(self, ready: ReadyMessages) -> None:
         self._ready = ready
+        self.watermark_scale = 1
+        """The factor for the watermark's step and margin; see `windows`."""
 
     def iter_deliverable(self) -> Iterator[Delivery]:
         """Yield the next messages. Each stays ready until the tracker has assigned it."""
@@ -132,14 +134,15 @@ class ArrivalOrder:
     def should_advance_watermark(self, *, soon: bool = False) -> bool:
         """Return whether deliveries are about to reach the delivery watermark."""
         ready = self._ready
-        near = ready.state.delivery_watermark - (
+        near = ready.state.delivery_watermark - self.watermark_scale * (
             (WATERMARK_MARGIN + WATERMARK_STEP) // 2 if soon else WATERMARK_MARGIN
         )
         return ready.cursor > near or ready.taken_until > near
 
     def next_watermark(self) -> tuple[int, list[int]]:
         """Return the next delivery watermark, and the messages beyond it that should be cleared."""
-        return max(self._ready.cursor, self._ready.taken_until) + WATERMARK_STEP, []
+        step = self.watermark_scale * WATERMARK_STEP
+        return max(self._ready.cursor, self._ready.taken_until) + step, []
 
     def on_watermark_applied(self) -> None:
         """Note that more messages may be delivered now."""

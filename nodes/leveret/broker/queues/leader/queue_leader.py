@@ -477,6 +477,8 @@ class QueueLeader(Leader):
                 consumer = self.dispatcher.consumers.get((node, message.consumer))
                 if consumer is not None and consumer.attachment == message.attachment:
                     self.dispatcher.on_written(consumer, message.count, message.size_bytes)
+                    if node != self._context.node:
+                        consumer.scale_window(message.count, message.size_bytes, self._log.now_ms())
             case protocol.ReleaseSettled():
                 self.release_acked(node, message.sequences)
             case protocol.Requeue():

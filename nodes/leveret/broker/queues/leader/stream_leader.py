@@ -33,7 +33,7 @@ from leveret.consensus import Durability
 
 from .base import Leader
 from .chunk_unpacker import UNPACK_STEP_BYTES, ChunkCursor, ChunkUnpacker
-from .consumer import WINDOW_BYTES, Consumer, Delivery
+from .consumer import Consumer, Delivery
 from .delivery_sender import read_records
 from .dispatch import MESSAGE_COST_BYTES, PARKING_CONSUMERS_MIN
 from .filters import FilterValueCache
@@ -245,6 +245,8 @@ class StreamLeader(Leader):
                 if reader is not None and reader.attachment == message.attachment:
                     reader.unwritten_count -= message.count
                     reader.unwritten_bytes -= message.size_bytes
+                    if node != self._context.node:
+                        reader.scale_window(message.count, message.size_bytes, self._log.now_ms())
             case protocol.StreamFilterValues():
                 self._pending_filters[node, message.consumer] = (
                     tuple(message.values),
@@ -364,7 +366,7 @@ class StreamLeader(Leader):
                 reader.held_messages[sequence] = 0
                 reader.unwritten_count += 1
                 reader.unwritten_bytes += location.size
-                if len(deliveries) == room or reader.unwritten_bytes >= WINDOW_BYTES:
+                if len(deliveries) == room or reader.unwritten_bytes >= reader.window_bytes:
                     break
             if (stream_filter is not None and is_time_slice_used_up()) or (
                 messages.unpacked_bytes and self._has_unpacked_enough(TIME_CHECK_BYTES_MIN)
