@@ -11,13 +11,15 @@ import pytest
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from leveret.actors.pacing import STEP_MESSAGES_MAX
-from leveret.amqp import spec
+from leveret.amqp import Properties, spec
 from leveret.amqp.events import ContentReceived
 from leveret.amqp.method import Method
 from leveret.broker.queues.leader.tracker import MessageTracker
 from leveret.broker.queues.messages import FeaturesChanged
 from leveret.broker.queues.protocol import LinkMessage
 from leveret.broker.queues.replicated import machine, ranges
+from leveret.client import connect
+from leveret.testing import broker
 from tests.broker.node_lab import Client, Lab, lab
 from tests.broker.queue_cluster import UID, Cluster
 from tests.support.links import carried
@@ -207,3 +209,32 @@ def test_no_list_is_too_long_for_another_node_and_what_a_consumer_holds_arrives_
     assert max(count for body in sent for count in lists(body)) == 1_000
     state = cluster.nodes[1].machine.queues[UID]
     assert state.live_count == 0
+
+
+@pytest.mark.parametrize("tag", [0, COUNT])
+async def test_a_request_waits_for_all_steps_of_a_large_acknowledgement(tag: int) -> None:
+    async with lab() as node:
+        client = await filled(node)
+        client.says(1, spec.BasicConsume(queue="q"))
+        await client.hears()
+
+        client.says(1, spec.BasicAck(delivery_tag=tag, multiple=True))
+        client.says(1, spec.BasicRecover(requeue=True))
+
+        assert not [one for one in await client.hears() if isinstance(one, ContentReceived)]
+        assert sum(parts(node)) == COUNT
+
+
+@pytest.mark.parametrize("is_get", [True, False])
+async def test_a_message_after_many_delayed_ones_is_found(is_get: bool) -> None:
+    async with broker() as node, connect(node.url) as client, client.channel() as channel:
+        await channel.declare_queue("q", durable=True)
+        later = Properties(headers={"x-delay": 3_600_000})
+        await channel.publish_all([("", "q", later, b"later", False)] * COUNT)
+        await channel.publish(b"now", "q")
+
+        if is_get:
+            assert (await channel.get("q")).body == b"now"
+        else:
+            async with channel.consume("q") as deliveries:
+                assert (await anext(deliveries)).body == b"now"

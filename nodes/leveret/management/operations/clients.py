@@ -16,6 +16,7 @@ import msgspec
 import trio
 
 from leveret.actors import ActorStopped, burst_gate
+from leveret.actors.pacing import paced
 from leveret.amqp.json_tables import table_to_json
 from leveret.broker.connections.descriptions import (
     ConnectionDescription,
@@ -346,15 +347,13 @@ async def list_local_clients(
         for client in clients:
             await burst_gate().wait()
             nursery.start_soon(describe, client)
-    return await map_cooperatively(
-        clients,
-        lambda client: _client_info(
-            context, rate_tracker, client, described.get(client.session.number)
-        ),
-    )
+    return [
+        await _client_info(context, rate_tracker, client, described.get(client.session.number))
+        async for client in paced(clients)
+    ]
 
 
-def _client_info(
+async def _client_info(
     context: NodeContext,
     rate_tracker: RateTracker,
     client: ConnectedClient,
@@ -425,7 +424,7 @@ def _client_info(
                 vhost=session.vhost,
             )
             for channel in channels
-            for consumer in channel.consumers
+            async for consumer in paced(channel.consumers)
             if (queue := context.catalog.model.queue_by_uid(consumer.uid)) is not None
         ],
     )

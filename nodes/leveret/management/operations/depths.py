@@ -10,6 +10,8 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
+from leveret.actors.pacing import Steps, run_paced
+
 if TYPE_CHECKING:
     from leveret.broker.directory import ActorDirectory
 
@@ -24,23 +26,31 @@ class GroupDepth(NamedTuple):
     unacknowledged: int
 
 
-def local_depths(directory: ActorDirectory) -> list[GroupDepth]:
+async def local_depths(directory: ActorDirectory) -> list[GroupDepth]:
     """Count the messages in this node's replicas and transient queues, except system queues."""
-    model, system, unacked = directory.catalog.model, directory.system_queues, Counter[int]()
-    for uid in directory.queue_actors:
-        if uid not in system and (queue := model.queue_by_uid(uid)) is not None:
-            unacked[queue.shard] += directory.unacked_count(uid)
-    transient = map(directory.logs.state, model.local_queues(directory.node))
-    counts = [(0, 0, True, sum(state.live_count for state in transient if state is not None))]
-    counts += (
-        (number, shard.term, shard.is_leader, shard.message_count(system))
-        for number, shard in directory.logs.shards.items()
-        if not shard.is_remote
-    )
+    return await run_paced(_count_depths(directory))
+
+
+def _count_depths(directory: ActorDirectory) -> Steps[list[GroupDepth]]:
+    model, system, logs = directory.catalog.model, directory.system_queues, directory.logs
+    shards = {number: shard for number, shard in logs.shards.items() if not shard.is_remote}
+    live, unacked = Counter[int](), Counter[int]()
+    for queue in list(model.local_queues(directory.node)):
+        if (state := logs.state(queue)) is not None:
+            live[0] += state.live_count
+            unacked[0] += 0 if queue.uid in system else directory.unacked_count(queue.uid)
+        yield
+    for number, shard in shards.items():
+        for uid in list(shard.queue_uids):
+            if uid not in system and (state := shard.queue_state(uid)) and state.live_count:
+                live[number] += state.live_count
+                unacked[number] += directory.unacked_count(uid)
+            yield
+    roles = [(0, 0, True), *((number, one.term, one.is_leader) for number, one in shards.items())]
     # Approximate: the two counts are taken at different times, and omit messages being settled.
     return [
-        GroupDepth(group, term, is_leader, max(live - unacked[group], 0), unacked[group])
-        for group, term, is_leader, live in counts
+        GroupDepth(group, term, is_leader, max(live[group] - unacked[group], 0), unacked[group])
+        for group, term, is_leader in roles
     ]
 
 

@@ -212,7 +212,7 @@ async def describe_local_node(context: NodeContext) -> NodeDetails:
     led = [group.group_id for group in groups if group.group_id and group.is_leader]
     return NodeDetails(
         status=await status(context),
-        depths=local_depths(context.directory),
+        depths=await local_depths(context.directory),
         python=platform.python_version(),
         processors=os.cpu_count() or 1,
         descriptors=_count_open_descriptors(),

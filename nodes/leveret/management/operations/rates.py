@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 import trio
@@ -76,7 +76,7 @@ class NodeRateMeter:
         journal.on_durable(self._on_sync)
 
     async def run(
-        self, now_ms: Callable[[], int], get_depths: Callable[[], list[GroupDepth]]
+        self, now_ms: Callable[[], int], get_depths: Callable[[], Awaitable[list[GroupDepth]]]
     ) -> None:
         """Sample the counters periodically, until cancelled."""
         while True:
@@ -85,7 +85,7 @@ class NodeRateMeter:
             if not self.history or self.history[-1].slot != slot:
                 rates = self.rates()
                 flows = (rates.published, rates.delivered, rates.acknowledged)
-                depths = get_depths()
+                depths = await get_depths()
                 self.history.append(NodeSample(slot, *flows, *led_totals(depths)))
                 self.depth_history.append((slot, depths))
             await trio.sleep(POLL_INTERVAL_S)

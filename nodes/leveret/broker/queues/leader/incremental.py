@@ -9,7 +9,7 @@ from typing import Protocol
 import msgspec
 
 from leveret.actors import Ref
-from leveret.actors.pacing import STEP_MESSAGES_MAX
+from leveret.actors.pacing import STEP_MESSAGES_MAX, STEP_WORK_MAX, Pacer
 from leveret.broker.queues.interfaces import QueueContext, TimerHandle
 from leveret.broker.queues.messages import LeaderEvent, LeaderTimerFired
 
@@ -68,6 +68,31 @@ class IncrementalWork:
                 self.pending_jobs.pop(0)
                 if job.on_done is not None:
                     job.on_done()
+
+
+class StepPacer:
+    """Lets the long work of all queues share the time slices, so that their steps don't add up."""
+
+    def __init__(self, resume: Callable[[], object]) -> None:
+        """resume: called when a step that had to wait may be tried again."""
+        self._resume = resume
+        self._pacer = Pacer()
+        self._is_waiting = False
+
+    def try_step(self, step: Callable[[], None]) -> None:
+        """Run `step`, unless the current time slice is used up."""
+        if self._is_waiting:
+            return
+        if self._pacer.must_wait(STEP_WORK_MAX):
+            self._is_waiting = True
+            self._pacer.defer(STEP_WORK_MAX, self._on_admitted)
+        else:
+            with self._pacer.time_slice(STEP_WORK_MAX):
+                step()
+
+    def _on_admitted(self) -> None:
+        self._is_waiting = False
+        self._resume()
 
 
 class PendingRequeues:

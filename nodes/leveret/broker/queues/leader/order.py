@@ -29,7 +29,7 @@ WATERMARK_MARGIN: Final = 500
 
 WATERMARK_STEP: Final = 1_000
 """How far ahead of the cursor the watermark is set. After a leader change, at most this many
-undelivered messages are flagged as redelivered."""
+undelivered messages are flagged as redelivered, unless the nodes are far apart."""
 
 GROUPS_WATERMARK_STEP: Final = 32
 """The step in a queue with message groups, and the longest backlog that the watermark passes there.

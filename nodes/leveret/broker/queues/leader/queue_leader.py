@@ -36,7 +36,7 @@ from .consumer import Consumer, ConsumerKey
 from .consumer_timeouts import ConsumerTimeouts
 from .deliverer import Deliverer
 from .dispatch import Dispatcher
-from .incremental import IncrementalWork, PendingRequeues
+from .incremental import IncrementalWork, PendingRequeues, StepPacer
 from .limits import BURST_MAX, BodySizeMeasurer
 from .read_ahead import ReadAhead
 from .requeue_sample import RequeueSample
@@ -78,6 +78,7 @@ class QueueLeader(Leader):
         "_read_ahead",
         "_requeues_before_successor",
         "_state",
+        "_step_pacer",
         "_timed_parts",
         "_timeouts",
         "auto_deleter",
@@ -134,6 +135,7 @@ class QueueLeader(Leader):
         )
         self.incremental_work = IncrementalWork()
         """Long jobs, such as a purge, that run in steps so that other queues aren't blocked."""
+        self._step_pacer: StepPacer | None = None
         self._pending_requeues = PendingRequeues()
         self._requeues_before_successor = 0
         """The number of pending requeues that the next consumer must wait for."""
@@ -230,9 +232,14 @@ class QueueLeader(Leader):
             # Enforce the limit now, before later requests in this batch can see the excess.
             self.flush()
 
-    def flush(self) -> None:
+    def flush(self, *, is_paced: bool = False) -> None:
         """Deliver ready messages, and remove those that expired or exceed a limit."""
         features, dispatcher, messages = self._features, self.dispatcher, self.messages
+        if (self.incremental_work.pending_jobs or messages.is_catching_up) and not is_paced:
+            if self._step_pacer is None:
+                self._step_pacer = StepPacer(partial(tell, self._ref, ResumeWork()))
+            self._step_pacer.try_step(partial(self.flush, is_paced=True))
+            return
         has_attributes = messages.has_attributes
         now_ms = messages.now_ms = self._log.now_ms()
         self.incremental_work.step()

@@ -159,11 +159,6 @@ class Shard:
         """The uids of the queues that have ever had a message, if this node has a replica."""
         return self._machine.queues.keys()
 
-    def message_count(self, without: Container[int]) -> int:
-        """Return the number of messages in the shard, except in the queues with these uids."""
-        queues = self._machine.queues
-        return sum(state.live_count for uid, state in queues.items() if uid not in without)
-
     def barrier(self, done: Callable[[], None]) -> None:
         """Call `done` once this node has applied all entries committed before this call."""
         self._group.barrier(done)

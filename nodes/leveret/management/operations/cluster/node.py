@@ -51,7 +51,7 @@ async def status(context: NodeContext) -> NodeStatus:
     """
     config, endpoints, model = context.config, context.endpoints, context.catalog.model
     me = context.identity
-    ready, unacked = led_totals(local_depths(context.directory))
+    ready, unacked = led_totals(await local_depths(context.directory))
     totals = context.rates.totals()
     return NodeStatus(
         node=me.node,
