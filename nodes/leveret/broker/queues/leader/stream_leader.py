@@ -35,7 +35,7 @@ from .base import Leader
 from .chunk_unpacker import UNPACK_STEP_BYTES, ChunkCursor, ChunkUnpacker
 from .consumer import Consumer, Delivery
 from .delivery_sender import read_records
-from .dispatch import MESSAGE_COST_BYTES, PARKING_CONSUMERS_MIN
+from .dispatch import PARKING_CONSUMERS_MIN
 from .filters import FilterValueCache
 from .key_indexer import STEP_BYTES, KeyIndexer
 from .key_search import END_MARKER, KeySearch
@@ -200,7 +200,8 @@ class StreamLeader(Leader):
 
     def _deliver(self, state: QueueState) -> None:
         """Deliver one round of messages to the readers that have credit, round-robin."""
-        left, served, active = STEP_BYTES_MAX, [], self._active_readers
+        # Each message and each KiB counts as one unit.
+        left, served, active = 2 * STEP_MESSAGES_MAX, [], self._active_readers
         if self._awaited_sequence != state.next_sequence:
             self._awaited_sequence = state.next_sequence
             active |= self._caught_up_readers
@@ -222,7 +223,7 @@ class StreamLeader(Leader):
                 self._sender.deliver(reader, deliveries, self._make_delivery_batch)
             if deliveries:
                 served.append(reader)
-                left -= sum(MESSAGE_COST_BYTES + one.location.size for one in deliveries)
+                left -= len(deliveries) + sum(one.location.size for one in deliveries) // 1024
                 if left <= 0:
                     self._ref.tell(
                         LeaderTimerFired()
