@@ -60,7 +60,7 @@ class ArrivalOrder:
             if sequence in ready.taken_after_cursor:
                 if (skipped_count := skipped_count + 1) <= STEP_MESSAGES_MAX:
                     continue
-                ready.advance_cursor(sequence)
+                ready.advance_cursor(sequence + 1)
                 ready.is_skipping = True
                 return
             if sequence >= state.delivery_watermark:

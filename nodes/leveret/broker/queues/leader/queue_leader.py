@@ -19,7 +19,6 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from leveret.actors import tell
-from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.broker.publishing.lag import BACKLOG_MAX, ConsumerLag
 from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
