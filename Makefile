@@ -27,7 +27,7 @@ NOT_NEWER := tests/conformance tests/cluster tests/foreign tests/chaos/test_real
 # A one-minute selection that exercises every dependency, for testing other versions of them.
 QUICK := tests/actors tests/catalog tests/cli tests/storage tests/testing tests/transport \
 	--ignore=tests/cli/test_cluster.py --ignore=tests/cli/test_node.py \
-	--ignore=tests/testing/test_plugin.py
+	--ignore=tests/cli/test_chaos.py --ignore=tests/testing/test_plugin.py
 # Folders whose tests need npm packages.
 NODE := docs/examples/amqplib tests/management/page
 

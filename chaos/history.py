@@ -15,6 +15,8 @@ from typing import NamedTuple, get_args
 
 import msgspec
 
+from leveret.cli.chaos.plan import Fault as Fault  # noqa: PLC0414 - one of the events
+
 
 class MessageId(NamedTuple):
     """Identifies a publish by its publisher, connection (`epoch`) and sequence number."""
@@ -182,23 +184,6 @@ class Operation:
     kind: str
     name: str
     result: str
-
-
-@dataclass(frozen=True, slots=True)
-class Fault:
-    """A fault was active from `t` to `until`.
-
-    is_down: whether the nodes were unable to serve, and not just disturbed.
-    hosts: each node's host; empty if every node has its own.
-    """
-
-    t: float
-    until: float
-    kind: str
-    nodes: tuple[int, ...]
-    is_down: bool = True
-    hosts: tuple[int, ...] = ()
-    blocks_publishers: bool = False
 
 
 @dataclass(frozen=True, slots=True)

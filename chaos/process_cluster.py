@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import signal
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -181,7 +182,17 @@ class ProcessCluster:
         for node in self.nodes:
             node.kill()
 
-    async def stop(self, node: NodeProcess) -> None:
+    def kill_node(self, node: NodeProcess) -> None:
+        """Kill a node with SIGKILL."""
+        node.kill()
+
+    def signal_nodes(self, nodes: Iterable[NodeProcess], signal_number: signal.Signals) -> None:
+        """Send a signal to the given nodes, skipping any that another fault has killed."""
+        for node in nodes:
+            if node.is_running:
+                node.signal(signal_number)
+
+    async def stop_node(self, node: NodeProcess) -> None:
         """Stop a node with SIGTERM, and record a failure if it doesn't exit cleanly."""
         try:
             code = await trio.to_thread.run_sync(node.stop)

@@ -8,7 +8,7 @@ from typing import Final
 
 from chaos.judge import LivenessLimits
 from chaos.nemesis.kinds import FAULT_KINDS
-from chaos.plan import PAUSE_RANGE_S
+from leveret.cli.chaos.plan import PAUSE_RANGE_S
 
 
 @dataclass(frozen=True)

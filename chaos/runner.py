@@ -16,7 +16,6 @@ import trio
 from chaos.history import Event
 from chaos.judge import LivenessLimits, Verdict, check_history
 from chaos.nemesis.nemesis import Nemesis
-from chaos.plan import OVERLAP_PROBABILITY, PAUSE_RANGE_S, FaultStep, generate_steps
 from chaos.process_cluster import ProcessCluster
 from chaos.recorder import HistoryRecorder
 from chaos.workloads import (
@@ -41,6 +40,7 @@ from chaos.workloads.clients import (
     PublishPace,
 )
 from chaos.workloads.probes import sample_resource_usage
+from leveret.cli.chaos.plan import OVERLAP_PROBABILITY, PAUSE_RANGE_S, FaultStep, generate_steps
 
 START_TIMEOUT_S: Final = 120.0
 """The timeout for starting a cluster, long enough for a busy machine."""
@@ -182,7 +182,7 @@ class ChaosRun:
             await self._kill_and_recheck(cluster)
             watching.cancel_scope.cancel()
         for node in cluster.nodes:
-            await cluster.stop(node)
+            await cluster.stop_node(node)
 
     async def _inject_faults_under_load(self) -> None:
         """Run the clients while faults are injected, then stop them cleanly."""

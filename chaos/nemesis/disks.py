@@ -8,8 +8,9 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 import trio
 
 from chaos.machine.lossy_mount import LossyMount
-from chaos.nemesis.fault import FaultNotApplicable, FaultTarget
+from chaos.nemesis.fault import FaultTarget
 from chaos.process_cluster import NodeProcess
+from leveret.cli.local.faults import FaultNotApplicable
 
 SLOW_SYNC_RANGE_MS = (20, 300)
 

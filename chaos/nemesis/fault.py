@@ -10,10 +10,6 @@ from random import Random
 from chaos.process_cluster import NodeProcess, ProcessCluster
 
 
-class FaultNotApplicable(Exception):
-    """The fault can't be injected in the cluster's current state."""
-
-
 @dataclass(frozen=True)
 class FaultTarget:
     """The nodes that a fault affects, and the random number generator for the fault."""

@@ -15,6 +15,7 @@ from chaos.nemesis import (
     sequences,
 )
 from chaos.nemesis.fault import FaultInjector
+from leveret.cli.local import faults
 
 Capability = Literal["hosts", "firewall", "tc", "tun", "ss", "faketime", "tmpfs", "fuse"]
 
@@ -26,15 +27,17 @@ class FaultKind(NamedTuple):
     requires: tuple[Capability, ...] = ()
 
 
+_KILL: Final = FaultKind(lambda target: faults.kill(target.cluster, target.nodes))
+_PAUSE: Final = FaultKind(lambda target: faults.pause(target.cluster, target.nodes))
 FAULT_KINDS: Final[dict[str, FaultKind]] = {
-    "kill": FaultKind(processes.kill),
-    "kill-majority": FaultKind(processes.kill),
-    "outage": FaultKind(processes.kill),
-    "stop": FaultKind(processes.pause),
-    "long-stop": FaultKind(processes.pause),
+    "kill": _KILL,
+    "kill-majority": _KILL,
+    "outage": _KILL,
+    "stop": _PAUSE,
+    "long-stop": _PAUSE,
     "starve": FaultKind(processes.starve_cpu),
-    "host": FaultKind(processes.kill),
-    "restart": FaultKind(processes.restart),
+    "host": _KILL,
+    "restart": FaultKind(lambda target: faults.restart(target.cluster, target.nodes)),
     "wipe": FaultKind(processes.wipe),
     "transfer": FaultKind(processes.transfer_leadership),
     "rolling-restart": FaultKind(maintenance.rolling_restart),
@@ -54,7 +57,7 @@ FAULT_KINDS: Final[dict[str, FaultKind]] = {
     "clock": FaultKind(resources.jump_clock, ("faketime",)),
     "full-disk": FaultKind(resources.fill_disk, ("tmpfs",)),
     "disk-alarm": FaultKind(resources.raise_disk_alarm, ("tmpfs",)),
-    "memory-alarm": FaultKind(resources.raise_memory_alarm),
+    "memory-alarm": FaultKind(lambda target: faults.raise_memory_alarm(target.nodes[0].folder)),
     "descriptors": FaultKind(resources.exhaust_descriptors),
     "storm": FaultKind(resources.connection_storm),
     "flipped-bits": FaultKind(damage.flip_bits),

@@ -9,10 +9,11 @@ import trio
 
 from chaos.checkers.confirm_gaps import REPLICA_COUNT
 from chaos.cluster import LeveretCluster
-from chaos.nemesis.fault import FaultNotApplicable, FaultTarget
+from chaos.nemesis.fault import FaultTarget
 from chaos.process_cluster import NodeProcess
 from leveret.cli.control_client import call_node
 from leveret.cli.exits import CommandError, OperationFailed
+from leveret.cli.local.faults import FaultNotApplicable
 from leveret.management.operations.replies import RemovedNode
 
 JOIN_TIMEOUT_S = 90.0

@@ -10,11 +10,12 @@ import trio
 
 from chaos.history import Fault as FaultEvent
 from chaos.machine.hosts import CommandFailed
-from chaos.nemesis.fault import FaultNotApplicable, FaultTarget
+from chaos.nemesis.fault import FaultTarget
 from chaos.nemesis.kinds import FAULT_KINDS
-from chaos.plan import FAULT_PARAMETERS, FaultStep, PlannedFault
 from chaos.workloads.clients import ClientContext
 from chaos.workloads.probes import probe_recovery
+from leveret.cli.chaos.plan import FAULT_PARAMETERS, FaultStep, PlannedFault
+from leveret.cli.local.faults import FaultNotApplicable
 
 PROBE_TIMEOUT_MIN_S: Final = 5.0
 """The minimum timeout for test clients after a fault, so that even a slow recovery is measured."""

@@ -14,8 +14,9 @@ from chaos.machine.delay_route import DelayRoute
 from chaos.machine.delayed_wire import DelaySpec
 from chaos.machine.firewall import Drop, add_rules
 from chaos.machine.hosts import CLIENT_ADDRESS, CommandFailed, run_command
-from chaos.nemesis.fault import FaultNotApplicable, FaultTarget
+from chaos.nemesis.fault import FaultTarget
 from chaos.process_cluster import NodeProcess
+from leveret.cli.local.faults import FaultNotApplicable
 from leveret.client import ClientError, connect
 
 LOSS_RANGE: Final = (0.02, 0.3)

@@ -1,18 +1,19 @@
-"""Process faults: nodes are killed, paused, starved, restarted or wiped."""
+"""Process faults: nodes are starved or wiped, or take over leaders."""
 
 from __future__ import annotations
 
 import signal
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
 import trio
 
-from chaos.nemesis.fault import FaultNotApplicable, FaultTarget
-from chaos.process_cluster import NodeProcess
+from chaos.nemesis.fault import FaultTarget
 from leveret.cli.control_client import call_node
 from leveret.cli.exits import CommandError
+from leveret.cli.local import faults
+from leveret.cli.local.faults import FaultNotApplicable
 from leveret.management.operations.replies import RebalanceResult, TransferResult
 
 PAUSED_RANGE_S: Final = (0.05, 0.4)
@@ -20,16 +21,6 @@ RUNNING_RANGE_S: Final = (0.01, 0.08)
 """The range of time for which a starved process runs between two pauses."""
 GROUP_COUNT: Final = 9
 """The number of Raft groups from which `transfer_leadership` chooses."""
-
-
-@asynccontextmanager
-async def kill(target: FaultTarget) -> AsyncIterator[None]:
-    """Kill the nodes with SIGKILL, and restart them with their data."""
-    nodes = target.nodes
-    for node in nodes:
-        node.kill()
-    yield
-    target.cluster.launch(nodes)
 
 
 @asynccontextmanager
@@ -44,18 +35,9 @@ async def wipe(target: FaultTarget) -> AsyncIterator[None]:
     problem = await target.cluster.find_health_problem()
     if problem is not None:
         raise FaultNotApplicable(f"a second disk is not to be lost: {problem}")
-    async with kill(target):
+    async with faults.kill(target.cluster, [node]):
         node.wipe_data()
         yield
-
-
-@asynccontextmanager
-async def pause(target: FaultTarget) -> AsyncIterator[None]:
-    """Pause the nodes with SIGSTOP, which leaves their connections open, then resume them."""
-    nodes = target.nodes
-    signal_nodes(nodes, signal.SIGSTOP)
-    yield
-    signal_nodes(nodes, signal.SIGCONT)
 
 
 @asynccontextmanager
@@ -65,26 +47,16 @@ async def starve_cpu(target: FaultTarget) -> AsyncIterator[None]:
 
     async def pause_repeatedly() -> None:
         while True:
-            signal_nodes(nodes, signal.SIGSTOP)
+            target.cluster.signal_nodes(nodes, signal.SIGSTOP)
             await trio.sleep(rng.uniform(*PAUSED_RANGE_S))
-            signal_nodes(nodes, signal.SIGCONT)
+            target.cluster.signal_nodes(nodes, signal.SIGCONT)
             await trio.sleep(rng.uniform(*RUNNING_RANGE_S))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(pause_repeatedly)
         yield
         nursery.cancel_scope.cancel()
-    signal_nodes(nodes, signal.SIGCONT)
-
-
-@asynccontextmanager
-async def restart(target: FaultTarget) -> AsyncIterator[None]:
-    """Stop the nodes gracefully with SIGTERM, and start them again."""
-    nodes = target.nodes
-    for node in nodes:
-        await target.cluster.stop(node)
-    yield
-    target.cluster.launch(nodes)
+    target.cluster.signal_nodes(nodes, signal.SIGCONT)
 
 
 @asynccontextmanager
@@ -106,10 +78,3 @@ async def transfer_leadership(target: FaultTarget) -> AsyncIterator[None]:
         except CommandError:
             continue
         return
-
-
-def signal_nodes(nodes: Iterable[NodeProcess], signal_number: signal.Signals) -> None:
-    """Send a signal to the given nodes, skipping any that another fault has killed."""
-    for node in nodes:
-        if node.is_running:
-            node.signal(signal_number)

@@ -7,24 +7,20 @@ import errno
 import resource
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Final
 
 import trio
 
-from chaos.nemesis.fault import FaultNotApplicable, FaultTarget
+from chaos.nemesis.fault import FaultTarget
 from chaos.process_cluster import NodeProcess
-from leveret.cli.control_client import call_node
-from leveret.cli.exits import CommandError
-from leveret.management.operations.cluster.node import MemoryLimit
+from leveret.cli.local.faults import FaultNotApplicable
 
 BALLAST_FILE: Final = "ballast"
 FILL_CHUNK_SIZES: Final = (1 << 20, 1 << 12)
 NEARLY_FULL_FREE_BYTES: Final = 20 << 20
 """The free space that remains on a nearly full disk."""
-DEFAULT_WATERMARK: Final = "0.6"
 STORM_CONNECTIONS: Final = 200
 SPARE_DESCRIPTORS: Final = 2
 """How many more descriptors a node may open during `exhaust_descriptors`."""
@@ -40,19 +36,6 @@ def fill_disk(target: FaultTarget) -> AbstractAsyncContextManager[None]:
 def raise_disk_alarm(target: FaultTarget) -> AbstractAsyncContextManager[None]:
     """Leave less free space on the nodes' disks than their limit."""
     return _filled_disks(target, NEARLY_FULL_FREE_BYTES)
-
-
-@asynccontextmanager
-async def raise_memory_alarm(target: FaultTarget) -> AsyncIterator[None]:
-    """Lower a node's memory watermark below its usage."""
-    [node] = target.nodes
-    set_watermark = partial(call_node, node.folder, "set_vm_memory_high_watermark", MemoryLimit)
-    try:
-        await set_watermark(watermark="0")
-    except CommandError as failure:
-        raise FaultNotApplicable(str(failure)) from None
-    yield
-    await set_watermark(watermark=DEFAULT_WATERMARK)
 
 
 @asynccontextmanager

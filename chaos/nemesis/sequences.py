@@ -10,9 +10,9 @@ from typing import Final
 import trio
 
 from chaos.nemesis.disks import lossy_disks_of
-from chaos.nemesis.fault import FaultNotApplicable, FaultTarget
+from chaos.nemesis.fault import FaultTarget
 from chaos.nemesis.network import partition
-from chaos.nemesis.processes import signal_nodes
+from leveret.cli.local.faults import FaultNotApplicable
 
 LINK_TIMEOUT_WAIT_S: Final = 6.0
 """How long to wait until both nodes have closed a broken connection and dropped its queued data."""
@@ -59,13 +59,13 @@ async def lose_acking_node(target: FaultTarget) -> AsyncIterator[None]:
     [disk] = lossy_disks_of(target, [acking_node])
     if not acking_node.is_running:
         raise FaultNotApplicable(f"{acking_node} is down")
-    signal_nodes(stopped, signal.SIGSTOP)
+    target.cluster.signal_nodes(stopped, signal.SIGSTOP)
     try:
         await trio.to_thread.run_sync(disk.send_command, f"slow {ACKING_NODE_SYNC_DELAY_MS}")
         await trio.sleep(SLOW_PHASE_S)
         acking_node.kill()
         await trio.to_thread.run_sync(disk.send_command, "slow 0")
     finally:
-        signal_nodes(stopped, signal.SIGCONT)
+        target.cluster.signal_nodes(stopped, signal.SIGCONT)
     yield
     target.cluster.launch([acking_node])

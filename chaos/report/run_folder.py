@@ -16,12 +16,12 @@ from msgspec import ValidationError
 
 from chaos.history import Event, Operation, Replica
 from chaos.judge import LivenessLimits, Verdict
-from chaos.plan import steps_from_json, steps_to_json
 from chaos.recorder import read_history
 from chaos.report.page import render_page, summary_lines
 from chaos.report.timeline import render_timeline
 from chaos.report.usage_chart import render_usage_chart
 from chaos.runner import HISTORY_FILE, ChaosRun, RunPlan
+from leveret.cli.chaos.plan import steps_from_json, steps_to_json
 from leveret.node.version import version
 
 RUN_FILE: Final = "run.json"

@@ -11,10 +11,10 @@ from chaos.checkers.stale_deliveries import check_fencing_tokens, check_stale_de
 from chaos.checkers.waits import Wait, check_waits, longest_waits
 from chaos.history import Deliver, Event, Fault, MessageId, Outcome, Publish, Waited
 from chaos.judge import LivenessLimits
-from chaos.plan import FAULT_PARAMETERS, generate_steps
 from chaos.profiles import PROFILES
 from chaos.report.page import summary_lines
 from chaos.runner import RunPlan, check_run
+from leveret.cli.chaos.plan import FAULT_PARAMETERS, generate_steps
 
 PAID, SHIPPED, OTHER_KEY = (MessageId("producer-1", 1, number) for number in (1, 5, 6))
 WAITS: list[Event] = [

@@ -9,7 +9,13 @@ from itertools import islice
 import pytest
 
 from chaos.nemesis.kinds import FAULT_KINDS
-from chaos.plan import FAULT_PARAMETERS, FaultStep, generate_steps, steps_from_json, steps_to_json
+from leveret.cli.chaos.plan import (
+    FAULT_PARAMETERS,
+    FaultStep,
+    generate_steps,
+    steps_from_json,
+    steps_to_json,
+)
 
 ALL = tuple(FAULT_PARAMETERS)
 

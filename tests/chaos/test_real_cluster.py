@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.plan import steps_from_json
+from leveret.cli.chaos.plan import steps_from_json
 from tests.chaos.command import chaos
 
 SEED = 3

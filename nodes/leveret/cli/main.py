@@ -41,6 +41,10 @@ COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
         "report": ("leveret.cli.tasks.control:report", "Print versions and settings."),
     },
     "Measure": {
+        "chaos": (
+            "leveret.cli.chaos.command:chaos",
+            "Test whether your application survives faults.",
+        ),
         "perf": ("leveret.cli.perf.command:perf", "Measure how fast a broker is."),
     },
     "Configure": {

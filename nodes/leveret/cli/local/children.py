@@ -7,14 +7,16 @@ import enum
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import IO, TypeVar
 
 import trio
 
 NODE_COMMAND = (sys.executable, "-m", "leveret.cli.main", "node")
 POLL_INTERVAL_S = 0.1
+_LOG_TAIL_BYTES = 3000
 
 
 class ProcessState(enum.Enum):
@@ -46,6 +48,7 @@ class ChildProcess:
         output: IO[bytes] | None = None,
         *,
         pass_fds: Sequence[int] = (),
+        env: Mapping[str, str] | None = None,
     ) -> None:
         """Start the process, which must not be running.
 
@@ -63,6 +66,7 @@ class ChildProcess:
             stderr=None if output is None else subprocess.STDOUT,
             process_group=0,
             pass_fds=pass_fds,
+            env=env,
         )
         self.state, self.exit_reason = ProcessState.STARTING, ""
         self.start_count += 1
@@ -75,6 +79,17 @@ class ChildProcess:
         self.exit_reason = f"killed by {signal.Signals(-code).name}" if code < 0 else f"code {code}"
         self.process, self.state, self.down_since = None, ProcessState.DOWN, trio.current_time()
         return code
+
+
+def log_tail(log_file: Path, line_count: int) -> str:
+    """Return the last lines of a log, indented."""
+    try:
+        with log_file.open("rb") as log:
+            log.seek(max(log_file.stat().st_size - _LOG_TAIL_BYTES, 0))
+            text = log.read(_LOG_TAIL_BYTES).decode(errors="replace")
+    except OSError:
+        return ""
+    return "\n".join(f"    {line}" for line in text.splitlines()[-line_count:])
 
 
 C = TypeVar("C", bound=ChildProcess)

@@ -14,22 +14,22 @@ import trio
 from rich.text import Text
 
 from leveret.cli.banner import cluster_banner
-from leveret.cli.exits import DataUnusable, VerificationFailed, first_command_error
+from leveret.cli.exits import VerificationFailed
 from leveret.cli.lifetime import stop_on_signals
+from leveret.cli.local import faults
 from leveret.cli.local.children import NODE_COMMAND
 from leveret.cli.local.nodes import (
     LocalCluster,
-    LocalNode,
     check_ports,
     pick_random_up_node,
     prepare_folder,
+    using_folder,
 )
 from leveret.cli.local.screen import REFRESH_PER_S, ClusterScreen, NodeRow
 from leveret.cli.local.status_poller import StatusPoller
 from leveret.cli.local.terminal import pressed_keys
 from leveret.cli.local.traffic import DemoTraffic
 from leveret.node.configuration.sections import AMQP_PORT
-from leveret.node.machine.folder import FolderUnusable, lock_folder
 
 PRINT_COUNTS_INTERVAL_S = 5.0
 SHUTDOWN_TIMEOUT_S = 60.0
@@ -138,30 +138,15 @@ def run_cluster(options: ClusterOptions, *, node_command: Sequence[str] = NODE_C
     Raises:
         CommandError: a node could not start, or the demo found lost or unexpected messages.
     """
-    try:
-        with lock_folder(options.folder):
-            check_ports(options.base_port, options.node_count)
-            prepare_folder(
-                options.folder,
-                node_count=options.node_count,
-                base_port=options.base_port,
-                deletes_old_data=options.deletes_old_data,
-            )
-            trio.run(_ClusterSession(options, node_command).run)
-    except FolderUnusable as error:
-        raise DataUnusable(str(error)) from error
-    except OSError as error:
-        if not str(error.filename or "").startswith(str(options.folder)):
-            raise
-        raise DataUnusable(
-            f"the path {error.filename} cannot be used: {error.strerror}; correct the permissions "
-            "of the data folder or choose another one with --data-dir"
-        ) from error
-    except BaseExceptionGroup as group:
-        failure = first_command_error(group)
-        if failure is None:
-            raise
-        raise failure from None
+    with using_folder(options.folder):
+        check_ports(options.base_port, options.node_count)
+        prepare_folder(
+            options.folder,
+            node_count=options.node_count,
+            base_port=options.base_port,
+            deletes_old_data=options.deletes_old_data,
+        )
+        trio.run(_ClusterSession(options, node_command).run)
 
 
 class _ClusterSession:
@@ -207,8 +192,7 @@ class _ClusterSession:
         """Start all nodes and wait until they are ready. Always stop them gracefully on exit."""
         try:
             async with trio.open_nursery() as nursery:
-                for node in self._cluster.nodes:
-                    self._cluster.start_node(node)
+                self._cluster.launch(self._cluster.nodes)
                 nursery.start_soon(self._cluster.supervise)
                 nursery.start_soon(self._refresh_screen_forever)
                 if self._screen.is_live:
@@ -248,21 +232,12 @@ class _ClusterSession:
         for round_number in range(1, self._options.rounds + 1):
             self._screen.print_event(f"round {round_number} of {self._options.rounds}")
             for node in self._cluster.nodes:
-                self._cluster.kill_node(node)
-                await self._wait_until_down(node)
-                if self._options.node_count >= 3:
-                    await self._wait_for_confirms(traffic, f"without {node.name}")
-                # With --restart, the node may have been restarted already.
-                if node.process is None:
-                    self._cluster.start_node(node)
+                async with faults.kill(self._cluster, [node]):
+                    if self._options.node_count >= 3:
+                        await self._wait_for_confirms(traffic, f"without {node.name}")
                 await self._cluster.wait_until_up([node])
                 await self._wait_for_confirms(traffic, f"with {node.name} back")
                 self._screen.print_event(traffic.format_counts())
-
-    async def _wait_until_down(self, node: LocalNode) -> None:
-        starts, pid = node.start_count, node.pid
-        while node.start_count == starts and node.pid == pid and pid is not None:
-            await trio.sleep(0.05)
 
     async def _wait_for_confirms(self, traffic: DemoTraffic, step: str) -> None:
         goal = traffic.ledger.confirmed + CONFIRMS_PER_STEP
@@ -306,7 +281,7 @@ class _ClusterSession:
     async def _handle_keys(self) -> None:
         """Run the command for each key that the user presses. Return if stdin can't be read."""
         commands: dict[str, Callable[[], None]] = {
-            "r": self._restart_dead_nodes,
+            "r": partial(self._cluster.launch, self._cluster.nodes),
             "k": self._kill_random_node,
             "q": self._scope.cancel,
         }
@@ -317,10 +292,6 @@ class _ClusterSession:
                     command()
                 else:
                     self._screen.print_event(f"{key!r} does nothing; {_KEYS_HELP}")
-
-    def _restart_dead_nodes(self) -> None:
-        for node in self._cluster.down_nodes():
-            self._cluster.start_node(node)
 
     def _kill_random_node(self) -> None:
         node = pick_random_up_node(self._cluster.nodes)

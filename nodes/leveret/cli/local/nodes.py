@@ -8,8 +8,9 @@ import os
 import re
 import secrets
 import shutil
+import signal
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields
 from pathlib import Path
@@ -25,16 +26,19 @@ from leveret.cli.exits import (
     DataUnusable,
     InternalFailure,
     PortUnusable,
+    first_command_error,
 )
 from leveret.cli.local.children import (
     NODE_COMMAND,
     POLL_INTERVAL_S,
     ChildProcess,
     ProcessState,
+    log_tail,
     stop_children,
 )
 from leveret.cli.local.free_ports import bind_errno, find_free_port
 from leveret.node.configuration.sections import SETTINGS, StreamSection, environment_name
+from leveret.node.machine.folder import FolderUnusable, lock_folder
 from leveret.transport.identity import Address
 from leveret.transport.security import new_token, write_private
 
@@ -50,7 +54,6 @@ STOP_TIMEOUT_S = 9.5
 """Timeout for a node to stop, after which it is killed. Normally it exits by itself within 9 s."""
 RESTART_DELAY_S = 1.0
 _PROTOCOL_HEADER = b"AMQP\x00\x00\x09\x01"
-_LOG_TAIL_BYTES = 3000
 
 
 @dataclass
@@ -63,6 +66,8 @@ class LocalNode(ChildProcess):
     log_file: Path
     management_address: Address | None = None
     """The node's management address, or None if an environment variable sets it instead."""
+    proxy_address: Address | None = None
+    """The address that the node announces, if its clients come through a proxy."""
 
     @property
     def name(self) -> str:
@@ -74,11 +79,29 @@ class LocalNode(ChildProcess):
 
     def log_tail(self) -> str:
         """Return the end of the node's log, indented."""
-        try:
-            text = self.log_file.read_bytes()[-_LOG_TAIL_BYTES:].decode(errors="replace")
-        except OSError:
-            return ""
-        return "\n".join(f"    {line}" for line in text.splitlines()[-15:])
+        return log_tail(self.log_file, 15)
+
+
+@contextlib.contextmanager
+def using_folder(folder: Path) -> Iterator[None]:
+    """Lock a local cluster's folder, and raise the block's failures as one `CommandError`."""
+    try:
+        with lock_folder(folder):
+            yield
+    except FolderUnusable as error:
+        raise DataUnusable(str(error)) from error
+    except OSError as error:
+        if not str(error.filename or "").startswith(str(folder)):
+            raise
+        raise DataUnusable(
+            f"the path {error.filename} cannot be used: {error.strerror}; correct the permissions "
+            "of the data folder or choose another one with --data-dir"
+        ) from error
+    except BaseExceptionGroup as group:
+        failure = first_command_error(group)
+        if failure is None:
+            raise
+        raise failure from None
 
 
 def prepare_folder(
@@ -157,7 +180,7 @@ def _stream_settings(node_id: int) -> list[str]:
     return [f"--set=stream.{key}={','.join(map(str, getattr(own, key)))}" for key in given]
 
 
-def check_ports(base_port: int, node_count: int) -> None:
+def check_ports(base_port: int, node_count: int, command: str = "cluster") -> None:
     """Check that all ports of a local cluster are free.
 
     A node would notice a used port by itself. But if another broker has the port, that broker would
@@ -187,7 +210,7 @@ def check_ports(base_port: int, node_count: int) -> None:
         raise PortUnusable(
             f"{name} cannot open its {port_kind} port {address}: {os.strerror(error_number)}. Stop "
             "the program that uses the port (perhaps RabbitMQ, or another cluster), or run: "
-            f"leveret cluster --port {other}"
+            f"leveret {command} --port {other}"
         )
 
 
@@ -262,6 +285,8 @@ class LocalCluster:
         ]
         if node.management_address is not None:
             command += ["--set", f"management.listen={node.management_address}"]
+        if node.proxy_address is not None:
+            command += ["--set", f"amqp.advertise={node.proxy_address}"]
         command += _stream_settings(node.id)
         try:
             log = node.log_file.open("ab")
@@ -275,10 +300,29 @@ class LocalCluster:
         self._print_event(f"{node.name} starting (process {node.pid})")
 
     def kill_node(self, node: LocalNode) -> None:
-        """Kill a node's process with SIGKILL. `supervise` will notice the exit."""
+        """Kill a node's process with SIGKILL."""
         if node.process is not None:
             self._print_event(f"kill -9 {node.pid} ({node.name})")
             node.process.kill()
+            node.process.wait()
+            self._check_exit(node)
+
+    def launch(self, nodes: Iterable[LocalNode]) -> None:
+        """Start those of the nodes that are down."""
+        for node in nodes:
+            if node.process is None:
+                self.start_node(node)
+
+    async def stop_node(self, node: LocalNode) -> None:
+        """Stop a node with SIGTERM, or kill it if that takes too long."""
+        await stop_children([node], STOP_TIMEOUT_S)
+        node.poll_exit()
+
+    def signal_nodes(self, nodes: Iterable[LocalNode], signal_number: signal.Signals) -> None:
+        """Send a signal to those of the nodes that are running."""
+        for node in nodes:
+            if node.process is not None:
+                node.process.send_signal(signal_number)
 
     def down_nodes(self) -> list[LocalNode]:
         return [node for node in self.nodes if node.state is ProcessState.DOWN]

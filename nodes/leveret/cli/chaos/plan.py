@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from random import Random
 from typing import Any, Final, Literal
@@ -141,6 +141,23 @@ class FaultStep:
     faults: tuple[PlannedFault, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """A fault was active from `t` to `until`.
+
+    is_down: whether the nodes were unable to serve, and not just disturbed.
+    hosts: each node's host; empty if every node has its own.
+    """
+
+    t: float
+    until: float
+    kind: str
+    nodes: tuple[int, ...]
+    is_down: bool = True
+    hosts: tuple[int, ...] = ()
+    blocks_publishers: bool = False
+
+
 def generate_steps(
     seed: int,
     *,
@@ -150,6 +167,8 @@ def generate_steps(
     hosts: int | None = None,
     overlap_probability: float = OVERLAP_PROBABILITY,
     is_exhaustive: bool = False,
+    long_pause_probability: float = LONG_PAUSE_PROBABILITY,
+    parameters: Mapping[str, FaultParameters] = FAULT_PARAMETERS,
 ) -> Iterator[FaultStep]:
     """Yield an endless schedule of faults for `seed`.
 
@@ -158,30 +177,37 @@ def generate_steps(
     is_exhaustive: begin with each kind once, in random order.
     """
     hosts = hosts or nodes
-    rng = Random(f"chaos/{seed}/{nodes}/{','.join(kinds)}")
-    weights = [FAULT_PARAMETERS[kind].weight for kind in kinds]
-    overlapping_kinds = [kind for kind in kinds if FAULT_PARAMETERS[kind].can_overlap]
+    rng = Random(f"chaos/{seed}/{nodes}/{','.join(kinds)}")  # noqa: S311 - seeded on purpose
+    weights = [parameters[kind].weight for kind in kinds]
+    overlapping_kinds = [kind for kind in kinds if parameters[kind].can_overlap]
     unused = rng.sample(kinds, len(kinds)) if is_exhaustive else []
     while True:
         kind = unused.pop() if unused else rng.choices(kinds, weights)[0]
-        first = _generate_fault(rng, kind, nodes=nodes, hosts=hosts, delay_s=0.0)
+        first = _generate_fault(rng, kind, parameters[kind], nodes=nodes, hosts=hosts, delay_s=0.0)
         faults = [first]
-        if FAULT_PARAMETERS[first.kind].can_overlap and rng.random() < overlap_probability:
+        if parameters[first.kind].can_overlap and rng.random() < overlap_probability:
             delay_s = round(rng.uniform(0.0, first.hold_s), 3)
             kind = rng.choice(overlapping_kinds)
             unaffected = [index for index in range(nodes) if index not in first.nodes]
             faults.append(
                 _generate_fault(
-                    rng, kind, nodes=nodes, hosts=hosts, delay_s=delay_s, candidates=unaffected
+                    rng,
+                    kind,
+                    parameters[kind],
+                    nodes=nodes,
+                    hosts=hosts,
+                    delay_s=delay_s,
+                    candidates=unaffected,
                 )
             )
-        pause_range = LONG_PAUSE_RANGE_S if rng.random() < LONG_PAUSE_PROBABILITY else pause_range_s
+        pause_range = LONG_PAUSE_RANGE_S if rng.random() < long_pause_probability else pause_range_s
         yield FaultStep(round(rng.uniform(*pause_range), 3), tuple(faults))
 
 
 def _generate_fault(
     rng: Random,
     kind: str,
+    parameters: FaultParameters,
     *,
     nodes: int,
     hosts: int,
@@ -189,7 +215,6 @@ def _generate_fault(
     candidates: Sequence[int] = (),
 ) -> PlannedFault:
     """Generate a fault on some of the `candidates`, or on all nodes if its kind requires it."""
-    parameters = FAULT_PARAMETERS[kind]
     minority = (nodes - 1) // 2
     count = {
         "one": 1,

@@ -1,0 +1,1 @@
+"""`leveret chaos`, which breaks a cluster under a user's application. Start with `run.py`."""

@@ -1,0 +1,277 @@
+"""Follows the AMQP 0-9-1 frames of one connection, and records what its client does."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from itertools import takewhile
+from struct import Struct
+from typing import Final
+from zlib import crc32
+
+from leveret.amqp import AmqpError, Method, spec
+from leveret.amqp.frames import FRAME_OVERHEAD
+from leveret.cli.chaos.observations import TEMPORARY, Activity
+
+PROTOCOL_HEADER: Final = b"AMQP\x00\x00\x09\x01"
+METHOD_FRAME: Final = 1
+HEADER_FRAME: Final = 2
+BODY_FRAME: Final = 3
+FRAME_HEAD: Final = Struct(">BHI")
+BUSY_S: Final = 1.0
+"""A publisher counts as busy for this long after each message."""
+FRAMEWORK_NAMES: Final = re.compile(
+    r"celeryev(\..*)?|.*\.pidbox|amq\.(rabbitmq\.reply-to|leveret).*"
+    r"|celery\.(results|revoked|running|chords|(chord|unique|beat|periodic|worker)\..*)"
+)
+"""The queues and exchanges of replies, events and remote control, which aren't the user's work."""
+
+
+class _FrameReader:
+    """Splits one direction of a connection into frames."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes) -> Iterator[tuple[int, int, bytes]]:
+        """Yield the type, channel and payload of each frame that `data` completes."""
+        self._buffer += data
+        while len(self._buffer) >= FRAME_OVERHEAD:
+            kind, channel, size = FRAME_HEAD.unpack_from(self._buffer)
+            if len(self._buffer) < size + FRAME_OVERHEAD:
+                return
+            payload = bytes(self._buffer[FRAME_HEAD.size : FRAME_HEAD.size + size])
+            del self._buffer[: size + FRAME_OVERHEAD]
+            yield kind, channel, payload
+
+
+@dataclass
+class _Channel:
+    has_confirms: bool = False
+    is_transactional: bool = False
+    has_received: bool = False
+    publish_count: int = 0
+    unconfirmed: dict[int, int] = field(default_factory=dict)
+    """The checksum of each message, by its confirm number."""
+    checksum: int | None = None
+    """The checksum of the body that is arriving, if its confirm is of interest."""
+    missing_bytes: int = 0
+    declared_queue: str = ""
+    requested: list[tuple[str | None, bool]] = field(default_factory=list)
+    """The queue and `no_ack` of each unanswered basic.consume and basic.get."""
+    consumers: dict[str, tuple[str | None, bool]] = field(default_factory=dict)
+
+
+class ConnectionObserver:
+    """Adds one connection's traffic to its command's `Activity`.
+
+    temporary_queues: the names of such queues, shared by all connections.
+    """
+
+    def __init__(
+        self, activity: Activity, temporary_queues: set[str], now_s: Callable[[], float]
+    ) -> None:
+        self.activity = activity
+        self.heartbeat_s = 0
+        self.ack_count = 0
+        self.request_count = 0
+        self.close_count = 0
+        self.fault = ""
+        """The fault that affects the connection now."""
+        self.publishes_at_risk = 0
+        """Messages without confirms. Reset this when they have reached the node."""
+        self.deliveries_at_risk = 0
+        """Automatically acknowledged messages. Reset this when they have reached the client."""
+        self._temporary_queues = temporary_queues
+        self._now_s = now_s
+        self._published_at_s: float | None = None
+        self._fault_began_s = 0.0
+        self._header = b""
+        self._is_open = False
+        self._from_client, self._from_broker = _FrameReader(), _FrameReader()
+        self._channels = defaultdict[int, _Channel](_Channel)
+
+    @property
+    def consumed_queues(self) -> set[str]:
+        """The queues that this connection has consumers for."""
+        consumers = (
+            one for channel in self._channels.values() for one in channel.consumers.values()
+        )
+        return {queue for queue, _ in consumers if queue is not None}
+
+    def on_client_data(self, data: bytes) -> None:
+        """Follow bytes that the client has sent."""
+        missing = len(PROTOCOL_HEADER) - len(self._header)
+        self._header += data[:missing]
+        if not PROTOCOL_HEADER.startswith(self._header):
+            self.activity.uses_other_protocol = True
+            return
+        for kind, number, payload in self._from_client.feed(data[missing:]):
+            if kind == METHOD_FRAME:
+                self._on_request(number, _decode(payload))
+            elif kind in {HEADER_FRAME, BODY_FRAME}:
+                self._on_content(self._channels[number], kind, payload)
+
+    def on_broker_data(self, data: bytes) -> None:
+        """Follow bytes that the node has sent."""
+        if self._header == PROTOCOL_HEADER:
+            for kind, number, payload in self._from_broker.feed(data):
+                if kind == METHOD_FRAME:
+                    self._on_reply(number, _decode(payload))
+
+    def on_fault(self, fault: str) -> None:
+        """Record that a fault begins."""
+        self.fault, self._fault_began_s = fault, self._now_s()
+        for channel in self._channels.values():
+            self.activity.in_doubt.update(channel.unconfirmed.values())
+
+    def on_lost(self, still_consumed: set[str]) -> None:
+        """Record that the connection has ended because of `fault`.
+
+        still_consumed: the queues that the command consumes on other connections.
+        """
+        activity, fault = self.activity, self.fault
+        activity.faults.add(fault)
+        activity.lost_publishes[fault] += self.publishes_at_risk
+        activity.lost_deliveries[fault] += self.deliveries_at_risk
+        activity.lost_consumers |= dict.fromkeys(self.consumed_queues - still_consumed, fault)
+        if self._published_at_s is not None:
+            activity.lost_publisher = fault
+            activity.was_publishing = self._published_at_s > self._fault_began_s - BUSY_S
+
+    def _on_request(self, number: int, method: Method | None) -> None:
+        activity, channel = self.activity, self._channels[number]
+        match method:
+            case spec.BasicPublish():
+                self._on_publish(channel, method)
+            case spec.BasicAck():
+                self.ack_count += channel.has_received
+            case spec.BasicConsume() | spec.BasicGet():
+                self._on_consume(channel, method)
+            case spec.BasicCancel():
+                channel.consumers.pop(method.consumer_tag, None)
+            case spec.QueueDeclare():
+                channel.declared_queue = method.queue
+                if method.passive or FRAMEWORK_NAMES.fullmatch(method.queue):
+                    return
+                if method.exclusive or method.auto_delete or not method.queue:
+                    self._temporary_queues.add(method.queue)
+                elif not method.durable:
+                    activity.transient_queues.add(method.queue)
+            case spec.ConfirmSelect():
+                channel.has_confirms = True
+            case spec.TxSelect():
+                channel.is_transactional = True
+            case spec.ChannelClose() | spec.ChannelOpen():
+                self.close_count += isinstance(method, spec.ChannelClose)
+                del self._channels[number]
+            case spec.ConnectionClose():
+                self.close_count += 1
+            case spec.ConnectionStartOk():
+                activity.library = str(method.client_properties.get("product", ""))
+            case spec.ConnectionTuneOk():
+                self.heartbeat_s = method.heartbeat
+
+    def _label(self, name: str) -> str | None:
+        """Return the name under which a queue or exchange is reported, or None if it isn't."""
+        if FRAMEWORK_NAMES.fullmatch(name):
+            return None
+        return TEMPORARY if name in self._temporary_queues or name.startswith("amq.gen") else name
+
+    def _on_consume(self, channel: _Channel, method: spec.BasicConsume | spec.BasicGet) -> None:
+        queue = self._label(method.queue or channel.declared_queue)
+        if isinstance(method, spec.BasicConsume) and method.nowait:
+            channel.consumers[method.consumer_tag] = queue, method.no_ack
+        else:
+            channel.requested.append((queue, method.no_ack))
+        if queue is not None:
+            self.request_count += 1
+            self.activity.consumed_queues.add(queue)
+            self.activity.lost_consumers.pop(queue, None)
+            if method.no_ack and queue != TEMPORARY:
+                self.activity.auto_ack_queues.add(queue)
+
+    def _on_publish(self, channel: _Channel, method: spec.BasicPublish) -> None:
+        channel.publish_count += channel.has_confirms
+        destination = self._label(method.exchange or method.routing_key)
+        if not destination:  # A reply is lost with its queue anyway.
+            return
+        self.request_count += 1
+        self._published_at_s = self._now_s()
+        self.activity.lost_publisher = ""
+        self.activity.published[int(self._now_s())] += 1
+        if channel.has_confirms:
+            channel.checksum = 0
+        elif not channel.is_transactional:
+            self.activity.without_confirms[destination] += 1
+            self.publishes_at_risk += 1
+
+    def _on_content(self, channel: _Channel, kind: int, payload: bytes) -> None:
+        if channel.checksum is None:
+            return
+        if kind == HEADER_FRAME:
+            channel.missing_bytes = int.from_bytes(payload[4:12])
+        else:
+            channel.missing_bytes -= len(payload)
+            channel.checksum = crc32(payload, channel.checksum)
+        if channel.missing_bytes <= 0:
+            channel.unconfirmed[channel.publish_count] = channel.checksum
+            if self.fault:
+                self.activity.in_doubt.add(channel.checksum)
+            channel.checksum = None
+
+    def _on_reply(self, number: int, method: Method | None) -> None:
+        channel = self._channels[number]
+        match method:
+            case spec.BasicDeliver():
+                consumer = channel.consumers.get(method.consumer_tag, (None, False))
+                self._on_delivery(channel, consumer, is_repeat=method.redelivered)
+            case spec.BasicAck() | spec.BasicNack():
+                last = method.delivery_tag
+                earlier = takewhile(lambda tag: method.multiple and tag < last, channel.unconfirmed)
+                for tag in [*earlier, last]:
+                    checksum = channel.unconfirmed.pop(tag, None)
+                    if checksum is not None and isinstance(method, spec.BasicNack):
+                        self.activity.in_doubt.add(checksum)
+                    elif checksum is not None:
+                        self.activity.in_doubt.discard(checksum)
+            case spec.BasicGetOk() if channel.requested:
+                self._on_delivery(channel, channel.requested.pop(0), is_repeat=method.redelivered)
+            case spec.BasicGetEmpty():
+                del channel.requested[:1]
+            case spec.BasicConsumeOk() if channel.requested:
+                channel.consumers[method.consumer_tag] = channel.requested.pop(0)
+            case spec.BasicCancel():
+                queue, _ = channel.consumers.pop(method.consumer_tag, (None, False))
+                if queue:
+                    self.activity.lost_consumers[queue] = "the broker cancelled it"
+            case spec.ChannelClose():
+                fault = f"the broker closed its channel ({method.reply_text})"
+                queues = (queue for queue, _ in (*channel.consumers.values(), *channel.requested))
+                self.activity.lost_consumers |= dict.fromkeys(filter(None, queues), fault)
+                del self._channels[number]
+            case spec.ConnectionCloseOk():  # The client has left by choice.
+                self.fault = ""
+            case spec.ConnectionOpenOk():
+                self._is_open = True
+            case spec.ConnectionClose() if not self._is_open:
+                self.activity.refusal = method.reply_text
+
+    def _on_delivery(
+        self, channel: _Channel, consumer: tuple[str | None, bool], *, is_repeat: bool
+    ) -> None:
+        queue, no_ack = consumer
+        if queue is not None:
+            channel.has_received = True
+            self.activity.delivered[int(self._now_s())] += 1
+            self.activity.redelivered[queue] += is_repeat
+            self.deliveries_at_risk += no_ack and queue != TEMPORARY
+
+
+def _decode(payload: bytes) -> Method | None:
+    try:
+        return spec.decode_method(payload)
+    except AmqpError:  # The node answers that.
+        return None

@@ -1,0 +1,199 @@
+"""Turns a run's observations into sentences about the application."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from leveret.cli.chaos.observations import TEMPORARY, Activity, Observations
+from leveret.cli.chaos.remedies import remedy_for
+
+NAMES_MAX: Final = 3
+
+
+@dataclass(frozen=True)
+class Finding:
+    """Something that the application should do differently. A warning doesn't fail the run."""
+
+    kind: str
+    command: str
+    text: str
+    remedy: str
+    is_warning: bool
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """The findings of a run, failures first, and what it couldn't judge."""
+
+    findings: list[Finding]
+    not_judged: list[str]
+
+    @property
+    def is_pass(self) -> bool:
+        return all(finding.is_warning for finding in self.findings)
+
+
+def judge(seen: Observations) -> Verdict:
+    """Return the verdict for a run."""
+    findings: list[Finding] = []
+    for activity in seen.activities:
+        findings += [*_judge_settings(activity), *_judge_recovery(activity)]
+    if not any(finding.kind == "failed-start" for finding in findings):
+        findings += _judge_outcome(seen)
+    return Verdict(sorted(findings, key=lambda one: one.is_warning), list(_not_judged(seen)))
+
+
+def _finding(kind: str, about: Activity | None, text: str, *, is_warning: bool = False) -> Finding:
+    if about is None:
+        return Finding(kind, "", text, remedy_for(kind, ""), is_warning)
+    remedy = remedy_for(kind, about.library)
+    return Finding(kind, about.command, f"`{about.command}` {text}", remedy, is_warning)
+
+
+def _judge_settings(one: Activity) -> Iterator[Finding]:
+    """Yield the choices that lose messages, whether or not this run lost any."""
+    if one.without_confirms:
+        text = f"publishes to {_names(one.without_confirms)} without confirms"
+        yield _finding("no-confirms", one, f"{text}{_losses(one.lost_publishes)}.")
+    if one.auto_ack_queues:
+        text = f"consumes {_names(one.auto_ack_queues)} with automatic acknowledgements"
+        yield _finding("auto-ack", one, f"{text}{_losses(one.lost_deliveries)}.")
+    if one.transient_queues:
+        text = (
+            f"declares {_names(one.transient_queues)} as not durable, so messages die with a node."
+        )
+        yield _finding("transient-queue", one, text)
+
+
+def _judge_recovery(one: Activity) -> Iterator[Finding]:
+    end = one.exit
+    if end and end.code and not end.fault:
+        refusal = f" The broker had refused it: {one.refusal}" if one.refusal else ""
+        text = f"ended with code {end.code} before any fault.{refusal}{_output(end.output)}"
+        yield _finding("failed-start", one, text)
+        return
+    if end and end.code:
+        restart = ", and was restarted" if one.is_supervised else ""
+        text = f"ended with code {end.code} after {end.fault}{restart}.{_output(end.output)}"
+        yield _finding("no-reconnect", one, text, is_warning=one.is_supervised)
+        if not one.is_supervised:
+            return
+    # A caller needs its reply queue only while it waits.
+    lost = {name: why for name, why in one.lost_consumers.items() if name or not one.published}
+    for fault in dict.fromkeys(lost.values()):
+        queues = _names(name for name in lost if lost[name] == fault)
+        yield _finding("no-reconnect", one, f"never came back to consume {queues} after {fault}.")
+    if one.lost_publisher and one.only_publishes:
+        text = f"published nothing more after {one.lost_publisher}."
+        yield _finding("no-reconnect", one, text, is_warning=not one.was_publishing)
+    if one.stall and not one.stall.has_short_heartbeat:
+        fault, duration_s, heartbeat_s = one.stall
+        heartbeat = f"Its heartbeat is {heartbeat_s} s" if heartbeat_s else "It has no heartbeat"
+        text = (
+            f"waited on its connection for the whole {duration_s:.0f} s when {fault}. {heartbeat}, "
+            "so a silent node would stall it for long."
+        )
+        yield _finding("no-heartbeat", one, text)
+    if count := len(one.in_doubt):
+        text = f"got no confirm for {_messages(count)}, and never sent the same body again."
+        yield _finding("not-resent", one, text, is_warning=True)
+    if len(one.nodes) == 1 and f"node {min(one.nodes)} died" in one.faults and not lost:
+        text = f"tried no other node when node {min(one.nodes)} died."
+        yield _finding("one-address", one, text, is_warning=True)
+
+
+def _judge_outcome(seen: Observations) -> Iterator[Finding]:
+    seconds = [second for one in seen.activities for second in (*one.published, *one.delivered)]
+    if not seconds:
+        refusals = "".join(
+            f" The broker refused `{one.command}`: {one.refusal}"
+            for one in seen.activities
+            if one.refusal
+        )
+        yield _finding("no-traffic", None, f"No command published or received a message.{refusals}")
+    elif not seen.faults or max(seconds) < int(seen.faults[0].t) - 1:
+        yield _finding("no-traffic", None, "The messages stopped before the first fault.")
+    check = seen.check
+    if seen.backlog:
+        text = (
+            f"The consumers left {_messages(sum(seen.backlog.values()))} in {_names(seen.backlog)}."
+        )
+        yield _finding("backlog", None, text, is_warning=check is not None and not check.code)
+    if check is None or not check.code:
+        return
+    yield _finding(
+        "check-failed", None, f"Your check ended with code {check.code}.{_output(check.output)}"
+    )
+    for one in seen.activities:
+        if repeats := +one.redelivered:
+            text = (
+                f"got {_messages(repeats.total())} of {_names(repeats)} as redeliveries. If the "
+                "check found work done twice, its handler can't run twice."
+            )
+            yield _finding("repeats", one, text, is_warning=True)
+        if one.kill_count and one.delivered and not one.auto_ack_queues:
+            text = (
+                "was killed while it consumed. If the check misses work, it acknowledges too early."
+            )
+            yield _finding("early-ack", one, text, is_warning=True)
+
+
+def _not_judged(seen: Observations) -> Iterator[str]:
+    for one in seen.activities:
+        if one.uses_other_protocol:
+            yield f"What `{one.command}` does with TLS, or in a protocol other than AMQP 0-9-1."
+        elif seen.faults and not one.has_traffic:
+            yield f"`{one.command}`, because it neither published nor received a message."
+        elif seen.faults and not one.faults:
+            yield f"Whether `{one.command}` reconnects: no fault ended one of its connections."
+        if one.stall and one.stall.has_short_heartbeat:
+            yield (
+                f"When `{one.command}` leaves a silent node: it has a heartbeat of "
+                f"{one.stall.heartbeat_s} s, but waited for the whole {one.stall.duration_s:.0f} s "
+                f"when {one.stall.fault}."
+            )
+    if not seen.faults:
+        return
+    if seen.check is None:
+        yield "Whether each message had its effect exactly once. Add --check for that."
+    elif seen.check.code:
+        for command in seen.stopped_publishers:
+            yield (
+                f"Whether `{command}` had finished: the run stopped it. If the check needs all of "
+                "its messages, raise --seconds."
+            )
+    if not any(one.is_supervised for one in seen.activities):
+        yield (
+            "Whether your own processes may die. Start them with --kill instead of --run for that."
+        )
+    last_s = max(max((*one.published, *one.delivered), default=0) for one in seen.activities)
+    quiet = {fault.kind for fault in seen.faults} - {
+        fault.kind for fault in seen.faults if fault.t < last_s + 2
+    }
+    left_out = seen.left_out | dict.fromkeys(sorted(quiet), "the messages had stopped")
+    for reason in dict.fromkeys(left_out.values()):
+        kinds = ", ".join(kind for kind in left_out if left_out[kind] == reason)
+        yield f"Faults that were left out, because {reason}: {kinds}."
+
+
+def _names(names: Iterable[str]) -> str:
+    quoted = sorted("a temporary queue" if name == TEMPORARY else f"`{name}`" for name in names)
+    more = f" and {len(quoted) - NAMES_MAX:,} more" if len(quoted) > NAMES_MAX else ""
+    return ", ".join(quoted[:NAMES_MAX]) + more
+
+
+def _messages(count: int) -> str:
+    return "1 message" if count == 1 else f"{count:,} messages"
+
+
+def _losses(counts_by_fault: Counter[str]) -> str:
+    for fault, count in (+counts_by_fault).most_common(1):
+        return f", and lost {_messages(count)} under way when {fault}"
+    return ", so it loses what is under way when a connection breaks"
+
+
+def _output(text: str) -> str:
+    return f" Its last lines:\n{text}" if text.strip() else ""
