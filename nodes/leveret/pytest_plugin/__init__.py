@@ -126,6 +126,15 @@ def leveret_settings() -> Mapping[str, object]:
 
 
 @pytest.fixture
+def leveret_deliver_twice() -> Iterator[None]:
+    """Makes the other fixtures deliver every message, task and workflow step twice."""
+    from leveret.testing.repeats import deliver_twice  # noqa: PLC0415 - see above
+
+    with deliver_twice():
+        yield
+
+
+@pytest.fixture
 def leveret_broker(
     request: pytest.FixtureRequest,
     leveret_settings: Mapping[str, object],  # noqa: ARG001 - so that it can be parametrized

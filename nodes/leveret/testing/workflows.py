@@ -33,7 +33,10 @@ QUIET_S: Final = 5.0
 @contextmanager
 def killing(when: Kill | None) -> Iterator[None]:
     """Make the worker forget a workflow run at every step, as if it had crashed."""
-    if when is not None and when not in get_args(Kill):
+    if when is None:
+        yield
+        return
+    if when not in get_args(Kill):
         raise ValueError(f"kill must be 'after_step' or 'during_step', not {when!r}")
     record, lost = StepExecutor.record_outcome, set[str]()
 
@@ -50,7 +53,7 @@ def killing(when: Kill | None) -> Iterator[None]:
             steps.reader.stop.set()
 
     with (
-        patch.object(WorkflowActivation, "replays_every_step", when is not None),
+        patch.object(WorkflowActivation, "replays_every_step", new=True),
         patch.object(StepExecutor, "record_outcome", record_on_second_attempt),
     ):
         yield

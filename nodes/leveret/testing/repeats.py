@@ -1,0 +1,93 @@
+"""Repeats every message, task and workflow step, as a lost acknowledgement would."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from copy import deepcopy
+from typing import Any
+from unittest.mock import patch
+
+from leveret.amqp.blocked import ALARM_RESERVE
+from leveret.broker.channels.ack_handler import AckHandler
+from leveret.broker.channels.transaction import AckOutcome
+from leveret.broker.channels.unacked import UnackedMessage
+from leveret.tasks import states
+from leveret.tasks.execution import runner
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.runtime.runnable import RunnableTask
+
+from .workflows import killing
+
+# ruff: noqa: SLF001 - production code has no hooks for tests
+
+
+@contextmanager
+def deliver_twice() -> Iterator[None]:
+    """Make this process's brokers and workers repeat everything once, during a `with` block.
+
+    A message comes again after its first acknowledgement, a task runs again after it has succeeded,
+    and a step runs again before its result is recorded.
+    """
+    with _losing_first_acks(), _repeating_tasks(), killing("during_step"):
+        yield
+
+
+def _losing_first_acks() -> AbstractContextManager[object]:
+    apply, repeated = AckHandler._apply_outcome, set[tuple[int, int]]()
+
+    def apply_second_acks(
+        handler: AckHandler, outcome: AckOutcome, messages: Collection[UnackedMessage]
+    ) -> None:
+        connection = handler._connection
+        # Our own worker would recognize the repeat of a task that it has finished.
+        is_worker = connection.session.client_properties.get(ALARM_RESERVE) is True
+        if outcome != "ack" or is_worker:
+            apply(handler, outcome, messages)
+            return
+        first, rest = list[UnackedMessage](), list[UnackedMessage]()
+        for message in messages:
+            key = message.uid, message.sequence
+            if (
+                message.consumer.stream is None
+                and message.uid not in connection.services.directory.system_queues
+            ):
+                repeated.symmetric_difference_update([key])
+            (first if key in repeated else rest).append(message)
+        apply(handler, "requeue", first)
+        apply(handler, "ack", rest)
+
+    return patch.object(AckHandler, "_apply_outcome", apply_second_acks)
+
+
+def _repeating_tasks() -> AbstractContextManager[object]:
+    run, run_async = runner.tracers[0], runner._run_in_current_loop
+
+    def deliveries(request: Request) -> Iterator[None]:
+        """Prepare the request for each run. The first one may change its arguments."""
+        arguments = None if request.is_eager else deepcopy((request.args, request.kwargs))
+        yield
+        if arguments is not None:
+            request.args, request.kwargs = arguments
+            request.delivery_info = {**request.delivery_info, "redelivered": True}
+            yield
+
+    def run_twice(task: RunnableTask[..., Any, Any], request: Request) -> runner.TaskOutcome:
+        for _ in deliveries(request):
+            if (outcome := run(task, request)).state != states.SUCCESS:
+                break
+        return outcome
+
+    async def run_async_twice(
+        task: RunnableTask[..., Any, Any],
+        request: Request,
+        library: str,
+        on_start: Callable[[], None] | None,
+    ) -> runner.TaskOutcome:
+        for _ in deliveries(request):
+            outcome, on_start = await run_async(task, request, library, on_start), None
+            if outcome.state != states.SUCCESS:
+                break
+        return outcome
+
+    return patch.multiple(runner, tracers=[run_twice], _run_in_current_loop=run_async_twice)
