@@ -446,6 +446,8 @@ class QueueModel:
                 consumer.is_subscribed = False
                 self._take_back(consumer, late, "failed")
                 if consumer.rest_on_timeout:
+                    if consumer.held and self._consumers_with_room() and {*self.ready()} - {*late}:
+                        raise Undecidable  # Its other messages return while the backlog is sent.
                     self._serve()
                     self._take_back(consumer, list(consumer.held), consumer.rest_on_timeout)
         due = [entry for entry in self.waiting if entry.is_delayed and entry.due_ms <= now_ms]

@@ -52,6 +52,8 @@ class StorageInvariants:
         self._entries[log.group_id, index, term] = command
 
     def _on_repair(self, _: None, log: GroupLog, command: bytes, index: int, term: int) -> None:
+        if index in log.damaged_entries or index < log.first_index:
+            return  # The copy was refused, or needs only the messages that are still live.
         original = self._entries.get((log.group_id, index, term), command)
         self._require(command == original, f"a repair has changed entry {index}")
 
