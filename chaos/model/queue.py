@@ -394,8 +394,8 @@ class QueueModel:
         is_shuffled = self._reorders or any(
             a.position > b.position for a, b in itertools.pairwise(entries)
         )
-        if len(entries) > self.step_max and is_shuffled and (is_paced or self._counts_returns):
-            raise Undecidable  # Each step waits for the log, and may be delivered before the next.
+        if len(entries) > self.step_max and is_shuffled and is_paced:
+            raise Undecidable  # Each step has its own due time.
         for entry in entries:
             del consumer.held[entry]
             self.waiting.append(entry)

@@ -31,12 +31,12 @@ SMALL_STEPS: Final = (
         for module in (enqueue_batcher, groups, incremental, tracker)
     ),
     (dead_letterer, "IN_FLIGHT_MAX", 5),
-    (dispatch, "DISPATCH_ROUND_BYTES", 12_000),
+    (dispatch, "STEP_BYTES_MAX", 12_000),
     (dispatch, "PARKING_CONSUMERS_MIN", 2),
     (stream_leader, "PARKING_CONSUMERS_MIN", 2),
-    (stream_leader, "ROUND_MESSAGES_MAX", 9),
+    (stream_leader, "STEP_MESSAGES_MAX", 9),
     (groups, "SKIPPED_GROUPS_MAX", 3),
-    (limits, "MEASURE_MESSAGES_MAX", 11),
+    (limits, "STEP_MESSAGES_MAX", 11),
     (order, "TAKEN_AHEAD_MAX", 2),
 )
 """With these values, short scripts reach the code for long queues and crowds of consumers."""

@@ -257,6 +257,26 @@ FAULTS_OF_THE_PAST = {
         )
         for outcome in ("reject", "requeue")
     },
+    "a dead letter that waits doesn't use its last consumer's prefetch": script(
+        {"queue-type": "quorum", "delivery-limit": 0, **DEAD_LETTERS},
+        SetTarget("full"),
+        Consume("c", prefetch=1),
+        burst(2),
+        Settle("c", "requeue"),
+    ),
+    "a group continues although many rates end together": script(
+        {"group-rate": 0.6},
+        Publish(tuple(Message(n, group=group) for n, group in enumerate("abcdefghii", 1))),
+        has_small_steps=True,
+    ),
+    "no newer message overtakes a long requeue": script(
+        {"queue-type": "quorum"},
+        Consume("c", prefetch=20),
+        burst(17, ttl_ms=0),
+        burst(4, 18),
+        Settle("c", "requeue"),
+        has_small_steps=True,
+    ),
     "STOMP declares groups": script(
         {"group-by": "customer", "group-limit": 1, "group-rate": 0.6}, declared_via="stomp"
     ),

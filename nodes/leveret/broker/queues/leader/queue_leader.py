@@ -367,9 +367,11 @@ class QueueLeader(Leader):
                     partial(self._on_requeue_applied, taken),
                 )
                 # A consumer that takes over the whole queue must get these messages first.
-                if failed and (
+                has_successor = failed and (
                     self._features.single_active_consumer or not self.dispatcher.subscribed_count
-                ):
+                )
+                # A requeue in several steps must look like a single one.
+                if has_successor or self.incremental_work.pending_jobs:
                     self._requeues_before_successor += 1
                     self._pending_requeues.when_applied(self._release_successor)
         else:

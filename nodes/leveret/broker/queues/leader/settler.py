@@ -121,6 +121,8 @@ class Settler:
             if state.is_live(sequence):
                 is_over_limit = limit is not None and state.requeue_counts.get(sequence, 0) > limit
                 (over_limit if is_over_limit else to_requeue).append(sequence)
+        for sequence in over_limit:  # A dead letter may have to wait for a long time.
+            self._messages.release_credit(sequence)
         self.dead_letter_or_drop(
             [s for s in over_limit if self._messages.is_settling(s)], "delivery_limit"
         )

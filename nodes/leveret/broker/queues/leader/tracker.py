@@ -287,6 +287,7 @@ class MessageTracker:
         self._has_overdue_timers = timers.is_overdue
         if self.groups is not None:
             self.groups.fire_timers()
+            self._has_overdue_timers |= self.groups.deadline_ms <= self.now_ms
         self._update_catching_up()
         return expired
 
@@ -464,7 +465,7 @@ class MessageTracker:
         """
         size_of = partial(self.state.attribute, "body")
         late: list[int] = []
-        if self.features.max_priority and self.features.max_length_bytes is not None:
+        if self.features.max_priority:
             late = [one for one in self.ready.among(arrived) if one not in retries]
         count, size = count - len(late), size - sum(map(size_of, late))
         skipped = {*late, *retries}
@@ -515,7 +516,7 @@ class MessageTracker:
             for sequence in (
                 self._pending_requeues.keys() & removed if self._pending_requeues else ()
             ):
-                self._release_credit(sequence)
+                self.release_credit(sequence)
             self.ready.on_settled(removed)
             if self.state.attribute_names:
                 self.timers.on_settled(removed)
@@ -524,7 +525,8 @@ class MessageTracker:
             if self.groups is not None:
                 self.groups.on_settled(removed)
 
-    def _release_credit(self, sequence: int) -> None:
+    def release_credit(self, sequence: int) -> None:
+        """Free the prefetch slot that a message has kept during its requeue."""
         consumer = self._pending_requeues.pop(sequence, None)
         if consumer is not None:
             consumer.held_messages.pop(sequence, None)
@@ -564,14 +566,14 @@ class MessageTracker:
         """Make withdrawn messages ready again, after a requeue or an aborted removal."""
         for sequence in sequences:
             if self._settling.pop(sequence, None) is not None:
-                self._release_credit(sequence)
+                self.release_credit(sequence)
                 self._make_ready(sequence, delivered=delivered)
 
     def restore_to_delayed(self, sequences: Iterable[int]) -> None:
         """Make withdrawn messages wait until their due time."""
         for sequence in sequences:
             if self._settling.pop(sequence, None) is not None:
-                self._release_credit(sequence)
+                self.release_credit(sequence)
                 self.timers.delay(sequence, self.state.attribute("due", sequence))
                 if sequence in self.timers.without_expiry_timer:
                     self._start_expiry_timer(sequence)
