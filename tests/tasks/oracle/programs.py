@@ -29,6 +29,8 @@ def generate(seed: int, *, pool: str, is_timed: bool) -> Program:
     """Return the program of a seed."""
     rng, numbers = Random(seed), count()
     interruptions = SIGNALLED + (TIMED if is_timed else ())
+    # An exception in on_failure ends Celery's solo worker, which leaves nothing to compare with.
+    hooks = [one for one in HOOKS if (pool, one) != ("solo", "on_failure")]
 
     def call(depth: int) -> Program:
         made: Program = {"call": next(numbers)}
@@ -38,8 +40,8 @@ def generate(seed: int, *, pool: str, is_timed: bool) -> Program:
             (0.2, "raises", ERRORS),
             (0.2, "retry", RETRIES),
             (0.25, "progress", PROGRESS),
-            (0.08, "retries_in", HOOKS),
-            (0.05, "fails_in", HOOKS),
+            (0.08, "retries_in", hooks),
+            (0.05, "fails_in", hooks),
             (0.2, "errback", ("inline", "task")),
             (0.05, "skipped", ("revoked", "expired")),
             (0.2, "immutable", (True,)),
