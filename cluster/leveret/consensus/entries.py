@@ -27,7 +27,8 @@ from leveret.consensus.membership import (
     decode_configuration,
     encode_configuration,
 )
-from leveret.storage import NewerFormat
+from leveret.storage import EntryView, NewerFormat
+from leveret.storage.sparse import SPARSE_MAGIC, SparseEntry
 from leveret.transport import NodeId
 
 NO_OP = b"\x01"
@@ -49,6 +50,8 @@ FORMAT_FLAG = 0x80
 CONFIGURATION_PREFIX = b"\x02"
 _ENTRY_HEADER = struct.Struct("<BQH")
 _BATCH_HEADER = struct.Struct("<HQQII")
+ENTRY_HEAD_BYTES = _FRAME_HEADER_SIZE + _ENTRY_HEADER.size
+"""The size of a framed entry up to its first batch. This includes the timestamp."""
 BATCHES_PER_ENTRY_MAX = 0xFFFF
 BATCH_HEADER_SIZE = _BATCH_HEADER.size
 COMMAND_HEADER_SIZE = _LENGTH_FIELD.size
@@ -115,6 +118,13 @@ def unframe_entry(command: bytes) -> memoryview:
     return memoryview(command)[PAYLOAD_SLICE]
 
 
+def view_payload(command: bytes, group: int, index: int) -> EntryView:
+    """Return the payload of a stored entry, which may be sparse, without copying it."""
+    if command[0] == SPARSE_MAGIC[0]:
+        return SparseEntry(command, group, index, _FRAME_HEADER_SIZE)
+    return memoryview(command)[PAYLOAD_SLICE]
+
+
 def entry_timestamp(command: bytes) -> int:
     """Return the timestamp of a framed entry, or 0 if it has none."""
     if command == NO_OP or is_configuration_entry(command):
@@ -123,9 +133,9 @@ def entry_timestamp(command: bytes) -> int:
     return timestamp_ms
 
 
-def payload_timestamp(payload: memoryview) -> int:
+def payload_timestamp(payload: EntryView) -> int:
     """Return the timestamp in an entry's payload."""
-    timestamp_ms: int = _ENTRY_HEADER.unpack_from(payload)[1]
+    timestamp_ms: int = _ENTRY_HEADER.unpack(payload[0 : _ENTRY_HEADER.size])[1]
     return timestamp_ms
 
 

@@ -31,3 +31,7 @@ class MachineFailed(ConsensusError):
 
     The process must stop. The chained cause is a bug, because a state machine must never raise.
     """
+
+
+class StateChanged(Exception):
+    """A state machine changed in a way that a scan in several steps can't follow."""

@@ -15,6 +15,7 @@ from msgspec import Meta, ValidationError, convert
 from leveret.consensus.entries import is_valid_entry
 from leveret.consensus.errors import BadEntry, BadMessage
 from leveret.consensus.membership import decode_configuration
+from leveret.storage.sparse import is_sparse
 
 INDEX_MAX = (1 << 63) - 1
 
@@ -441,7 +442,7 @@ def _validate_message(message: Message) -> None:
                     "the whole snapshot"
                 )
         case EntriesChunk(entries):
-            if not all(is_valid_entry(command) for _, _, command in entries):
+            if not all(is_valid_entry(one) or is_sparse(one) for _, _, one in entries):
                 raise BadMessage("a log entry in a Raft message has a malformed command")
         case LeaderAnnouncement(configuration=configuration):
             decode_configuration(configuration)

@@ -15,6 +15,7 @@ journal: the single writer, with one sync for all groups.
 sync_barrier: holds output back until the journal is synced.
 recovery: reads the journal at startup.
 reclaim: frees disk space.
+sparse: copies of entries that keep only their live parts.
 scrub: finds damage before the data is needed.
 reserve: space set aside for a full disk.
 preallocation: reserves space for files.
@@ -39,6 +40,7 @@ from leveret.storage.reclaim import ReclaimResult, reclaim
 from leveret.storage.reserve import RESERVE_FILE, write_using_reserve
 from leveret.storage.scrub import Scrubber
 from leveret.storage.snapshots import Snapshot, SnapshotFiles
+from leveret.storage.sparse import EntryView
 from leveret.storage.sync_barrier import SyncBarrier
 from leveret.storage.syncers import KernelSyncer, Syncer, ThreadSyncer, pick_syncer
 
@@ -49,6 +51,7 @@ __all__ = [
     "CorruptSnapshot",
     "DamagedEntry",
     "Disk",
+    "EntryView",
     "FolderInUse",
     "GroupLog",
     "Journal",

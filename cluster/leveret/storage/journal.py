@@ -108,6 +108,7 @@ class Journal:
         """Use `Journal.open` instead of calling this directly."""
         self._reserve = DiskReserve(disk, SEGMENTS_FOLDER, config.reserve_bytes)
         self.reserve_bytes = config.reserve_bytes
+        self.segment_bytes = config.segment_bytes
         self.appended_count = 0
         self.durable_count = 0
         self.is_blocked = not self._reserve.is_allocated

@@ -15,6 +15,7 @@ import trio
 from leveret.storage.cache import CommandCache
 from leveret.storage.errors import DamagedEntry, LogViolation, NoSuchEntry
 from leveret.storage.records import PAYLOAD_BYTES_MAX, JournalRecord, RecordKind, record_from_tuple
+from leveret.storage.sparse import SparseEntry, SparseLayout, is_sparse
 from leveret.storage.sync_barrier import SyncBarrier
 from leveret.storage.table import UNWRITTEN_SEGMENT, EntryLocation, EntryTable
 
@@ -90,6 +91,9 @@ class GroupLog:
     live_entries: returns the indexes whose commands are still needed; these stay readable below
         `first_index`. Set it only after the state machine is restored. Once it has left out an
         index, it must never return that index again. None means that all are needed.
+    live_entry_count, live_entry_bytes: their number and `compacted_length`, as of the last
+        `reclaim`.
+    sparse_layouts: for some live entries, the only parts that the newest snapshot still needs.
     speculative_index: entries up to here may be applied before they are committed.
     needs_rollback: the log has lost such an entry, so the state machine must be rebuilt.
     damaged_entries: the term of each entry that is unreadable until `repair`. None means that the
@@ -110,6 +114,8 @@ class GroupLog:
         self.needs_rollback = False
         self._rollback_count = 0
         self.live_entries: Callable[[], Iterable[int]] | None = None
+        self.live_entry_count = self.live_entry_bytes = 0
+        self.sparse_layouts: dict[int, SparseLayout] = {}
         self.last_abandoned_segment = 0
         """The number of the newest segment that held entries when this node last left the group.
         Those entries are now garbage."""
@@ -273,6 +279,7 @@ class GroupLog:
         self._drop_from(1)
         self.fetched_entries = {}
         self._unwritten_records.clear()
+        self.sparse_layouts.clear()
         self.first_index, self.last_index, self.commit_index = 1, 0, 0
         self._buffer(
             JournalRecord(RecordKind.RESET, self.group_id, 1, 0),
@@ -288,6 +295,8 @@ class GroupLog:
         Raises `LogViolation` if the log has a different entry at `index`.
         """
         self.repair(command, index, term)
+        if index in self.fetched_entries and self.fetched_entries[index].length < len(command):
+            del self.fetched_entries[index]  # It is sparse, and was meant for another snapshot.
         if index in self:
             if self.table.find_position(index) >= 0 and self.term_at(index) != term:
                 saved_term = self.term_at(index)
@@ -313,6 +322,8 @@ class GroupLog:
         """Replace a damaged entry with an intact copy, unless their terms differ."""
         if index not in self.damaged_entries or self.damaged_entries[index] not in {None, term}:
             return
+        if self._is_sparse_in_log(command, index):
+            return
         del self.damaged_entries[index]
         self.lost_indexes.discard(index)
         if self.fetched_entries.pop(index, None) is None:
@@ -321,6 +332,10 @@ class GroupLog:
             RecordKind.LIVE_ENTRY, self.group_id, index, term, command
         )
         self._buffer(record)
+
+    def _is_sparse_in_log(self, command: bytes, index: int) -> bool:
+        """Return whether a command is sparse, although Raft may have to apply or replicate it."""
+        return self.first_index <= index <= self.last_index and is_sparse(command)
 
     def mark_damaged(self, terms: Mapping[int, int | None]) -> None:
         """Mark these committed entries for repair, even if the log doesn't have them."""
@@ -472,7 +487,7 @@ class GroupLog:
             if index in self.damaged_entries:
                 raise DamagedEntry(self.group_id, index, is_lost=index in self.lost_indexes)
             command = self._journal.read_command(self.group_id, row)
-            if command is None:
+            if command is None or self._is_sparse_in_log(command, index):
                 self.damaged_entries[index] = row.term
                 self.on_damage()
                 raise DamagedEntry(self.group_id, index)
@@ -538,8 +553,9 @@ class GroupLog:
         position = self.table.find_position(index)
         if position >= 0:
             # Compaction has moved the entry. Ignore the move if the entry has been replaced since.
-            if self.table.terms[position] == term:
+            if self.table.terms[position] == term and index not in self._unwritten_records:
                 self.table.set_location(position, segment, offset)
+                self.table.lengths[position] = len(payload)
         elif is_current:
             self.fetched_entries[index] = EntryLocation(index, term, segment, offset, len(payload))
 
@@ -554,9 +570,20 @@ class GroupLog:
         """
         return record_from_tuple((RecordKind.COMMIT, self.group_id, self.commit_index, 0, b""))
 
+    def compacted_length(self, index: int, length: int) -> int:
+        """Return the size to which `relocate_entry` shrinks a command once it is trimmed."""
+        layout = self.sparse_layouts.get(index)
+        return length if layout is None else layout.size
+
     def relocate_entry(self, index: int) -> int:
-        """Copy an entry to the end of the journal, and return the size of its command."""
-        command = self.command_at(index)
+        """Copy what is needed of an entry to the end of the journal, and return its size."""
+        command = self.command_at(index, skip_cache=True)
+        if index < self.first_index and (layout := self.sparse_layouts.pop(index, None)):
+            command = layout.encode(
+                SparseEntry(command, self.group_id, index)
+                if is_sparse(command)
+                else memoryview(command)
+            )
         self._buffer(
             JournalRecord(RecordKind.LIVE_ENTRY, self.group_id, index, self.term_at(index), command)
         )

@@ -1,9 +1,10 @@
 """Frees disk space by deleting and compacting segments.
 
 A sealed segment is deleted once it holds no entry that is in a log or live. A segment is compacted
-if less than a quarter of it is live: its entries are copied to the end of the journal, and the next
-call deletes it. The threshold is two thirds if it holds a group that this node has left. Damaged
-segments are always compacted. Nothing is changed in place, so a crash loses nothing.
+if less than a third of it is live: the live parts of its entries (see `sparse`) are copied to the
+end of the journal, and the next call deletes it. The threshold is two thirds if it holds a group
+that this node has left. Damaged segments are always compacted. Nothing is changed in place, so a
+crash loses nothing.
 
 Copying needs space first. So on a nearly full disk, compaction uses at most half of the free space,
 and leaves the rest for acknowledgements.
@@ -22,9 +23,9 @@ from leveret.storage.journal import Journal
 from leveret.storage.log import GroupLog
 from leveret.storage.records import HEADER_BYTES
 
-_COMPACT_BELOW_RATIO = 0.25
+_COMPACT_BELOW_RATIO = 1 / 3
 _COMPACT_ABANDONED_BELOW_RATIO = 2 / 3
-_ROWS_PER_SLICE = 20_000  # Processing this many rows blocks the event loop for about 3 ms.
+_ROWS_PER_SLICE = 10_000  # Processing this many rows blocks the event loop for about 3 ms.
 
 
 @dataclass(frozen=True)
@@ -111,32 +112,39 @@ class _SegmentUsage:
                 self.live_bytes.get(row.segment, 0) + HEADER_BYTES + row.length
             )
             self.pinned_segments.add(row.segment)
-        await _drop_dead_rows(log)
-        table = log.table
-        position = 0
+        live = await _drop_dead_rows(log)
+        table, layouts = log.table, log.sparse_layouts
+        position = live_entry_bytes = 0
         while position < len(table):
             # Concurrent appends are counted too. A concurrent truncation can only make the counts
             # too high.
             stop = position + _ROWS_PER_SLICE
-            for segment, length in zip(
-                table.segments[position:stop], table.lengths[position:stop], strict=True
+            rows = slice(position, stop)
+            for index, segment, length in zip(
+                table.indexes[rows], table.segments[rows], table.lengths[rows], strict=True
             ):
-                self.live_bytes[segment] = self.live_bytes.get(segment, 0) + HEADER_BYTES + length
+                compacted = log.compacted_length(index, length) if layouts else length
+                if index in live:
+                    live_entry_bytes += compacted
+                needed = compacted if index < log.first_index else length
+                self.live_bytes[segment] = self.live_bytes.get(segment, 0) + HEADER_BYTES + needed
             position = stop
             await trio.lowlevel.checkpoint()
+        log.live_entry_count, log.live_entry_bytes = len(live), live_entry_bytes
         uncommitted = table.find_position(log.commit_index + 1)
         if uncommitted >= 0:
             self.pinned_segments.update(table.segments[uncommitted:])
 
 
-async def _drop_dead_rows(log: GroupLog) -> None:
+async def _drop_dead_rows(log: GroupLog) -> frozenset[int]:
+    """Forget the trimmed entries that aren't live, and return the indexes of the live ones."""
     if log.live_entries is None:
-        return
+        return frozenset()
     live = frozenset(log.live_entries())
     indexes = log.table.indexes
     older = indexes[: bisect_left(indexes, log.first_index)]
     if not await log.wait_committed():
-        return  # a rollback could make settled entries live again
+        return live  # a rollback could make settled entries live again
     is_live: list[bool] = []
     for start in range(0, len(older), _ROWS_PER_SLICE):
         is_live += [index in live for index in older[start : start + _ROWS_PER_SLICE]]
@@ -148,6 +156,9 @@ async def _drop_dead_rows(log: GroupLog) -> None:
         log.damaged_entries = {
             index: term for index, term in log.damaged_entries.items() if index in log
         }
+        for index in log.sparse_layouts.keys() - live:
+            del log.sparse_layouts[index]
+    return live
 
 
 async def _compact_segment(journal: Journal, segment_number: int, bytes_max: int) -> int:

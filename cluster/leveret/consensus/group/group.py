@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from leveret.actors import Actor
 from leveret.consensus.config import COMMAND_BYTES_MAX
 from leveret.consensus.durability import Durability
-from leveret.consensus.entries import Command, unframe_entry
+from leveret.consensus.entries import Command, view_payload
 from leveret.consensus.group.member import RaftMember
 from leveret.consensus.group.reconciler import is_configuration_committed, is_reconciled
 from leveret.consensus.group.status import GroupStatus, PeerStatus
@@ -34,6 +34,7 @@ from leveret.consensus.messages import (
 from leveret.consensus.raft.quiescence import CoalescedHeartbeats
 from leveret.consensus.snapshots.retention import BYTES_PER_WORK_UNIT
 from leveret.consensus.state.sessions import ReplyCallback
+from leveret.storage import EntryView
 from leveret.transport import NodeId
 
 
@@ -180,7 +181,7 @@ class Group(Actor[GroupMessage]):
         while member.outbox.pending_bytes > member.config.pending_bytes_high:
             await member.blocked_submitters.park()
 
-    def read_entry(self, index: int, *, skip_cache: bool = False) -> memoryview:
+    def read_entry(self, index: int, *, skip_cache: bool = False) -> EntryView:
         """Return the payload of the log entry at `index`.
 
         skip_cache: don't cache the entry, because it won't be read again.
@@ -188,7 +189,8 @@ class Group(Actor[GroupMessage]):
         Raises `NoSuchEntry` unless the entry is in the log, or was trimmed but is still in use by
         the state machine.
         """
-        return unframe_entry(self.member.log.command_at(index, skip_cache=skip_cache))
+        log = self.member.log
+        return view_payload(log.command_at(index, skip_cache=skip_cache), log.group_id, index)
 
     def on_role_change(self, listener: Callable[[], None]) -> None:
         """Call `listener` whenever the leader, the term or the leader's readiness changes."""

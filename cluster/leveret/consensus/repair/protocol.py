@@ -28,6 +28,7 @@ from leveret.consensus.messages import (
 )
 from leveret.consensus.snapshots.transfer import CHUNK_BYTES_MAX
 from leveret.storage import DamagedEntry, GroupLog
+from leveret.storage.sparse import is_sparse
 from leveret.transport import NodeId, Peers
 
 log = logging.getLogger(__name__)
@@ -104,6 +105,8 @@ def build_response(replica: RepairSource, request: RepairRequest) -> RepairRespo
             command = group_log.command_at(index, skip_cache=True)
         if index in group_log.damaged_entries:
             damaged.append(index)
+            continue
+        if index >= request.snapshot_index and is_sparse(command):
             continue
         entries.append((index, group_log.term_at(index), command))
         size += len(command)
@@ -263,6 +266,6 @@ class RepairRpc:
 
 def _parse_response(fields: object) -> RepairResponse:
     response = convert(fields, RepairResponse, builtin_types=(bytes,))
-    if not all(is_valid_entry(command) for _, _, command in response.entries):
+    if not all(is_valid_entry(one) or is_sparse(one) for _, _, one in response.entries):
         raise ValidationError("a log entry has a malformed command")
     return response

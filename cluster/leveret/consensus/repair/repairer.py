@@ -174,7 +174,9 @@ class Repairer:
         if is_applied and group.snapshot_index < min(index + 2, group.applied_index):
             # With a snapshot, a restart doesn't need the damaged entry.
             await self._save_snapshot(group.group_id)
-        if is_applied and not is_live:
+        is_trimmed = any(answer.first_index > index for answer in responses.values())
+        # The others may have only sparse copies, which can't replace an entry until it is trimmed.
+        if is_applied and (not is_live or (is_trimmed and index >= group_log.first_index)):
             if index + 1 < group.snapshot_index <= group_log.last_index:
                 group_log.trim(index + 1)
             elif group.applied_index < index + 2 and group.leader and not group.pending_bytes:
@@ -189,7 +191,6 @@ class Repairer:
             self.repaired_count += 1
             group.wake()
             return
-        is_trimmed = any(answer.first_index > index for answer in responses.values())
         if not have_all_answered and (is_applied or not is_trimmed):
             return
         failures = self._failed_attempts[key] = self._failed_attempts.get(key, 0) + 1

@@ -46,6 +46,7 @@ from leveret.consensus.replicas.leadership import LeaderBalancer
 from leveret.consensus.replicas.paused_replicas import PausedReplicaRefresher
 from leveret.consensus.replicas.snapshotter import GroupSnapshotStore, Snapshotter
 from leveret.consensus.replicas.throttle import NewReplicaThrottle
+from leveret.consensus.snapshots.sparse_planner import HasLiveParts, SparsePlanner
 from leveret.consensus.state.applier import PoisonCommand, StateMachine
 from leveret.storage import Journal, SnapshotFiles
 from leveret.transport import NodeId, Peers
@@ -174,6 +175,11 @@ class Replicas:
             config=self._config,
         )
         self._snapshotter = Snapshotter(self.groups, stores)
+        self._sparse_planners = [
+            SparsePlanner(group.member, machine, self._snapshotter.save)
+            for group, machine in zip(self.groups, machines, strict=True)
+            if isinstance(machine, HasLiveParts)
+        ]
         self._refresher = PausedReplicaRefresher(
             self.groups, self._snapshotter.save, reserve_bytes=journal.reserve_bytes
         )
@@ -336,6 +342,14 @@ class Replicas:
         free_space: also trim the logs further, because disk space is low.
         """
         await self._snapshotter.save_all(free_space=free_space)
+
+    async def plan_sparse_entries(self, waste_bytes_min: int) -> bool:
+        """Tell storage which parts of entries are dead. Return whether there are new ones.
+
+        waste_bytes_min: skip the groups that would gain less.
+        """
+        results = [await planner.update(waste_bytes_min) for planner in self._sparse_planners]
+        return any(results)
 
     async def save_snapshot(self, group: int) -> None:
         """Save a snapshot of `group` now."""

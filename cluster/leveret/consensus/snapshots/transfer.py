@@ -31,6 +31,7 @@ from leveret.consensus.raft.engine import RaftEngine, SnapshotPosition
 from leveret.consensus.raft.safety_guard import SyncProgress
 from leveret.consensus.state.manifest import SnapshotManifest
 from leveret.storage import CorruptSnapshot, DamagedEntry, GroupLog, NoSuchEntry, Snapshot
+from leveret.storage.sparse import is_sparse
 from leveret.transport import NodeId
 
 log = logging.getLogger(__name__)
@@ -496,6 +497,9 @@ class SnapshotSender:
                 if not (entries or obsolete):
                     return None
                 break
+            if index >= request.snapshot_index - 1 and is_sparse(command):
+                obsolete.append(index)  # The receiver needs it for its log, so it must start over.
+                continue
             size += len(command)
             if entries and size > CHUNK_BYTES_MAX:
                 break

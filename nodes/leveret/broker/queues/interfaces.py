@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from leveret.actors import Ref
     from leveret.broker.publishing.batch import PublishBatch
     from leveret.broker.tracing.recorder import TraceRecorder
+    from leveret.storage import EntryView
 
     from .dead_letters import DeadLetter, DeadLetterReason
     from .features import QueueFeatures
@@ -89,7 +90,7 @@ class QueueLog(Protocol):
     def now_ms(self) -> int:
         """Return the timestamp that a command would get now. Call it only on the leader."""
 
-    def read(self, entry: int) -> memoryview:
+    def read(self, entry: int) -> EntryView:
         """Return the bytes of log entry `entry`, which holds a live message."""
 
 
@@ -104,7 +105,7 @@ class StreamLog(QueueLog, Protocol):
 class EntryReader(Protocol):
     """The part of a `QueueLog` from which messages are read."""
 
-    def read(self, entry: int) -> memoryview:
+    def read(self, entry: int) -> EntryView:
         """Return the bytes of an entry."""
 
 

@@ -31,6 +31,8 @@ LOW_DISK_INTERVAL_S: Final = 1.0
 """How often to look for deletable segments while disk space is low."""
 FORCED_SNAPSHOT_INTERVAL_S: Final = 5.0
 """The minimum time between two rounds of snapshots forced by low disk space."""
+WASTE_SEGMENTS_MIN: Final = 1 / 16
+"""A group looks for dead messages in its live entries once they fill this much of a segment."""
 
 
 async def reclaim_disk_space(
@@ -62,6 +64,8 @@ async def reclaim_disk_space(
             idle_rounds < 3 or not idle_rounds % IDLE_INTERVALS_PER_CHECK
         ):
             reclaimed = await reclaim(journal)
+            if await replicas.plan_sparse_entries(int(journal.segment_bytes * WASTE_SEGMENTS_MIN)):
+                idle_rounds = 0
             if reclaimed.dropped_segments:
                 log.info(
                     "deleted old journal files to free disk space",

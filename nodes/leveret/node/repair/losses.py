@@ -14,7 +14,7 @@ from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import QueueState, Range
 from leveret.catalog.model import CatalogModel
-from leveret.consensus.entries import unframe_entry
+from leveret.consensus.entries import view_payload
 
 PREVIEWS_MAX: Final = 100
 PREVIEW_BYTES: Final = 80
@@ -82,7 +82,8 @@ def _messages_in_entries(
             sequences.append(number)
             if len(previews) < PREVIEWS_MAX:
                 with suppress(Exception):  # damaged bytes can raise anything
-                    record = Record(unframe_entry(read(part.entry))[part.offset :][: part.size])
+                    entry = view_payload(read(part.entry), 0, part.entry)
+                    record = Record(entry[part.offset : part.offset + part.size])
                     body = record.body_start(PREVIEW_BYTES).decode(errors="replace")
                     if body.strip("\0"):
                         previews.append(LostMessagePreview(number, record.routing_key, body))

@@ -22,14 +22,17 @@ import msgpack
 import trio
 
 from leveret.broker.queues.replicated import machine as shard
+from leveret.broker.queues.replicated.live_parts import rescue_parts
 from leveret.broker.queues.replicated.stream_commands import APPEND
 from leveret.catalog import CatalogMachine
 from leveret.consensus import NEWEST_FORMAT, BadEntry, Configuration
 from leveret.consensus.entries import (
     NO_OP,
+    PAYLOAD_SLICE,
     decode_entry,
     is_configuration_entry,
     is_valid_entry,
+    payload_timestamp,
     split_commands,
     unframe_entry,
 )
@@ -39,6 +42,7 @@ from leveret.consensus.state.manifest import SnapshotManifest
 from leveret.consensus.state.sessions import SessionTable
 from leveret.node.members.membership import Membership
 from leveret.storage import DamagedEntry, Journal, SnapshotFiles
+from leveret.storage.sparse import SparseEntry, is_sparse
 
 from .losses import Losses, find_lost_messages
 
@@ -47,6 +51,7 @@ _ENQUEUE_COMMANDS: Final = {
     shard.ENQUEUE_DEDUPLICATED,
     shard.ENQUEUE_ATTRIBUTES,
     shard.ENQUEUE_STREAM,
+    shard.ADMIT,
 }
 _SKIPPABLE_COMMANDS: Final = {
     shard.SETTLE,
@@ -174,6 +179,16 @@ class _ShardReplay(_GroupReplay):
                 uid: state.next_sequence for uid, state in self.machine.queues.items()
             }
         super().record_gap()
+
+    def _apply_entry(self, index: int) -> None:
+        command = self.read_entry(index)
+        if not is_sparse(command) or index in self.log.damaged_entries:
+            super()._apply_entry(index)
+            return
+        self.record_gap()
+        entry = SparseEntry(command, self.log.group_id, index, PAYLOAD_SLICE.start)
+        self.stamp_ms = max(self.stamp_ms, payload_timestamp(entry))
+        rescue_parts(self.machine.queues, index, entry, self.stamp_ms)
 
     def apply_command(self, index: int, command: bytes, offset: int, *, is_damaged: bool) -> None:
         (length,) = struct.unpack_from("<I", command)

@@ -9,8 +9,9 @@ from leveret.amqp.delivery import Record
 from leveret.broker.queues.leader.chunk_unpacker import ChunkCursor
 from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.leader.stream_leader import StreamLeader
-from leveret.broker.queues.replicated.state import Location, QueueState
+from leveret.broker.queues.replicated.state import QueueState
 from leveret.consensus.entries import payload_timestamp
+from leveret.storage import EntryView
 
 from .action import LeaderAction
 from .criteria import CriteriaMatcher
@@ -69,10 +70,11 @@ class SearchStep(LeaderAction[SearchStepResult]):
         state = leader.state
 
         def messages() -> _MessageIterator:
+            entry: EntryView
             index, entry, arrived_ms = -1, memoryview(b""), None
             for sequence, (at, offset, size) in state.live_from(self._after + 1):
                 if at != index:
-                    index, entry = at, leader.read_record(Location(at, 0, 1 << 40))
+                    index, entry = at, leader.read_entry(at)
                     arrived_ms = payload_timestamp(entry) if self._is_replicated else None
                     # The entry may have to be read from disk.
                     self._matcher.work_done += 4 + (len(entry) >> 12)

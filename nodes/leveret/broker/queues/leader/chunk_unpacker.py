@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from leveret.broker.queues.interfaces import QueueLog
     from leveret.broker.queues.replicated.chunks import AllowedUserId
     from leveret.broker.queues.replicated.state import QueueState
+    from leveret.storage import EntryView
 
     RecordConverter = Callable[[bytes, str | None, AllowedUserId], bytes]
     """Converts a stream protocol message, with its filter value and sender, to the stored form."""
@@ -214,7 +215,7 @@ class ChunkUnpacker:
             cursor.unpacking_since_s = trio.current_time()
         return None
 
-    def read(self, entry: int) -> memoryview:
+    def read(self, entry: int) -> EntryView:
         """Return a log entry, or a message that `messages_from` has yielded since `clear`."""
         return memoryview(self._converted_records[~entry]) if entry < 0 else self._log.read(entry)
 

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from leveret.actors import Ref
     from leveret.broker.queues.interfaces import EntryReader, QueueContext
     from leveret.broker.queues.messages import LeaderEvent
+    from leveret.storage import EntryView
 
     from .consumer import Consumer, Delivery
 
@@ -104,6 +105,7 @@ class DeliverySender:
 def read_records(log: EntryReader, deliveries: Iterable[Delivery]) -> list[bytes | memoryview]:
     """Return the messages of `deliveries` as they are stored, without copying them."""
     records: list[bytes | memoryview] = []
+    entry: EntryView
     last, entry = -1, memoryview(b"")
     for _, (index, offset, size), _ in deliveries:
         if index != last:

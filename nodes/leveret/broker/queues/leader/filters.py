@@ -16,6 +16,7 @@ from leveret.amqp.properties import HEADERS, Properties, flags
 from leveret.broker.queues.interfaces import EntryReader
 from leveret.broker.queues.replicated.state import Location
 from leveret.broker.stream_arguments import StreamFilter
+from leveret.storage import EntryView
 
 FILTER_VALUE_HEADER: Final = "x-stream-filter-value"
 _VALUE_HEADER_BYTES: Final = FILTER_VALUE_HEADER.encode()
@@ -33,7 +34,7 @@ class FilterValueCache:
     def __init__(self, log: EntryReader) -> None:
         self._log = log
         self._cache: OrderedDict[int, tuple[str, ...]] = OrderedDict()
-        self._last_entry: tuple[int, memoryview] = (-1, memoryview(b""))
+        self._last_entry: tuple[int, EntryView] = (-1, memoryview(b""))
         """The log entry that was read last. One entry often holds many messages."""
 
     def matches(self, stream_filter: StreamFilter, sequence: int, location: Location) -> bool:

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
     from leveret.broker.queues.features import GroupSettings, QueueFeatures
     from leveret.broker.queues.replicated.state import QueueState
+    from leveret.storage import EntryView
 
     from .selection import SelectorRegistry
 
@@ -113,7 +114,7 @@ class GroupScheduler:
     """Lets the message groups of a queue take turns, within their limits."""
 
     def __init__(
-        self, messages: TrackedMessages, settings: GroupSettings, read: Callable[[int], memoryview]
+        self, messages: TrackedMessages, settings: GroupSettings, read: Callable[[int], EntryView]
     ) -> None:
         """Start without messages. `read` returns an entry of the log."""
         self._messages = messages
@@ -140,6 +141,7 @@ class GroupScheduler:
     def scan(self, stop: int) -> None:
         """Add the next messages below `stop` to their groups, up to one step's worth."""
         messages, group_by, by_name = self._messages, self._group_by, self.by_name
+        entry: EntryView
         last, entry, read_bytes = -1, memoryview(b""), 0
         limit, rate = self._settings.limit, self._settings.rate
         interval_ms = 1000 / rate if rate else 0.0

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from leveret.amqp.fields import Table
     from leveret.broker.queues.interfaces import StreamLog
     from leveret.broker.queues.messages import LeaderEvent
+    from leveret.storage import EntryView
 
     from .incremental import WakeTimer
 
@@ -141,7 +142,7 @@ class KeyIndexer:
         self._pending: deque[_PendingCommand] = deque()
         self._submitted_count = 0
         self._last_entry = 0
-        self._cached_entry: tuple[int, memoryview] = (-1, memoryview(b""))
+        self._cached_entry: tuple[int, EntryView] = (-1, memoryview(b""))
         self._new_hashes: set[int] = set()
         self._steps = self._index_forever()
         self._is_caught_up = True

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from leveret.broker.queues.features import QueueFeatures
     from leveret.broker.queues.interfaces import MoveDestination, QueueActorState
     from leveret.broker.queues.replicated.state import Location
-    from leveret.storage import DamagedEntry
+    from leveret.storage import DamagedEntry, EntryView
 
     from .dead_letterer import DeadLetterer
     from .incremental import TimedPart
@@ -454,6 +454,10 @@ class QueueLeader(Leader):
     def report_damaged_entry(self, error: DamagedEntry) -> None:
         """Report a damaged log entry to the queue's actor from outside that actor."""
         tell(self._ref, error)
+
+    def read_entry(self, index: int) -> EntryView:
+        """Return a log entry that holds a live message."""
+        return self._log.read(index)
 
     def read_record(self, location: Location) -> memoryview:
         """Return a stored message."""

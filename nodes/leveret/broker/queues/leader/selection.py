@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from leveret.broker.queues.interfaces import Selector
     from leveret.broker.queues.replicated.state import QueueState
+    from leveret.storage import EntryView
 
 SEARCH_BYTES_PER_ROUND: Final = 128 << 10
 """The bytes of messages that a queue's selectors may test before the actor yields (about 3 ms)."""
@@ -42,7 +43,7 @@ class SelectorMatches:
     """The messages of a queue that match one selector, found by an incremental search."""
 
     def __init__(
-        self, source: bytes, predicate: Selector, read: Callable[[int], memoryview], position: int
+        self, source: bytes, predicate: Selector, read: Callable[[int], EntryView], position: int
     ) -> None:
         """Search from message `position` on. `read` returns an entry of the log."""
         self.source = source
@@ -101,6 +102,7 @@ class SelectorMatches:
     def _search(self, state: QueueState, *, has_priorities: bool) -> None:
         """Test messages until the budget is used up."""
         weight = 1 + len(self.source) // SELECTOR_BYTES_PER_COST
+        entry: EntryView
         last, entry = -1, memoryview(b"")
         for sequence, (index, offset, size) in state.live_from(self._position):
             if self.budget_bytes <= 0 or self.search_round.spent_bytes >= ROUND_BYTES_MAX:
@@ -129,7 +131,7 @@ class SelectorRegistry(dict[bytes, SelectorMatches]):
         With them, a client that attaches once per message doesn't restart its search each time."""
 
     def acquire(
-        self, source: bytes, predicate: Selector, read: Callable[[int], memoryview]
+        self, source: bytes, predicate: Selector, read: Callable[[int], EntryView]
     ) -> SelectorMatches:
         """Return the shared matches for a new consumer's selector, creating them if needed."""
         selection = self.get(source)

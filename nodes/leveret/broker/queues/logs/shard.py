@@ -11,6 +11,7 @@ from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.model import CatalogModel
 from leveret.consensus import Command, Configuration, Durability
+from leveret.storage import EntryView
 
 
 class ReplicatedGroup(Protocol):
@@ -58,7 +59,7 @@ class ReplicatedGroup(Protocol):
     def now_ms(self) -> int:
         """Return the timestamp that a new log entry would get now."""
 
-    def read_entry(self, index: int, *, skip_cache: bool = False) -> memoryview:
+    def read_entry(self, index: int, *, skip_cache: bool = False) -> EntryView:
         """Return the content of log entry `index`, which must hold a live message."""
 
     def on_role_change(self, listener: Callable[[], None]) -> None:
@@ -163,7 +164,7 @@ class Shard:
         """Call `done` once this node has applied all entries committed before this call."""
         self._group.barrier(done)
 
-    def read(self, entry: int, *, skip_cache: bool = False) -> memoryview:
+    def read(self, entry: int, *, skip_cache: bool = False) -> EntryView:
         """Return the content of log entry `entry`. With `skip_cache`, it is not cached."""
         return self._group.read_entry(entry, skip_cache=skip_cache)
 

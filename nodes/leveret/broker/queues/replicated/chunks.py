@@ -22,6 +22,8 @@ import msgpack
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from leveret.storage import EntryView
+
 ENTRY_SIZE_STRUCT: Final = Struct(">I")
 BATCH_HEADER: Final = Struct(">BHII")
 """The header of a sub-entry batch in a chunk.
@@ -55,12 +57,12 @@ class StoredChunk(NamedTuple):
     reference_size: int = 0
     """The length of the publisher's name (its "reference" in the stream protocol), in bytes."""
 
-    def filter_values(self, log_entry: memoryview) -> Sequence[str | None]:
+    def filter_values(self, log_entry: EntryView) -> Sequence[str | None]:
         """Return the filter value of each entry; None for an entry that has no value."""
         return self.user_id_and_filter_values(log_entry)[1]
 
     def user_id_and_filter_values(
-        self, log_entry: memoryview
+        self, log_entry: EntryView
     ) -> tuple[AllowedUserId, Sequence[str | None]]:
         """Return the user ID that the chunk's messages may claim, and each entry's filter value."""
         if not self.values_size:

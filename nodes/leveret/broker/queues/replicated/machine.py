@@ -67,7 +67,7 @@ from __future__ import annotations
 import struct
 import sys
 from array import array
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from heapq import heappop, heappush
 from itertools import chain, compress
 from operator import ne, sub
@@ -78,6 +78,7 @@ import msgpack
 from leveret.actors.pacing import Steps, run_at_once
 from leveret.broker.queues.features import DelayedRetry, LengthLimit
 from leveret.consensus import Command, join_lazily
+from leveret.consensus.errors import StateChanged
 from leveret.storage import NewerFormat
 
 from . import stream_commands
@@ -85,6 +86,7 @@ from .admission import Kinds, Presumed
 from .arrivals import ArrivalTimes
 from .incoming import IncomingMessages, PublisherRange, move_messages
 from .labels import add_span, span_index
+from .live_parts import LivePart, live_parts
 from .message_attributes import MessageAttributes
 from .ranges import to_ranges
 from .snapshot import SnapshotWriter
@@ -498,6 +500,7 @@ class ShardMachine:
         """The uids of the streams that have consumer groups. This index isn't part of the
         snapshot."""
         self._effects: list[Effect] = []
+        self._move_count = 0
         self._snapshot_writers: list[SnapshotWriter] = []
 
     def apply(
@@ -753,6 +756,7 @@ class ShardMachine:
             return STALE
         if destination in self.tombstones:
             return DESTINATION_GONE
+        self._move_count += 1
         target = self._get_or_create_queue(destination)
         first = target.next_sequence
         columns = MessageAttributes.from_wire(attributes).to_columns(origin[2])
@@ -845,6 +849,26 @@ class ShardMachine:
         entries.sort()
         # Drop adjacent duplicates. There is no entry 0.
         return list(compress(entries, map(ne, entries, chain((0,), entries))))
+
+    def live_bytes(self) -> Steps[int]:
+        """Return the stored size of all live messages."""
+        total = 0
+        for queue in list(self.queues.values()):
+            total += queue.size_bytes
+            yield
+        return total
+
+    def live_parts(self) -> Iterator[list[LivePart]]:
+        """Yield where the live messages are, a few at a time. Commands may come between.
+
+        Raises:
+            StateChanged: a message may have moved to a queue that was already listed.
+        """
+        queues, move_count = self.queues, self._move_count
+        for queue in list(queues.values()):
+            yield from live_parts(queue)
+            if queues is not self.queues or move_count != self._move_count:
+                raise StateChanged
 
     def snapshot(self) -> bytes:
         """Return the whole state; equal states give equal bytes."""
