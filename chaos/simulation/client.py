@@ -125,6 +125,14 @@ class SimulationClient:
         method = spec.BasicPublish(exchange=exchange, routing_key=routing_key, mandatory=True)
         await self._send(self._protocol.send_content(CHANNEL, method, header, body))
 
+    async def publish_together(self, messages: list[tuple[str, bytes, Properties]]) -> None:
+        """Publish messages to the named queues in one write, so that they share a log entry."""
+        data = b""
+        for queue, body, properties in messages:
+            method = spec.BasicPublish(exchange="", routing_key=queue)
+            data += self._protocol.send_content(CHANNEL, method, properties.encode(len(body)), body)
+        await self._send(data)
+
     async def next_event(self, *, within_s: float) -> Event | None:
         """Return the next event, or None on a timeout.
 

@@ -67,6 +67,9 @@ class MemoryJournal:
         self._buffered_changes.append(records)
         self.appended_count += len(records)
 
+    def skim_command(self, group: int, location: EntryLocation, base: int) -> None:
+        """Return None, so that whole commands are read."""
+
     def read_command(self, group: int, location: EntryLocation) -> bytes:  # the offset is enough
         return self._payloads[location.offset]
 

@@ -52,6 +52,8 @@ class Alone:
     def read(self, entry: int) -> memoryview:
         return memoryview(self.entries[entry - 1])
 
+    skim = read
+
     # Of the node
 
     def now_ms(self) -> int:

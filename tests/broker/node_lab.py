@@ -90,6 +90,8 @@ class Group:
     def read_entry(self, index: int, *, skip_cache: bool = False) -> memoryview:
         return memoryview(self.entries[index - 1])
 
+    skim_entry = read_entry
+
     def on_applied(self, listener: Callable[[], None]) -> None:
         self._applied.append(listener)
 

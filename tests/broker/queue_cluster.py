@@ -137,6 +137,8 @@ class Node:
     def read(self, entry: int) -> memoryview:
         return memoryview(self.cluster.log[entry - 1][2])
 
+    skim = read
+
     # QueueContext
 
     is_draining = False

@@ -10,7 +10,9 @@ from leveret.storage.reclaim import ReclaimResult
 
 async def test_a_node_that_writes_nothing_rarely_goes_over_its_queues(monkeypatch, autojump_clock):
     journal, looks = (
-        SimpleNamespace(damaged_file_count=0, appended_count=7, sealed_segment_sizes={1: 100}),
+        SimpleNamespace(
+            segment_bytes=100, damaged_file_count=0, appended_count=7, sealed_segment_sizes={1: 100}
+        ),
         [],
     )
 
@@ -18,9 +20,15 @@ async def test_a_node_that_writes_nothing_rarely_goes_over_its_queues(monkeypatc
         looks.append(round(trio.current_time()))
         return ReclaimResult((), 0)
 
+    async def plan_sparse_entries(_):
+        return False
+
+    replicas = SimpleNamespace(plan_sparse_entries=plan_sparse_entries)
     monkeypatch.setattr(disk_space, "reclaim", reclaim)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(lambda: disk_space.reclaim_disk_space(journal, None, is_disk_low=bool))
+        nursery.start_soon(
+            lambda: disk_space.reclaim_disk_space(journal, replicas, is_disk_low=bool)
+        )
         await trio.sleep(201)
         journal.appended_count += 1
         await trio.sleep(5)

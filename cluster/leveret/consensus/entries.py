@@ -121,7 +121,7 @@ def unframe_entry(command: bytes) -> memoryview:
 def view_payload(command: bytes, group: int, index: int) -> EntryView:
     """Return the payload of a stored entry, which may be sparse, without copying it."""
     if command[0] == SPARSE_MAGIC[0]:
-        return SparseEntry(command, group, index, _FRAME_HEADER_SIZE)
+        return SparseEntry(memoryview(command), group, index, _FRAME_HEADER_SIZE)
     return memoryview(command)[PAYLOAD_SLICE]
 
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from contextlib import suppress
 from typing import Final
 
 from leveret.storage.bitflips import correct_bit_async
 from leveret.storage.disk import Disk, ReadFile
+from leveret.storage.errors import DamagedEntry
 from leveret.storage.records import (
     HEADER_BYTES,
     RecordKind,
@@ -15,6 +17,7 @@ from leveret.storage.records import (
     record_from_tuple,
 )
 from leveret.storage.segments import segment_name
+from leveret.storage.sparse import SPARSE_MAGIC, EntryView, SparseEntry
 from leveret.storage.table import EntryLocation
 
 _OPEN_FILES_MAX: Final = 64
@@ -48,6 +51,16 @@ class SegmentFiles:
             if header == encode_header(record, location.segment):
                 return command
         return None
+
+    def skim_entry(self, group: int, location: EntryLocation, base: int) -> EntryView:
+        """Return a view of a command from byte `base` on, which reads only the wanted slices.
+
+        It can't verify the checksum. Use it only within this turn, because the entry may move.
+        """
+        stored = _StoredCommand(self, group, location, 0)
+        if bytes(stored[0 : len(SPARSE_MAGIC)]) == SPARSE_MAGIC:
+            return SparseEntry(stored, group, location.entry_index, base)
+        return _StoredCommand(self, group, location, base)
 
     def read_unchecked(self, location: EntryLocation | None) -> bytes:
         """Return the bytes at an entry's position, without verifying the checksum."""
@@ -100,3 +113,22 @@ class SegmentFiles:
         """Close all files."""
         for segment in list(self._open_files):
             self.close(segment)
+
+
+class _StoredCommand:
+    """An `EntryView` that reads from the disk. It raises `DamagedEntry` for missing bytes."""
+
+    def __init__(self, files: SegmentFiles, group: int, location: EntryLocation, base: int) -> None:
+        self._files, self._group, self._location, self._base = files, group, location, base
+
+    def __len__(self) -> int:
+        return self._location.length - self._base
+
+    def __getitem__(self, wanted: slice) -> memoryview:
+        index, _, segment, offset, _ = self._location
+        start, size = offset + HEADER_BYTES + self._base + wanted.start, wanted.stop - wanted.start
+        if wanted.stop <= len(self):
+            with suppress(FileNotFoundError):
+                if len(data := self._files.open(segment).read(start, size)) == size:
+                    return memoryview(data)
+        raise DamagedEntry(self._group, index)

@@ -33,7 +33,7 @@ from leveret.actors import current_turn
 from leveret.storage.cache import CommandCache
 from leveret.storage.disk import Disk
 from leveret.storage.end_marker import EndMarker, JournalEnd
-from leveret.storage.errors import SyncFailed
+from leveret.storage.errors import DamagedEntry, SyncFailed
 from leveret.storage.files import SegmentFiles
 from leveret.storage.log import GroupLog
 from leveret.storage.page_cache import PageCacheEviction
@@ -47,6 +47,7 @@ from leveret.storage.records import (
 from leveret.storage.recovery import mark_complete, mark_incomplete, recover_journal
 from leveret.storage.reserve import DiskReserve, is_disk_full
 from leveret.storage.segments import SEGMENT_BYTES_MAX, SEGMENTS_FOLDER, ActiveSegment, segment_name
+from leveret.storage.sparse import EntryView
 from leveret.storage.sync_barrier import SyncBarrier
 from leveret.storage.table import EntryLocation
 
@@ -291,6 +292,13 @@ class Journal:
         if command is None:
             self.mark_segment_damaged(location.segment, location.offset)
         return command
+
+    def skim_command(self, group: int, location: EntryLocation, base: int) -> EntryView | None:
+        """Return `SegmentFiles.skim_entry`; None if the segment is known to be damaged."""
+        if location.segment not in self.damaged_segments:
+            with suppress(DamagedEntry):
+                return self.files.skim_entry(group, location, base)
+        return None
 
     # The following methods handle damaged segments.
 

@@ -15,7 +15,7 @@ import trio
 from leveret.storage.cache import CommandCache
 from leveret.storage.errors import DamagedEntry, LogViolation, NoSuchEntry
 from leveret.storage.records import PAYLOAD_BYTES_MAX, JournalRecord, RecordKind, record_from_tuple
-from leveret.storage.sparse import SparseEntry, SparseLayout, is_sparse
+from leveret.storage.sparse import EntryView, SparseEntry, SparseLayout, is_sparse
 from leveret.storage.sync_barrier import SyncBarrier
 from leveret.storage.table import UNWRITTEN_SEGMENT, EntryLocation, EntryTable
 
@@ -35,6 +35,9 @@ class JournalInterface(Protocol):
 
     def read_command(self, group: int, location: EntryLocation) -> bytes | None:
         """Return the command of an entry that was written; None if it is damaged."""
+
+    def skim_command(self, group: int, location: EntryLocation, base: int) -> EntryView | None:
+        """Return `SegmentFiles.skim_entry`; None if the segment is known to be damaged."""
 
 
 class WrittenState:
@@ -494,6 +497,18 @@ class GroupLog:
             (cache.put_transient if skip_cache else cache.put)(row.segment, row.offset, command)
         return command
 
+    def skim(self, index: int, base: int) -> EntryView | None:
+        """Return an unverified view of a command from byte `base` on, which reads only its slices.
+
+        Return None if `command_at` is better, because the entry is in memory or may be damaged.
+        """
+        row = self.locate(index)
+        if row is None or index in self._unwritten_records or index in self.damaged_entries:
+            return None
+        if self._journal.cache.get(row.segment, row.offset) is not None:
+            return None
+        return self._journal.skim_command(self.group_id, row, base)
+
     def entries(self, start: int, stop: int, *, bytes_max: int) -> list[tuple[bytes, int, int]]:
         """Return (command, index, term) for each entry in the range [start, stop) of the log.
 
@@ -580,7 +595,7 @@ class GroupLog:
         command = self.command_at(index, skip_cache=True)
         if index < self.first_index and (layout := self.sparse_layouts.pop(index, None)):
             command = layout.encode(
-                SparseEntry(command, self.group_id, index)
+                SparseEntry(memoryview(command), self.group_id, index)
                 if is_sparse(command)
                 else memoryview(command)
             )

@@ -14,7 +14,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import accumulate
 from struct import Struct
-from typing import Final
+from typing import Final, Protocol
 
 from leveret.storage.errors import DamagedEntry
 
@@ -25,6 +25,15 @@ _HEADER: Final = Struct("<8sI")
 
 Part = tuple[int, int, int]
 """The offset and size of some bytes of an entry, and a tag that says who needs them."""
+
+
+class EntryView(Protocol):
+    """The bytes of an entry, or some of them. Read them only as `view[start:stop]`."""
+
+    def __getitem__(self, wanted: slice, /) -> memoryview: ...
+
+    def __len__(self) -> int:
+        """Return how many bytes are stored."""
 
 
 def is_sparse(command: bytes) -> bool:
@@ -39,19 +48,19 @@ class SparseEntry:
     base: the original offset from which slices count.
     """
 
-    __slots__ = ("_base", "_data", "_ends", "_name", "_offsets", "_tags")
+    __slots__ = ("_base", "_data_at", "_ends", "_name", "_offsets", "_stored", "_tags")
 
-    def __init__(self, command: bytes, group: int, index: int, base: int = 0) -> None:
-        count, view = _HEADER.unpack_from(command)[1], memoryview(command)[_HEADER.size :]
+    def __init__(self, stored: EntryView, group: int, index: int, base: int = 0) -> None:
+        count = _HEADER.unpack(stored[0 : _HEADER.size])[1]
+        self._stored, self._data_at = stored, _HEADER.size + count * PART_OVERHEAD_BYTES
+        view = stored[_HEADER.size : self._data_at]
         self._offsets = view[: 4 * count].cast("I")
         self._ends = view[4 * count : 8 * count].cast("I")
-        self._tags = view[8 * count : 16 * count].cast("Q")
-        self._data = view[16 * count :]
+        self._tags = view[8 * count :].cast("Q")
         self._name, self._base = (group, index), base
 
     def __len__(self) -> int:
-        """Return the size of the parts that were kept."""
-        return len(self._data)
+        return len(self._stored)
 
     def __getitem__(self, wanted: slice) -> memoryview:
         """Return bytes from within one part.
@@ -65,7 +74,7 @@ class SparseEntry:
         if at >= 0:
             start = (self._ends[at - 1] if at else 0) + offset - self._offsets[at]
             if (stop := start + wanted.stop - wanted.start) <= self._ends[at]:
-                return self._data[start:stop]
+                return self._stored[self._data_at + start : self._data_at + stop]
         raise DamagedEntry(*self._name)
 
     def parts(self) -> Iterator[Part]:
@@ -74,10 +83,6 @@ class SparseEntry:
         for offset, end, tag in zip(self._offsets, self._ends, self._tags, strict=True):
             yield offset - self._base, end - start, tag
             start = end
-
-
-EntryView = memoryview | SparseEntry
-"""The bytes of an entry. Read them only as `view[start:stop]`."""
 
 
 class SparseLayout:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from leveret.actors import ActorStopped, Ref, tell
 from leveret.actors.pacing import PacedQueue
+from leveret.broker.queues.logs.spill import SpillStore
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
 from leveret.task_protocol.histories.records import is_history_queue
@@ -104,6 +105,7 @@ class ActorDirectory:
         default_delivery_limit: int = -1,
         trace_bytes: int = 0,
         spans: SpanCollector | None = None,
+        spill_store: SpillStore | None = None,
     ) -> None:
         """Create the node's broker services.
 
@@ -111,6 +113,7 @@ class ActorDirectory:
         default_delivery_limit: likewise, the delivery limit of quorum queues. -1 means no limit.
         trace_bytes: the memory limit for recorded message traces.
         spans: collects tracing spans, if given.
+        spill_store: stores the backlogs of transient queues, if given.
         """
         self._record_of = record_of
         self._timers = timers
@@ -165,6 +168,7 @@ class ActorDirectory:
             links=links,
             send=self.send_to_peer,
             on_applied=self._on_applied,
+            spill_store=spill_store,
             now_ms=wall_clock_ms,
         )
         routers.is_local_leader = self.logs.is_leader_of

@@ -32,6 +32,7 @@ from leveret.broker.clients.services import BrokerServices
 from leveret.broker.directory import ActorDirectory
 from leveret.broker.passwords import hash_as_rabbitmq, hash_without_quick_digest
 from leveret.broker.policies.resolver import PolicyResolver
+from leveret.broker.queues.logs.spill import SpillStore
 from leveret.broker.routing.router import RouterRegistry
 from leveret.broker.tracing.spans import SpanCollector
 from leveret.consensus import Replicas
@@ -439,6 +440,11 @@ def _build_services(
         wall_clock_ms=stack.clock.now_ms,
         compile_selector=compile_selector,
         record_of=to_stored_record,
+        spill_store=SpillStore(
+            stack.disk,
+            cache_bytes=config.storage.cache_bytes,
+            free_bytes_min=config.storage.disk_free_limit_bytes,
+        ),
         parks_dead_letters=config.node.park_dead_letters,
         durability=config.storage.durability,
         default_delivery_limit=config.limits.default_delivery_limit,

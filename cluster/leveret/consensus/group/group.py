@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from leveret.actors import Actor
 from leveret.consensus.config import COMMAND_BYTES_MAX
 from leveret.consensus.durability import Durability
-from leveret.consensus.entries import Command, view_payload
+from leveret.consensus.entries import PAYLOAD_SLICE, Command, view_payload
 from leveret.consensus.group.member import RaftMember
 from leveret.consensus.group.reconciler import is_configuration_committed, is_reconciled
 from leveret.consensus.group.status import GroupStatus, PeerStatus
@@ -191,6 +191,11 @@ class Group(Actor[GroupMessage]):
         """
         log = self.member.log
         return view_payload(log.command_at(index, skip_cache=skip_cache), log.group_id, index)
+
+    def skim_entry(self, index: int) -> EntryView:
+        """Like `read_entry`, but read only the slices that are used, without a checksum."""
+        view = self.member.log.skim(index, PAYLOAD_SLICE.start)
+        return self.read_entry(index) if view is None else view
 
     def on_role_change(self, listener: Callable[[], None]) -> None:
         """Call `listener` whenever the leader, the term or the leader's readiness changes."""

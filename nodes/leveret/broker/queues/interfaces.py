@@ -93,6 +93,9 @@ class QueueLog(Protocol):
     def read(self, entry: int) -> EntryView:
         """Return the bytes of log entry `entry`, which holds a live message."""
 
+    def skim(self, entry: int) -> EntryView:
+        """Like `read`, but may read only the slices that are used, without a checksum."""
+
 
 class StreamLog(QueueLog, Protocol):
     """The log of a stream, which is always a shard's Raft log."""

@@ -186,7 +186,7 @@ class _ShardReplay(_GroupReplay):
             super()._apply_entry(index)
             return
         self.record_gap()
-        entry = SparseEntry(command, self.log.group_id, index, PAYLOAD_SLICE.start)
+        entry = SparseEntry(memoryview(command), self.log.group_id, index, PAYLOAD_SLICE.start)
         self.stamp_ms = max(self.stamp_ms, payload_timestamp(entry))
         rescue_parts(self.machine.queues, index, entry, self.stamp_ms)
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from leveret.broker.queues.messages import QueueGone
 from leveret.broker.queues.replicated import machine
 
-from .action import LeaderAction, NotLeader
+from .action import LeaderAction
 
 if TYPE_CHECKING:
     from leveret.broker.queues.leader.groups import GroupScheduler
@@ -91,16 +91,21 @@ class PurgeGroup(LeaderAction[int]):
     def __init__(self, name: bytes) -> None:
         super().__init__()
         self._name = name
+        self.leader: QueueLeader | None = None
+        """The leader that has started the purge."""
 
     def execute(self, leader: QueueLeader) -> None:
         """Reply when the log has applied the removal, or fail with `NoGroups`."""
+        self.leader = leader
         leader.scan_new_messages()
         groups = leader.messages.groups
         if groups is None:
             self.fail(NoGroups())
         elif leader.messages.is_catching_up:
-            self.fail(NotLeader())  # The caller tries again, until the backlog has been read.
+            leader.defer_while_busy(lambda: self.execute(leader))
         else:
-            sequences = groups.sequences_of(self._name)
-            leader.settler.purge(leader.incremental_work, self.reply, only=sequences)
+            candidates = groups.purge_candidates(self._name)
+            leader.settler.purge(
+                leader.incremental_work, self.reply, candidates, groups.select_purged
+            )
             leader.schedule_flush()

@@ -70,7 +70,7 @@ class Deliverer:
         self._watermark_callbacks: list[Callable[[], None]] = []
         self.deferred_requests: list[Callable[[], None]] = []
         """The requests, such as basic.get, that wait until read-ahead messages have been
-        recalled."""
+        recalled, and the leader isn't busy."""
 
     def dispatch(self) -> None:
         """Send ready messages to the consumers that have room, unless the queue is paused."""

@@ -1,6 +1,6 @@
 """Decides which message group is served next, on the queue's leader. No I/O.
 
-The leader reads each message's group from the log once. A new leader reads the whole backlog again.
+The leader reads each message's group from the log once. A new leader reads all headers again.
 
 A message *occupies* a place in its group's limit from its delivery until it is ready again, or
 until the log has removed it. The acknowledgement isn't enough, because a new leader may not know of
@@ -30,19 +30,21 @@ from leveret.broker.queues.group_headers import (
 )
 from leveret.broker.queues.replicated.arrivals import SECOND_MS, ArrivalTimes
 
+from .header_reader import read_heads
 from .heaps import RANK_SHIFT, SEQUENCE_MASK, prune
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from leveret.broker.queues.features import GroupSettings, QueueFeatures
+    from leveret.broker.queues.interfaces import QueueLog
     from leveret.broker.queues.replicated.state import QueueState
     from leveret.storage import EntryView
 
     from .selection import SelectorRegistry
 
 SCAN_BYTES_MAX: Final = 8 << 20
-"""The maximum size of the log entries that one step of the scan reads."""
+"""One step of the scan ends when it has read this much."""
 EXTRA_NEW_TURNS: Final = 8
 """How many groups may join the new groups that are being served, before older ones get turns."""
 TIMER_SLACK_MS: Final = 20
@@ -113,14 +115,11 @@ class _Turns:
 class GroupScheduler:
     """Lets the message groups of a queue take turns, within their limits."""
 
-    def __init__(
-        self, messages: TrackedMessages, settings: GroupSettings, read: Callable[[int], EntryView]
-    ) -> None:
-        """Start without messages. `read` returns an entry of the log."""
+    def __init__(self, messages: TrackedMessages, settings: GroupSettings, log: QueueLog) -> None:
         self._messages = messages
         self._settings = settings
         self._group_by = encode_group_name(settings.group_by)
-        self._read = read
+        self._log = log
         self.scanned_until = 1
         self.by_name: dict[bytes, MessageGroup] = {}
         """All groups. The messages without a group form the unlimited group b""."""
@@ -153,14 +152,17 @@ class GroupScheduler:
         for count, (sequence, (index, offset, size)) in enumerate(live):
             if sequence >= stop:
                 break
-            if count == STEP_MESSAGES_MAX or (index != last and read_bytes > SCAN_BYTES_MAX):
+            if count == STEP_MESSAGES_MAX or (
+                index != last and read_bytes + len(entry) > SCAN_BYTES_MAX
+            ):
                 position = sequence
                 break
             if index != last:
-                last, entry = index, self._read(index)
                 read_bytes += len(entry)
-            header_at, body_at = record_offsets(entry[offset : offset + size])
-            header = bytes(entry[offset + header_at : offset + body_at])
+                last, entry = index, read_heads(self._log, index, size)
+            head = entry[offset : offset + size]
+            header_at, body_at = record_offsets(head)
+            header = bytes(head[header_at:body_at])
             name = read_group(header, group_by)
             options = read_options(header) if name else NO_OPTIONS
             group = by_name.get(name)
@@ -482,14 +484,19 @@ class GroupScheduler:
 
     # Queries for operators
 
-    def sequences_of(self, name: bytes) -> list[int]:
-        """Return a group's ready messages, and the delayed retries that hold it up."""
+    def purge_candidates(self, name: bytes) -> list[int]:
+        """Return a group's messages cheaply, as input for `select_purged`."""
         group = self.by_name.get(name)
         if group is None:
             return []
-        ready = filter(self._is_waiting, (key & SEQUENCE_MASK for key in group.heap))
         retries = filter(self._messages.is_delayed, self._occupying)
-        return sorted({*ready, *(one for one in retries if self._group_of[one] is group)})
+        return group.heap + [one for one in retries if self._group_of[one] is group]
+
+    def select_purged(self, candidates: Iterable[int]) -> list[int]:
+        """Return the candidates that are ready, or are delayed retries that hold up their group."""
+        sequences = sorted({key & SEQUENCE_MASK for key in candidates})
+        is_delayed, occupying = self._messages.is_delayed, self._occupying
+        return [s for s in sequences if self._is_waiting(s) or (s in occupying and is_delayed(s))]
 
     def waited_ms(self, group: MessageGroup) -> int:
         """Return how long a group's oldest ready message has waited, give or take a second."""

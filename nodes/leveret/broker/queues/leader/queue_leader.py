@@ -455,6 +455,11 @@ class QueueLeader(Leader):
         """Report a damaged log entry to the queue's actor from outside that actor."""
         tell(self._ref, error)
 
+    def defer_while_busy(self, request: Callable[[], None]) -> None:
+        """Call `request` in the next flush in which this leader isn't busy."""
+        self._deliverer.deferred_requests.append(request)
+        self.schedule_flush()
+
     def read_entry(self, index: int) -> EntryView:
         """Return a log entry that holds a live message."""
         return self._log.read(index)

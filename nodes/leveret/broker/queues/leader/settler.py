@@ -153,10 +153,13 @@ class Settler:
         incremental_work: IncrementalWork,
         reply: Callable[[int], None],
         only: Sequence[int] | None = None,
+        select: Callable[[Sequence[int]], Sequence[int]] = list,
     ) -> None:
         """Remove the messages that are ready now, or the ready and delayed ones in `only`.
 
         Call `reply` with the count once that is stored.
+
+        select: turns each slice of `only` into ascending sequence numbers.
         """
         counts: list[int] = []
 
@@ -166,6 +169,8 @@ class Settler:
                 if ranges is not None:
                     counts.append(self._purge_ranges(ranges))
                     return
+            else:
+                sequences = select(sequences)
             ready = self._messages.ready.among(sequences)
             delayed = list(filter(self._messages.is_delayed, sequences)) if only else []
             if removed := sorted(ready + delayed) if delayed else ready:

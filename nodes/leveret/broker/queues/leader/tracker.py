@@ -255,7 +255,7 @@ class MessageTracker:
             # Read nothing yet, because a leader that is being created can't handle a damaged entry.
             assert self._log is not None
             settings = self.features.groups or GroupSettings()
-            self.groups = GroupScheduler(self, settings, self._log.read)
+            self.groups = GroupScheduler(self, settings, self._log)
             self.order = self._choose_order()
         elif self.groups.scanned_until < self._scanned_until:
             self.groups.scan(self._scanned_until)

@@ -13,6 +13,7 @@ from leveret.catalog.model import Queue
 from leveret.transport import NodeId, Peers
 
 from .shard import ReplicatedGroup, Shard
+from .spill import SpillStore
 from .transient import LocalTransientLog, RemoteTransientLog
 
 
@@ -28,6 +29,7 @@ class QueueLogs:
         send: Callable[[int, int, ApplyCommand | CommandApplied], bool],
         on_applied: Callable[[int, list[Effect]], None],
         now_ms: Callable[[], int],
+        spill_store: SpillStore | None,
     ) -> None:
         """Start without any shards.
 
@@ -41,6 +43,7 @@ class QueueLogs:
         self._on_applied = on_applied
         self._role_listeners: list[Callable[[int, Shard], None]] = []
         self._now_ms = now_ms
+        self._spill_store = spill_store
         self.shards: dict[int, Shard] = {}
         self._transient_logs: dict[int, LocalTransientLog | RemoteTransientLog] = {}
         """The logs of the transient queues that this node has used, by uid."""
@@ -78,6 +81,7 @@ class QueueLogs:
                 self.node,
                 on_applied=partial(self._on_applied, queue.uid),
                 now_ms=self._now_ms,
+                spill_store=self._spill_store,
             )
         # This includes a queue from an earlier boot of this node, which the catalog is about to
         # delete. It must not appear to work, or clients would use it and then lose it.
@@ -152,5 +156,5 @@ class QueueLogs:
     def remove(self, uid: int) -> None:
         """Forget the log of a deleted transient queue."""
         log = self._transient_logs.pop(uid, None)
-        if isinstance(log, RemoteTransientLog):
+        if log is not None:
             log.on_queue_deleted()

@@ -62,6 +62,9 @@ class ReplicatedGroup(Protocol):
     def read_entry(self, index: int, *, skip_cache: bool = False) -> EntryView:
         """Return the content of log entry `index`, which must hold a live message."""
 
+    def skim_entry(self, index: int) -> EntryView:
+        """Like `read_entry`, but may read only the slices that are used, without a checksum."""
+
     def on_role_change(self, listener: Callable[[], None]) -> None:
         """Call `listener` after each change of leadership."""
 
@@ -167,6 +170,10 @@ class Shard:
     def read(self, entry: int, *, skip_cache: bool = False) -> EntryView:
         """Return the content of log entry `entry`. With `skip_cache`, it is not cached."""
         return self._group.read_entry(entry, skip_cache=skip_cache)
+
+    def skim(self, entry: int) -> EntryView:
+        """Like `read`, but may read only the slices that are used, without a checksum."""
+        return self._group.skim_entry(entry)
 
     def drop_queue(self, uid: int) -> None:
         """Remove a deleted queue's messages, if this node leads the shard."""

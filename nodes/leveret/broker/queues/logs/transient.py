@@ -1,4 +1,4 @@
-"""The logs of transient queues, which live in the memory of one node, their *home*.
+"""The logs of transient queues, which live on one node, their *home*.
 
 To the queue's actor they look like a shard. The same state machine applies each command, at once on
 the home node and via a peer link from other nodes. Nothing survives the loss of the home node.
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from typing import Final
 
 from leveret.broker.queues.interfaces import UNREACHABLE
@@ -19,9 +20,13 @@ from leveret.broker.queues.replicated.machine import (
     Effect,
     ShardMachine,
     advance_watermark,
+    settle,
 )
-from leveret.broker.queues.replicated.state import QueueState
+from leveret.broker.queues.replicated.state import QueueState, Range
 from leveret.consensus import Command, Durability
+from leveret.storage import EntryView
+
+from .spill import SPILL_BYTES_MIN, SpilledEntries, SpillStore
 
 SWEEP_SLACK_ENTRIES: Final = 256
 """Entries without live messages are freed once the log has twice its live entries plus this
@@ -35,7 +40,10 @@ EARLY_CONFIRMED_BYTES_MAX: Final = 64 << 20
 
 
 class LocalTransientLog:
-    """A transient queue's messages, in the memory of its home node."""
+    """A transient queue's messages on its home node.
+
+    spill_store: takes the oldest entries when memory is short. Without it, all stay in memory.
+    """
 
     leader: int
     is_durable = False
@@ -49,6 +57,7 @@ class LocalTransientLog:
         *,
         on_applied: Callable[[list[Effect]], None],
         now_ms: Callable[[], int],
+        spill_store: SpillStore | None = None,
     ) -> None:
         self.leader = node
         self.now_ms = now_ms
@@ -57,13 +66,16 @@ class LocalTransientLog:
         self._entries: dict[int, bytes] = {}
         self._index = 0
         self.entry_bytes = 0
-        """The size of all entries, including dead messages that haven't been swept yet."""
+        """The size of the entries in memory, including dead messages that aren't swept yet."""
         self._sweep_at_entries = SWEEP_SLACK_ENTRIES
         self._unfreeable_bytes = 0
         """The bytes of removed messages that the last sweep couldn't free.
 
         Their entries also hold live messages."""
         self._settled_at_sweep = 0
+        self._spill_store = spill_store
+        self._spilled: SpilledEntries | None = None
+        self._reported_bytes = 0
         self._on_applied = on_applied
         self._last_commands: dict[int, tuple[int, int]] = {}
 
@@ -89,6 +101,12 @@ class LocalTransientLog:
         reply = self._machine.apply(self._index, self.now_ms(), command, 0)
         if len(self._entries) >= self._sweep_at_entries or self._is_sweep_worth_it():
             self._sweep_dead_entries()
+        if self._spilled is not None:
+            self._spilled.reclaim()
+        added_bytes = self.entry_bytes - self._reported_bytes
+        if added_bytes >= SPILL_BYTES_MIN and self._spill_store is not None:
+            self._report_memory()
+            self._spill_store.make_room(added_bytes)
         done(reply)
         # If `done` submitted a command, that call has already taken the effects of both, in order.
         effects = self._machine.take_effects()
@@ -103,9 +121,39 @@ class LocalTransientLog:
         """Return the queue's state; None before its first message."""
         return self._machine.queues.get(uid)
 
-    def read(self, entry: int) -> memoryview:
+    def read(self, entry: int) -> EntryView:
         """Return the command stored at index `entry`."""
-        return memoryview(self._entries[entry])
+        if self._spilled is None or entry in self._entries:
+            return memoryview(self._entries[entry])
+        return self._spilled.read(entry)
+
+    skim = read
+
+    def spill(self) -> None:
+        """Move the oldest entries from memory to a file, or raise `OSError`."""
+        assert self._spill_store is not None
+        if self._spilled is None and (state := self.queue_state(self._uid)) is not None:
+            self._spilled = SpilledEntries(self._spill_store, state, self._discard)
+        last = (self._spilled and self._spilled.extend(self.read)) or self._index
+        for index in list(takewhile(last.__ge__, self._entries)):
+            self.entry_bytes -= len(self._entries.pop(index))
+        self._report_memory()
+
+    def on_queue_deleted(self) -> None:
+        """Give the queue's files and its share of the memory back."""
+        if self._spill_store is not None:
+            self._spill_store.report(self, 0)
+            self._spill_store = None
+        if self._spilled is not None:
+            self._spilled.close()
+
+    def _discard(self, ranges: list[Range]) -> None:
+        self.submit(settle(self._uid, ranges), lambda _: None)
+
+    def _report_memory(self) -> None:
+        self._reported_bytes = self.entry_bytes
+        if self._spill_store is not None:
+            self._spill_store.report(self, self.entry_bytes)
 
     def _is_sweep_worth_it(self) -> bool:
         """Return whether enough messages were removed to make a sweep worthwhile."""
@@ -120,11 +168,13 @@ class LocalTransientLog:
         )
 
     def _sweep_dead_entries(self) -> None:
-        live = self._machine.live_entries()
+        state = self._machine.queues.get(self._uid)
+        first = 0 if self._spilled is None else self._spilled.next_sequence
+        live = sorted(self._entries.keys() & state.live_entries(first)) if state else []
         self._entries = {index: self._entries[index] for index in live}
         self.entry_bytes = sum(map(len, self._entries.values()))
         self._sweep_at_entries = 2 * len(live) + SWEEP_SLACK_ENTRIES
-        state = self._machine.queues.get(self._uid)
+        self._report_memory()
         self._unfreeable_bytes = self.entry_bytes - (0 if state is None else state.size_bytes)
         self._settled_at_sweep = 0 if state is None else _settled_count(state)
 
@@ -291,6 +341,8 @@ class RemoteTransientLog:
         """Raise LookupError, because only the home node reads messages."""
         message = f"entry {entry} of this queue is stored only on node {self.home}"
         raise LookupError(message)
+
+    skim = read
 
 
 def _resolve_in_doubt(in_doubt: list[Callable[[object], None]], reply: object) -> None:

@@ -664,13 +664,14 @@ class QueueState:
                 at = end
         return ranges
 
-    def live_entries(self) -> list[int]:
+    def live_entries(self, sequence: int = 0) -> list[int]:
         """Return the indexes of the log entries that hold a live message, mostly ascending.
 
-        An index may appear more than once.
+        An index may appear more than once. The messages before `sequence` may be left out.
         """
         entries = [] if self.stream is None else self.stream.chunks.log_entries()
-        for block in self._blocks:
+        skipped = sequence and max(bisect_right(self._block_first_sequences, sequence) - 1, 0)
+        for block in self._blocks[skipped:]:
             column = block.entries
             if block.removed_flags is not None:
                 entries += _live_values(block, column)

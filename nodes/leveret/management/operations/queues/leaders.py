@@ -33,7 +33,7 @@ async def ask_queue_actor(context: NodeContext, queue: Queue, request: QueueRequ
     try:
         return await _send_to_actor(context, queue, request)
     except trio.TooSlowError:
-        raise _no_leader_error(queue) from None
+        raise _timeout_error(context, queue) from None
     finally:
         request.is_withdrawn = True
 
@@ -57,7 +57,7 @@ async def run_as_leader(context: NodeContext, uid: int, action: LeaderAction[R])
             f'queue "{queue.name}" is a stream, and streams do not support this operation',
         ) from None
     except trio.TooSlowError:
-        raise _no_leader_error(queue) from None
+        raise _timeout_error(context, queue) from None
 
 
 async def call_queue_leader(
@@ -86,7 +86,7 @@ async def call_queue_leader(
                     if error.text != _NOT_LEADER_ERROR.text:
                         raise
             await trio.sleep(RETRY_DELAY_S)
-    raise _no_leader_error(queue)
+    raise _timeout_error(context, queue)
 
 
 async def find_queue(context: NodeContext, vhost: str, name: str) -> Queue:
@@ -140,7 +140,15 @@ def _leader_too_old_error(queue: Queue, leader: int) -> OperationError:
     )
 
 
-def _no_leader_error(queue: Queue) -> OperationError:
+def _timeout_error(context: NodeContext, queue: Queue) -> OperationError:
+    logs = context.directory.logs
+    if logs.has_reachable_leader(queue) if queue.shard else not logs.is_home_silent(queue):
+        return OperationError(
+            "unavailable",
+            f'the leader of queue "{queue.name}" has not answered yet. A long job, such as a '
+            "large purge, may still be running",
+            remedy="watch `leveret ctl list_queues`, and try again if nothing changes",
+        )
     return OperationError(
         "unavailable",
         f'queue "{queue.name}" has no leader: its node, or a majority of the nodes, is down',

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 import msgspec
+import trio
 
 from leveret.broker.queues.actions.action import LeaderAction
 from leveret.broker.queues.actions.message_groups import (
@@ -24,7 +25,7 @@ from leveret.management.operations.operation import CommandTarget, VhostArgument
 from leveret.management.operations.table import OperationError
 
 from .actions import DeletedCount, PauseResult
-from .leaders import call_queue_leader, find_queue, run_as_leader
+from .leaders import LEADER_TIMEOUT_S, call_queue_leader, find_queue, run_as_leader
 
 R = TypeVar("R")
 
@@ -174,7 +175,15 @@ async def purge_message_group(
 async def purge_local_group(context: NodeContext, uid: int, group: str) -> DeletedCount:
     """Delete the ready messages of a group of a queue that this node leads."""
     action = PurgeGroup(encode_group_name(group))
-    return DeletedCount(messages=await _run_on_groups(context, uid, action))
+    with trio.move_on_after(0.8 * LEADER_TIMEOUT_S):  # Answer before the caller gives up.
+        return DeletedCount(messages=await _run_on_groups(context, uid, action))
+    is_running = action.leader is not None and action.leader.is_current
+    raise OperationError(
+        "unavailable",
+        f'the purge of group "{group}" '
+        + ("is still running" if is_running else "may be incomplete, because the leader changed"),
+        remedy="see what is left with `leveret ctl list_message_groups`",
+    )
 
 
 async def _run_on_groups(context: NodeContext, uid: int, action: LeaderAction[R]) -> R:
