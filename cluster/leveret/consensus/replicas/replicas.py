@@ -45,8 +45,8 @@ from leveret.consensus.replicas.disk_health import DiskHealth
 from leveret.consensus.replicas.leadership import LeaderBalancer
 from leveret.consensus.replicas.paused_replicas import PausedReplicaRefresher
 from leveret.consensus.replicas.snapshotter import GroupSnapshotStore, Snapshotter
+from leveret.consensus.replicas.sparse_planner import HasLiveParts, SparsePlanner
 from leveret.consensus.replicas.throttle import NewReplicaThrottle
-from leveret.consensus.snapshots.sparse_planner import HasLiveParts, SparsePlanner
 from leveret.consensus.state.applier import PoisonCommand, StateMachine
 from leveret.storage import Journal, SnapshotFiles
 from leveret.transport import NodeId, Peers
