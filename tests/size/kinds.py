@@ -147,7 +147,8 @@ class HeldMessages(Messages):
             await self.client.send(encode_method(1, method.encode()))
             await trio.sleep(0.5)
         self.client.close()
-        await super().delete(numbers)
+        if self.ending is not ACK_ALL:  # A purge could hide what acknowledgements leave behind.
+            await super().delete(numbers)
 
 
 class StreamMessages(Messages):
