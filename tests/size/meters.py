@@ -41,7 +41,7 @@ SMALL_LIMITS = {
     "BATCH_COMMANDS_MAX": 4,
     "FETCH_ENTRIES_MAX": 20,
     "WAKEUP_PREFETCH": 5,
-    "PUBLISHERS_MAX": 200,
+    "PUBLISHERS_MAX": 100,
     "_ACK_INTERVAL_BYTES": 4096,
 }
 """The limits of `leveret.actors`, so small that a hundred things are many. Work with a private

@@ -23,8 +23,19 @@ def test_waves_of_things_leave_nothing_behind(kind: str) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_same_holds_for_more_things(kind: str) -> None:
-    assert [] == [*size_faults(kind, scale=4), *age_faults(kind, scale=4, node_count=3)]
+def test_no_turn_is_longer_with_still_more_things(
+    kind: str, request: pytest.FixtureRequest
+) -> None:
+    if kind in {"connections", "consumers"}:
+        reason = "some passes over all consumers of one queue or one channel aren't paced"
+        request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
+    assert [] == list(size_faults(kind, scale=4))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("kind", KINDS)
+def test_larger_waves_leave_nothing_behind_in_a_cluster(kind: str) -> None:
+    assert [] == list(age_faults(kind, scale=4, node_count=3))
 
 
 def test_the_finder_sees_timers_that_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,7 @@ from functools import partial
 from itertools import chain, repeat
 from typing import Final, Literal
 
-from leveret.actors.pacing import STEP_WORK_MAX, STEPS_BETWEEN_CLOCK_READS
+from leveret.actors.pacing import STEP_ROWS_MAX, STEP_WORK_MAX, STEPS_BETWEEN_CLOCK_READS
 from leveret.broker.routing import exchange_types
 from leveret.broker.routing.headers import HeadersMatcher
 from leveret.broker.routing.load_balancing import (
@@ -309,9 +309,10 @@ class RouterRegistry:
                 dependence = "key"
             keys = routing_keys if matcher.routes_by == "keys" else routing_keys[:1]
             next_exchanges: list[str] = []
-            is_dead_end = True
-            for binding in chain.from_iterable(matcher.match(key, view) for key in keys):
-                is_dead_end = False
+            matches = list(chain.from_iterable(matcher.match(key, view) for key in keys))
+            for number, binding in enumerate(matches, 1):
+                if not number % STEP_ROWS_MAX:
+                    yield None
                 if binding.kind == "exchange":
                     next_exchanges.append(binding.destination)
                     continue
@@ -321,7 +322,7 @@ class RouterRegistry:
                     dependence = "more"
                 else:
                     queues_by_uid[queue.uid] = queue
-            if is_dead_end:
+            if not matches:
                 dependence = "more"
                 alternate = self._alternate(router.exchange)
                 if alternate is not None:
