@@ -272,7 +272,9 @@ class QueueModel:
             busy.update(
                 self._group(one.message)
                 for one in self.waiting
-                if one.is_delayed and (one.return_count or one.message.is_retry)
+                if one.is_delayed
+                and one.due_ms > self.now_ms
+                and (one.return_count or one.message.is_retry)
             )
         free = [
             entry

@@ -30,6 +30,8 @@ from leveret.management.operations.queues import listing
 
 PREFETCH: Final = 50
 SLOW_PREFETCH: Final = 10
+RECORDS_MAX: Final = 1_000
+"""A longer stream gets no more slow look-ups, because each of them doubles its length."""
 
 
 class StreamRun(Run):
@@ -49,7 +51,7 @@ class StreamRun(Run):
             case Leave() if step.name in model.readers:
                 self._clients.pop(step.name).close()
                 del model.readers[step.name]
-            case LookUpWhileWriting() if not model.is_paused:
+            case LookUpWhileWriting() if not model.is_paused and len(model.records) < RECORDS_MAX:
                 await self._look_up_while_writing(step)
             case Wait():
                 await trio.sleep(step.duration_ms / 1000)
