@@ -9,7 +9,9 @@ from __future__ import annotations
 import zlib
 from array import array
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
+
+from leveret.actors.pacing import STEP_MESSAGES_MAX, STEPS_BETWEEN_CLOCK_READS
 
 from .arrivals import ArrivalTimes
 from .chunks import StoredChunk, iter_chunk_entries
@@ -19,8 +21,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from leveret.storage.sparse import SparseEntry
-
-PARTS_PER_STEP: Final = 256
 
 _OTHER, _MESSAGE, _STREAM_MESSAGE, _CHUNK = _KINDS = range(4)
 
@@ -32,9 +32,10 @@ def live_parts(queue: QueueState) -> Iterator[list[LivePart]]:
     """Yield the parts that hold a queue's messages, a few at a time. It may change in between."""
     sequence, stop, tag = 1, queue.next_sequence, queue.uid * len(_KINDS)
     kind = _MESSAGE if queue.arrivals is None else _STREAM_MESSAGE
+    count = STEP_MESSAGES_MAX // STEPS_BETWEEN_CLOCK_READS or 1
     while sequence < stop:
         parts: list[LivePart] = []
-        for first, one in islice(queue.messages_and_chunks_from(sequence), PARTS_PER_STEP):
+        for first, one in islice(queue.messages_and_chunks_from(sequence), count):
             if isinstance(one, StoredChunk):
                 parts.append((one.log_entry, one.offset, one.size, tag + _CHUNK))
                 parts.append((one.log_entry, one.offset + one.size, one.values_size, _OTHER))

@@ -670,8 +670,7 @@ class QueueState:
         An index may appear more than once. The messages before `sequence` may be left out.
         """
         entries = [] if self.stream is None else self.stream.chunks.log_entries()
-        skipped = sequence and max(bisect_right(self._block_first_sequences, sequence) - 1, 0)
-        for block in self._blocks[skipped:]:
+        for block in self._blocks[(bisect_right(self._block_first_sequences, sequence) or 1) - 1 :]:
             column = block.entries
             if block.removed_flags is not None:
                 entries += _live_values(block, column)
