@@ -8,8 +8,10 @@ from pathlib import Path
 
 import pika
 import pytest
+from click.testing import CliRunner
 
 from leveret.cli.ctl import backup as command
+from leveret.cli.ctl.command import ctl
 from leveret.cli.exits import BadConfiguration
 from tests.cluster.conftest import Cluster
 from tests.support import nodes
@@ -77,3 +79,27 @@ def test_a_mounted_disk_is_refused_before_anything_is_copied(
         command.backup.callback(
             folder=tmp_path / "disk", data_dir=tmp_path, node_name=None, as_json=False
         )
+
+
+def test_one_queue_comes_back_into_the_running_node(tmp_path: Path) -> None:
+    def run(*words: str) -> int:
+        return CliRunner().invoke(ctl, [*words, "--data-dir", str(data_of(node))]).exit_code
+
+    node, backup = nodes.node(tmp_path), str(tmp_path / "monday")
+    bodies = [b"first", bytes(2 << 20), b"last"]
+    node.start()
+    try:
+        with pika.BlockingConnection(pika.URLParameters(node.urls[0])) as connection:
+            channel = connection.channel()
+            channel.confirm_delivery()
+            channel.queue_declare("orders", durable=True, arguments={"x-max-length": 9})
+            for body in bodies:
+                channel.basic_publish("", "orders", body)
+            assert 0 == run("backup", backup)
+            channel.queue_delete("orders")
+            assert [6, 0] == [run("restore_queue", backup, name) for name in ("odrers", "orders")]
+            channel.queue_declare("orders", durable=True, arguments={"x-max-length": 9})
+            assert [*bodies, None] == [channel.basic_get("orders", True)[2] for _ in range(4)]
+            assert 6 == run("rerun_failed_calls")
+    finally:
+        node.kill()

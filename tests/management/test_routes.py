@@ -240,6 +240,13 @@ members         200 POST   /api/tasks/{vhost}
 members         400 POST   /api/tasks/{vhost}/events
 members         404 POST   /api/tasks/{vhost}/{id}/revoke
 
+viewers         200 GET    /api/failed-calls/{vhost}
+members         200 GET    /api/failed-calls/{vhost}/{queue}
+members         200 POST   /api/failed-calls/{vhost}/{queue}/rerun
+members         200 POST   /api/failed-calls/{vhost}/{queue}/discard
+viewers         200 GET    /api/workflow-batches/{vhost}
+viewers         200 POST   /api/workflow-batches/{vhost}/resume
+viewers         200 POST   /api/workflow-batches/{vhost}/cancel
 viewers         200 GET    /api/workflows/{vhost}
 viewers         200 GET    /api/workflow-runs/{vhost}
 members         404 GET    /api/workflow-runs/{vhost}/{workflow}/{run}
@@ -324,6 +331,8 @@ BODIES: dict[str, Any] = {
     "POST /api/definitions": DEFINITIONS,
     "POST /api/definitions/{vhost}": DEFINITIONS,
     "POST /api/all-configuration": DEFINITIONS,
+    "POST /api/workflow-batches/{vhost}/resume": {"state": "paused"},
+    "POST /api/workflow-batches/{vhost}/cancel": {"state": "paused"},
     "POST /api/tasks/{vhost}": {"task": "t", "queue": "x"},
     **{
         f"POST /api/workflow-runs/{{vhost}}/{{workflow}}/{{run}}/{verb}": {"name": "x"}
@@ -331,6 +340,7 @@ BODIES: dict[str, Any] = {
     },
 }
 QUERIES = {
+    "GET /api/workflow-batches/{vhost}": {"state": "paused"},
     "GET /api/policy-matches/{vhost}": {"pattern": "^x", "definition": '{"max-length": 5}'},
     "GET /api/users/{user}/access/{vhost}": {"right": "read", "kind": "queue"},
 }

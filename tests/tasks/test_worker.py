@@ -144,6 +144,7 @@ async def test_a_failure_names_its_place(app, leveret_worker):
 
 
 async def test_an_unknown_task_is_told_to_its_caller(app, leveret_worker):
+    app.conf.task_unknown_timeout = 0
     async with leveret_worker(app):
         result = await app.call_async(app.signature("farm.nobody"))
 

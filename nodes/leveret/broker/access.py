@@ -40,6 +40,7 @@ from leveret.broker.patterns import Pattern
 from leveret.catalog import Catalog, CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import RehashPassword
 from leveret.catalog.model import CatalogModel, PasswordHash, Permission, TopicPermission, User
+from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 
 from .password_checks import CONCURRENT_HASHES_MAX, PasswordChecker
 
@@ -393,6 +394,8 @@ class AccessControl:
         """
         if kind == "exchange" and name == "":
             name = "amq.default"
+        elif kind == "queue" and FAILED_QUEUE_PREFIX in name:
+            name = name.removeprefix(FAILED_QUEUE_PREFIX)  # failed calls belong to their queue
         if not isinstance(user, str):
             if user.rules is not None:
                 _check_outside_user(user, Question(kind, vhost, name, right))

@@ -33,6 +33,7 @@ from .canvas import (
     xstarmap,
 )
 from .compat.celery_alias import install_as_celery
+from .failed_calls import FailedCalls
 from .result import AsyncResult, EagerResult, GroupResult, ResultSet
 from .results.join_guard import allow_join_result
 from .routing import Broadcast, Exchange, Queue
@@ -68,6 +69,7 @@ __all__ = [
     "Celery",
     "EagerResult",
     "Exchange",
+    "FailedCalls",
     "GroupResult",
     "Queue",
     "ResultSet",

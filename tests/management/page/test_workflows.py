@@ -39,12 +39,18 @@ async def test_an_operator_approves_an_order_sees_it_fail_and_retries_it(driver)
         visitor.find("//input[@name='force']").click()
         visitor.click("Cancel it")
         visitor.see("cancelled", "//dl")
+        visitor.go("/workflows?state=running&text=9")
+        visitor.click("Cancel all")
+        visitor.see("1 run will be asked to cancel")
+        visitor.click("Start")
+        visitor.see("No run matches the filter")
 
     shop = Shop()
     shop.is_closed = True
     async with visited(driver) as here, worker(shop.app, here.broker.url):
         await shop.order.start_async("<i>7", 7)
         await shop.order.start_async("8", 8)
+        await shop.order.start_async("9", 9)
         await here.does(steps)
 
     assert 2 == [name for name, _ in shop.done].count("ship")

@@ -14,6 +14,7 @@ from typing import Final, Literal
 
 from leveret.broker.arguments import decode_arguments
 from leveret.catalog.model import Binding, CatalogModel, Exchange, Queue
+from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.names import (
     BEAT_QUEUE_PREFIX,
@@ -24,7 +25,9 @@ from leveret.task_protocol.names import (
     SCHEDULE_QUEUE_PREFIX,
 )
 
-SystemKind = Literal["history", "timers", "results", "lock", "permits", "chord", "schedule"]
+SystemKind = Literal[
+    "history", "timers", "results", "lock", "permits", "chord", "schedule", "failed"
+]
 
 LOSS_BY_KIND: Final[Mapping[SystemKind, str]] = {
     "history": "It holds the history of a workflow run. Without it, the run cannot continue, and "
@@ -38,6 +41,7 @@ LOSS_BY_KIND: Final[Mapping[SystemKind, str]] = {
     "task may stop running.",
     "chord": "It holds the state of chords. Without it, their callbacks never run.",
     "schedule": "It holds the periodic tasks that programs have added. Without it, they stop.",
+    "failed": "It holds failed calls of tasks. Without it, they cannot be run again.",
 }
 """For each kind of system queue, what it holds and what happens if that is deleted."""
 KINDS_WITHOUT_EXPIRY: Final = frozenset({"history", "timers", "permits", "chord"})
@@ -72,7 +76,9 @@ def without_harmful_settings(definition: Mapping[str, object]) -> dict[str, obje
 
 
 def is_retention_policy(pattern: str, queue: Queue) -> bool:
-    """Return whether a policy names the stream of task results, and so may limit its retention."""
+    """Return whether a policy names task results or failed calls, and so may limit them."""
+    if queue.name.startswith(FAILED_QUEUE_PREFIX):
+        return "failed-calls" in pattern
     return queue.name == RESULT_STREAM and "results" in pattern
 
 
@@ -105,6 +111,8 @@ def kind_by_declaration(name: str, arguments: Mapping[str, object]) -> SystemKin
             kind = "chord"
         case "worker" if keys == {"x-expires"} and _UUID.fullmatch(rest):
             kind = "lock"
+        case "failed-calls":
+            kind = "failed"
         case "beat" | "periodic" if not keys:
             kind = "lock" if prefix == "beat" else "schedule"
     return kind

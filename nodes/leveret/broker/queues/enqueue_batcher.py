@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, cast
 from leveret.actors import tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.consensus import UnknownReply
+from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.task_protocol.histories.records import is_history_queue
 
 from .dead_letters import DeadLetterCopy
@@ -170,6 +171,8 @@ class EnqueueBatcher:
             return True
         if is_history_queue(self.features.name):
             return True  # a start record has the header only for the workflow's wake-up queue
+        if self.features.name.startswith(FAILED_QUEUE_PREFIX):
+            return True  # a failed call has the header only for its original queue
         for record in records:
             if GROUP_HEADER_ENCODED in record and turns_groups_on(record):
                 if self._context.cluster_format() < machine.SET_GROUPS_FORMAT:

@@ -25,7 +25,7 @@ from leveret.cli.output import echo_escaped
 from leveret.consensus import GroupBackupFailed
 from leveret.server.backup import BackupResult, back_up
 from leveret.server.environment import SYSTEM_ENVIRONMENT
-from leveret.server.restore import CannotRestore
+from leveret.server.restore import CannotRestore, RestoreResult
 from leveret.server.restore import restore as do_restore
 from leveret.storage import RealDisk, StorageError, SyncFailed
 from leveret.transport.security import sync_folder
@@ -100,16 +100,7 @@ def restore(*, folder: Path, data_folder: Path, as_json: bool) -> None:
       leveret node --data-dir /var/lib/leveret
     """  # noqa: D301
     folder, data_folder = folder.absolute(), data_folder.absolute()
-    try:
-        done = do_restore(folder, data_folder)
-    except CannotRestore as error:
-        raise BadConfiguration(f"{error}; nothing was changed") from None
-    except (OSError, SyncFailed) as error:
-        raise DataUnusable(f"the back-up could not be restored: {error}") from None
-    except StorageError as error:
-        raise DataUnusable(
-            f"the back-up in {folder} is damaged: {error}; nothing was changed"
-        ) from None
+    done = restore_or_fail(folder, data_folder)
     if as_json:
         print_json(done._asdict() | {"folder": str(data_folder)})
         return
@@ -120,6 +111,20 @@ def restore(*, folder: Path, data_folder: Path, as_json: bool) -> None:
         "The data was checked and is undamaged.\n"
         f"To start it: leveret node --data-dir {data_folder}"
     )
+
+
+def restore_or_fail(folder: Path, data_folder: Path) -> RestoreResult:
+    """Copy and verify a back-up, and turn each failure into the error of a command."""
+    try:
+        return do_restore(folder, data_folder)
+    except CannotRestore as error:
+        raise BadConfiguration(f"{error}; nothing was changed") from None
+    except (OSError, SyncFailed) as error:
+        raise DataUnusable(f"the back-up could not be restored: {error}") from None
+    except StorageError as error:
+        raise DataUnusable(
+            f"the back-up in {folder} is damaged: {error}; nothing was changed"
+        ) from None
 
 
 class _BackupClient:

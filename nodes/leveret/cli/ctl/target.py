@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, NoReturn, ParamSpec, TypeVar
 
 import click
 import msgspec
@@ -144,6 +144,10 @@ class CtlTarget:
     def warn(self, text: str) -> None:
         """Print a warning on the standard error."""
         echo_escaped(f"leveret: {text}", err=True)
+
+    def fail(self, text: str) -> NoReturn:
+        """End the command with an error."""
+        raise OperationFailed(text)
 
     def confirm(self, warning: str) -> None:
         """Print a warning. At a terminal, end the command unless the user agrees to continue."""

@@ -11,6 +11,7 @@ The tags are RabbitMQ's:
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any, Final, Literal
@@ -18,13 +19,14 @@ from typing import Any, Final, Literal
 from leveret.broker.access import AccessError, ResourceRefused
 from leveret.broker.access import AccessRight as Permission
 from leveret.broker.channels.operations.names import locked_queue_error
+from leveret.broker.outside_users import settle
 from leveret.broker.stream_arguments import is_stream, not_supported_error
 from leveret.task_protocol.histories.records import history_queue_name
 
 from .catalog_access import vhost_not_found
 from .context import NodeContext
 from .replies import ClusterListing
-from .table import OperationError, Principal
+from .table import SUPERUSER, OperationError, Principal, current_principal
 
 Tag = Literal["administrator", "monitoring", "policymaker", "management"]
 
@@ -85,6 +87,20 @@ def is_own_name(context: NodeContext, principal: Principal, name: str | None) ->
         or outside_user.is_in_catalog
         or context.catalog.model.user(principal.user) is None
     )
+
+
+async def may_use_queue(context: NodeContext, vhost: str, queue: str, right: Permission) -> bool:
+    """Return whether the user of the current request has a permission on a queue."""
+    if (principal := current_principal.get()) is SUPERUSER:
+        return True
+    user = principal.subject
+    try:
+        await settle(
+            user, partial(context.access.check_resource, user, vhost, "queue", queue, right)
+        )
+    except ResourceRefused:
+        return False
+    return True
 
 
 class AccessRule:

@@ -17,6 +17,7 @@ from typing import (
     Final,
     Generic,
     NamedTuple,
+    NoReturn,
     ParamSpec,
     Protocol,
     TypeVar,
@@ -114,6 +115,9 @@ class CommandTarget(Protocol):
 
     def warn(self, text: str) -> None:
         """Print a warning on the standard error."""
+
+    def fail(self, text: str) -> NoReturn:
+        """End the command with an error."""
 
     def confirm(self, warning: str) -> None:
         """Print a warning. At a terminal, end the command unless the user agrees to continue."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import UTC, datetime
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
@@ -105,3 +106,11 @@ def find_row(rows: Sequence[R], name: str) -> R:
         if name_of(row) == name:
             return row
     raise OperationError("not_found", "Not Found")
+
+
+def format_utc_time(ms: int) -> str:
+    """Format milliseconds since 1970 for a table."""
+    try:
+        return f"{datetime.fromtimestamp(ms / 1000, UTC):%Y-%m-%d %H:%M:%S}Z"
+    except (ValueError, OverflowError, OSError):
+        return str(ms)

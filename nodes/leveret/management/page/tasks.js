@@ -4,6 +4,7 @@ import { html } from "./html.js";
 import { encodePath, request } from "./api.js";
 import { useLive } from "./live.js";
 import { Badge, DetailList, DialogButton, Empty, Filter, Loaded, Name, pageUrl, showToast, Table, withNames } from "./components.js";
+import { FailedCalls } from "./failed-calls.js";
 import { useVhosts } from "./queues.js";
 import { TraceLink } from "./trace.js";
 import { formatAgo, formatDuration, formatNumber } from "./format.js";
@@ -46,6 +47,7 @@ export function Tasks({ query: { vhost = "", state = "", text = "" } }) {
       <select onChange=${(event) => navigate({ vhost: event.target.value })}>
         ${vhosts.map((name) => html`<option key=${name} value=${name} selected=${name === selectedVhost}>${name}</option>`)}
       </select></label></div>`}
+    ${selectedVhost && html`<${FailedCalls} key=${`failed ${selectedVhost}`} vhost=${selectedVhost} />`}
     ${selectedVhost && html`<${TaskOverview} key=${selectedVhost} vhost=${selectedVhost} state=${state} text=${text} navigate=${navigate} />`}`;
 }
 

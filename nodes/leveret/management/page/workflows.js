@@ -2,6 +2,7 @@
 
 import { html } from "./html.js";
 import { encodePath, request } from "./api.js";
+import { BulkButton } from "./bulk.js";
 import { useLive } from "./live.js";
 import { Badge, DetailList, DialogButton, Empty, Filter, Link, Loaded, Name, pageUrl, Table } from "./components.js";
 import { useVhosts } from "./queues.js";
@@ -46,6 +47,7 @@ function Runs({ vhost, query }) {
   const urlWith = (changes) => pageUrl(["workflows"], { ...query, ...changes });
   const navigate = (changes) => (location.hash = urlWith(changes));
   const [workflows, runs] = useLive(`/workflows${encodePath(vhost)}`, `/workflow-runs${encodePath(vhost)}?${new URLSearchParams({ workflow, state, text })}`);
+  const bulk = { apiPaths: [`/workflow-batches${encodePath(vhost)}`], filters: { workflow, state, text }, noun: "run" };
   const columns = [
     { name: "Workflow", render: (row) => html`<a href=${urlWith({ workflow: row.workflow, state: "" })}><${Name} value=${row.workflow} /></a>` },
     { name: "Workers", isNumber: true, render: (row) => (row.workers === 0 ? html`<${Badge} kind="bad">none</${Badge}>` : formatNumber(row.workers)) },
@@ -69,6 +71,8 @@ function Runs({ vhost, query }) {
             ${Object.entries(STATES).map(([key, [label]]) => html`<option key=${key} value=${key.toLowerCase()} selected=${key.toLowerCase() === state}>${label}</option>`)}
           </select></label>
           <${Filter} label="Filter by ID" value=${text} onChange=${(input) => navigate({ text: input })} />
+          ${["failure", "paused"].includes(state) && html`<${BulkButton} ...${bulk} label="Resume all" action="resume" verb="resumed" text="The runs continue on the current code, without repeating a completed step." />`}
+          ${["running", "paused"].includes(state) && html`<${BulkButton} ...${bulk} label="Cancel all" action="cancel" verb="asked to cancel" isDangerous text="Each run gets the exception Cancelled, and can undo its steps." />`}
         </div>
         <${Loaded} response=${runs}>${(rows) => rows.length
           ? html`<${Table} label="Runs" columns=${RUN_COLUMNS} rows=${rows} keyOf=${(row) => row.queue} />

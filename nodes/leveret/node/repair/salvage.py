@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import struct
 from array import array
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
@@ -25,6 +25,7 @@ from leveret.broker.queues.replicated import machine as shard
 from leveret.broker.queues.replicated.live_parts import rescue_parts
 from leveret.broker.queues.replicated.stream_commands import APPEND
 from leveret.catalog import CatalogMachine
+from leveret.catalog.model import Queue
 from leveret.consensus import NEWEST_FORMAT, BadEntry, Configuration
 from leveret.consensus.entries import (
     NO_OP,
@@ -255,6 +256,23 @@ class Salvage:
                 f"{_format_time(newest_ms)}."
             )
         return losses
+
+    async def read_queue(self, vhost: str, name: str) -> tuple[Queue, Iterator[bytes]] | None:
+        """Return a replicated queue and its stored messages, or None if there is no such queue."""
+        catalog = _CatalogReplay(self._groups[0], self._journal)
+        await catalog.run()
+        queue = catalog.machine.model.queue(vhost, name)
+        if queue is None or not queue.shard:
+            return None
+        replay = _ShardReplay(self._groups[queue.shard], self._journal)
+        await replay.run()
+        state = replay.machine.queues.get(queue.uid)
+
+        def records() -> Iterator[bytes]:
+            for _, (index, offset, size) in () if state is None else state.live_from(1):
+                yield bytes(unframe_entry(replay.log.command_at(index))[offset : offset + size])
+
+        return queue, records()
 
     async def _plan_shard(
         self, replay: _ShardReplay, catalog: _CatalogReplay, losses: Losses

@@ -18,6 +18,7 @@ from leveret.client.core.message import BaseMessage
 from leveret.task_protocol import clock
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import FINISHED_ATTEMPT_HEADER, STATE_HEADER, result_headers
+from leveret.task_protocol.states import FAILURE
 from leveret.tasks import states
 
 from .operations import CONSUME_STEP, RECEIVE_STEP, Operation
@@ -51,7 +52,15 @@ class StoredMessages:
         if has_expired or DELETE_HEADER in message.headers:
             self.by_key.pop(key, None)
         elif message.body:
-            self.by_key.setdefault(key, []).append(message)
+            kept = self.by_key.setdefault(key, [])
+            if kept and (attempt := _finished_attempt(message)) >= 0:
+                # An operator may have run a failed call again.
+                kept[:] = [
+                    one
+                    for one in kept
+                    if one.headers.get(STATE_HEADER) != FAILURE or _finished_attempt(one) >= attempt
+                ]
+            kept.append(message)
 
     def pass_to(self, take: Callable[[BaseMessage], None]) -> None:
         """Give all messages to `take`, and don't keep them."""
@@ -65,6 +74,11 @@ class StoredMessages:
         self.watch_options.append(
             {"offset": end.offset + 1, "arguments": arguments, "prefetch": RESULT_PREFETCH}
         )
+
+
+def _finished_attempt(message: BaseMessage) -> int:
+    attempt = message.headers.get(FINISHED_ATTEMPT_HEADER)
+    return attempt if isinstance(attempt, int) else -1
 
 
 def read_stored(

@@ -18,6 +18,7 @@ from typing import Any, ClassVar, Final, Self, TypeVar, cast
 from leveret.client import Properties
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol.calls import truncated_repr
+from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.tasks.exceptions import InvalidTaskError
 
 from . import serialization
@@ -33,6 +34,8 @@ DIRECT_REPLY_HEADER: Final = "x-answer-to"
 message."""
 POSTPONED_HEADER: Final = "x-postponed"
 """Header that counts how often workers have returned the message to wait for its ETA."""
+UNKNOWN_SINCE_HEADER: Final = "x-unknown-since"
+"""Since when, in milliseconds since 1970, the call has waited for a worker that has its task."""
 FENCING_TOKEN_HEADER: Final = "x-fencing-token"  # noqa: S105 - not a secret
 
 _PROTOCOL_HEADERS: Final = frozenset(
@@ -61,6 +64,8 @@ _PROTOCOL_HEADERS: Final = frozenset(
         RESENT_HEADER,
         DIRECT_REPLY_HEADER,
         POSTPONED_HEADER,
+        UNKNOWN_SINCE_HEADER,
+        FAILURE_HEADER,
         FENCING_TOKEN_HEADER,
         TYPES_HEADER,
     }

@@ -77,6 +77,8 @@ class RunnableTask(Generic[P, R, T]):
     acks_on_failure_or_timeout: bool | None = None
     """The default for `acks_on_failure` and `acks_on_timeout`. None means that the setting
     `task_acks_on_failure_or_timeout` applies."""
+    keep_failed: bool | None = None
+    """Whether the broker keeps failed calls. None means that `task_keep_failed` applies."""
     reject_on_worker_lost: bool | None = None
     """Whether to run the task again if its process dies. None means that the setting
     `task_reject_on_worker_lost` applies."""

@@ -52,7 +52,11 @@ def overflow_delay_s(delivery: Message) -> float:
 
 
 async def postpone(
-    transport: AsyncTransport, request: Request, delivery: Message, delay_s: float
+    transport: AsyncTransport,
+    request: Request,
+    delivery: Message,
+    delay_s: float,
+    headers: dict[str, Any] | None = None,
 ) -> bool:
     """Republish a message with a broker delay of `delay_s`, and acknowledge the original.
 
@@ -64,6 +68,7 @@ async def postpone(
     properties = copy(delivery.properties)
     properties.headers = {
         **(properties.headers or {}),
+        **(headers or {}),
         "x-delay": int(delay_s * 1000),
         message.POSTPONED_HEADER: count,
     }

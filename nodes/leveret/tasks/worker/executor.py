@@ -44,6 +44,7 @@ from .decisions import (
 from .delays import overflow_delay_s, postpone
 from .duplicates import REMEMBERED_TASKS_MAX, DuplicateFilter, attempt_key, is_generated_id
 from .events import REASON_EXPIRED, REASON_TERMINATED
+from .failed_calls import FailedCallKeeper
 from .finalizer import TaskFinalizer
 from .held_messages import HeldMessages, RequeueMessage
 from .permits import WAITING_TASKS_MAX, ClusterLimiter
@@ -53,6 +54,7 @@ from .progress import ProgressReporter
 from .rate_limiter import RateLimiter
 from .request import finish_request_hooks, start_request_hooks
 from .unique_keys import UniqueKeyManager
+from .unknown_tasks import pass_on
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -107,6 +109,7 @@ class TaskExecutor:
         self._early_acks = early_acks
         self._finalizer = TaskFinalizer(app, transport, held_messages, direct_replies)
         self._duplicates = DuplicateFilter(app, transport)
+        self._failed_calls = FailedCallKeeper(app, transport)
         self._suspects = SuspectReporter(transport)
         self._unique_keys = UniqueKeyManager(transport, held_messages, nursery)
         self._records = AttemptRecords(
@@ -169,6 +172,13 @@ class TaskExecutor:
             )
             signals.task_rejected.send(self, message=delivery, exc=error)
             headers = delivery.properties.headers or {}
+            if headers.get("task") and headers.get("id"):  # another `accept_content` may read it
+                unread = Request(str(headers["task"]), str(headers["id"]))
+                unread.reply_to, unread.delivery_info = (
+                    delivery.properties.reply_to,
+                    {"queue": queue},
+                )
+                await self._failed_calls.keep(unread, TaskOutcome(states.FAILURE, error), delivery)
             await self._unique_keys.release(headers, headers.get("id"))
             await self._finalizer.report_unreadable(delivery.properties, error)
             await delivery.reject()
@@ -215,13 +225,29 @@ class TaskExecutor:
                 await self._report_and_settle(attempt, await self._execute(attempt, action))
 
     async def _handle_unknown_task(self, request: Request, delivery: Message) -> None:
+        failed = TaskOutcome(states.FAILURE, NotRegistered(request.task))
+        timeout_s = self._app.conf.task_unknown_timeout
+        if message.UNKNOWN_SINCE_HEADER not in delivery.headers:
+            details = {"name": request.task, "id": request.id, "message": delivery}
+            signals.task_unknown.send(self, **details, exc=failed.value)
+            if timeout_s:
+                log.warning(
+                    "task %s is not registered in this worker, so it waits up to %g s for another "
+                    "worker. To run it here, add its module to the app's include=[…]",
+                    _name(request),
+                    timeout_s,
+                )
+        if await pass_on(self._transport, self._held_messages, request, delivery, timeout_s):
+            return
         log.error(
             "task %s is not registered in this worker: add its module to the app's include=[…]",
             _name(request),
         )
-        failed = TaskOutcome(states.FAILURE, NotRegistered(request.task))
-        details = {"name": request.task, "id": request.id, "message": delivery}
-        signals.task_unknown.send(self, **details, exc=failed.value)
+        try:
+            await self._failed_calls.keep(request, failed, delivery)
+        except ClientError as error:
+            await self._held_messages.hold_for(REQUEUE_DELAY_S)
+            raise RequeueMessage from error
         settlement = decide_settlement(failed, SettlementFacts(is_registered=False))
         await self._unique_keys.release(request.headers, request.id)
         await self._finalizer.finalize(request, None, failed, is_rejected=True)
@@ -300,7 +326,7 @@ class TaskExecutor:
                 outcome = TaskOutcome(states.REJECTED, Reject(outcome.value, requeue=True))
         try:
             await self._report_outcome(
-                task, request, outcome, is_rejected=settlement is Settlement.REJECT
+                task, request, outcome, delivery, is_rejected=settlement is Settlement.REJECT
             )
         except ClientError as error:
             log.warning(
@@ -328,6 +354,7 @@ class TaskExecutor:
         task: Task[..., Any, Any],
         request: Request,
         outcome: TaskOutcome,
+        delivery: Message | None = None,
         *,
         is_rejected: bool = False,
     ) -> None:
@@ -338,6 +365,8 @@ class TaskExecutor:
             RequeueMessage: the worker began to shut down first.
         """
         trace.log_outcome(request, task, outcome)
+        if outcome.state == states.FAILURE:  # before the result, which ends all redeliveries
+            await self._failed_calls.keep(request, outcome, delivery)
         if KEY_HEADER in request.headers:  # release the key first, so the caller can call again
             await self._unique_keys.on_outcome(request, outcome)
         if outcome.state == states.REVOKED:
@@ -364,6 +393,8 @@ class TaskExecutor:
             reported = await self._finalizer.finalize(
                 request, task, failed, is_rejected=is_rejected
             )
+        if reported is not outcome and not outcome.is_failure:
+            await self._failed_calls.keep(request, reported, delivery)
         if reported is not outcome and KEY_HEADER in request.headers:
             await self._unique_keys.on_outcome(request, reported)
 

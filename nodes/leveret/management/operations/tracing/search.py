@@ -107,10 +107,10 @@ async def search_messages(
     if delete and destination is not None:
         raise _refused_error("you cannot both move and delete the messages")
     now_ms = context.directory.now_ms()
-    older_s = _parse_quantity("older_than", older_than, SECONDS.parse)
-    newer_s = _parse_quantity("newer_than", newer_than, SECONDS.parse)
-    larger = _parse_quantity("larger_than", larger_than, SIZE.parse)
-    smaller = _parse_quantity("smaller_than", smaller_than, SIZE.parse)
+    older_s = parse_quantity("older_than", older_than, SECONDS.parse)
+    newer_s = parse_quantity("newer_than", newer_than, SECONDS.parse)
+    larger = parse_quantity("larger_than", larger_than, SIZE.parse)
+    smaller = parse_quantity("smaller_than", smaller_than, SIZE.parse)
     criteria = SearchCriteria(
         text=text.strip("\ufeff \t\r\n"),
         header=header.strip(),
@@ -205,9 +205,8 @@ def _refused_error(text: str) -> OperationError:
     return OperationError("refused", text)
 
 
-def _parse_quantity(
-    name: str, value: str | float, parse: Callable[[object], float]
-) -> float | None:
+def parse_quantity(name: str, value: str | float, parse: Callable[[object], float]) -> float | None:
+    """Return the value of an age or a size, or None if it is empty."""
     if not str(value).strip():
         return None
     try:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import suppress
-from datetime import UTC, datetime
 from typing import Annotated, Final
 
 import msgspec
@@ -26,6 +25,7 @@ from leveret.management.operations.operation import (
     operation,
 )
 from leveret.management.operations.queues.leaders import ask_queue_actor
+from leveret.management.operations.rows import format_utc_time
 from leveret.management.operations.table import OperationError
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.timeline import Event, failure_reason, timeline
@@ -120,7 +120,7 @@ async def list_workflows(context: NodeContext, vhost: VhostArgument) -> list[Wor
     totals = Counter(dict.fromkeys((name for name, _, _ in run_counts_by_state(model, vhost)), 0))
     totals.update(
         records.split_history_queue_name(queue.name)[0]
-        for queue in await _history_queues(context, vhost, "")
+        for queue in await history_queues(context, vhost, "")
     )
     rows = []
     for name, total in sorted(totals.items()):
@@ -176,7 +176,7 @@ async def list_runs(
     )
     model = await read_catalog_requiring(context, vhost=vhost)
     found: list[tuple[Queue, RunSummary]] = []
-    async for queue in paced(reversed(await _history_queues(context, vhost, workflow or ""))):
+    async for queue in paced(reversed(await history_queues(context, vhost, workflow or ""))):
         name, run = records.split_history_queue_name(queue.name)
         if text.lower() in run.lower() and (
             (now := listed_run_state(model, queue)) in wanted or not state
@@ -269,7 +269,7 @@ def listed_run_state(model: CatalogModel, queue: Queue) -> str:
     return records.STATE_RUNNING
 
 
-async def _history_queues(context: NodeContext, vhost: str, workflow: str) -> list[Queue]:
+async def history_queues(context: NodeContext, vhost: str, workflow: str) -> list[Queue]:
     """Return the history queues of one workflow or of all, oldest first."""
     prefix = records.history_queue_name(workflow, "") if workflow else records.QUEUE_PREFIX
     return [
@@ -303,7 +303,7 @@ def _print_runs(target: CommandTarget, reply: list[RunSummary]) -> None:
     columns = ("workflow", "run", "state", "reason", "started", "duration_s")
     rows = [
         msgspec.structs.asdict(run)
-        | {"started": run.started_ms and _format_utc_time(run.started_ms)}
+        | {"started": run.started_ms and format_utc_time(run.started_ms)}
         for run in reply
     ]
     target.print_table(rows, columns if target.as_json or target.is_table_output else columns[:4])
@@ -322,7 +322,7 @@ def _print_run(target: CommandTarget, reply: RunDetails) -> None:
 def _event_row(event: Event) -> dict[str, str]:
     value = event.error or event.value
     return {
-        "time": _format_utc_time(event.at_ms),
+        "time": format_utc_time(event.at_ms),
         "step": event.step,
         "event": event.title,
         "state": event.state,
@@ -336,7 +336,7 @@ def _summary_lines(details: RunDetails) -> list[str]:
     if details.earlier:
         lines.append(f"{details.earlier} earlier events are not shown; see --count.")
     for event in details.waits_for:
-        until = f" until {_format_utc_time(event.due_ms)}" if event.due_ms else ""
+        until = f" until {format_utc_time(event.due_ms)}" if event.due_ms else ""
         lines.append(f"Waiting in step {event.step}: {event.title}{until}")
     if details.workers == 0 and details.state in {"RUNNING", "PAUSED"}:
         lines.append(
@@ -349,10 +349,3 @@ def _summary_lines(details: RunDetails) -> list[str]:
         # the step was called.
         lines.append(next((one for one in reversed(failed) if one.step), failed[-1]).stack)
     return lines
-
-
-def _format_utc_time(ms: int) -> str:
-    try:
-        return f"{datetime.fromtimestamp(ms / 1000, UTC):%Y-%m-%d %H:%M:%S}Z"
-    except (ValueError, OverflowError, OSError):
-        return str(ms)

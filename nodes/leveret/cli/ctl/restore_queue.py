@@ -1,0 +1,109 @@
+"""`leveret ctl restore_queue`, which copies one queue from a back-up to a running cluster."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+import click
+import msgspec
+import trio
+
+from leveret.broker.stream_arguments import is_stream
+from leveret.catalog.model import EMPTY_TABLE
+from leveret.cli.control_client import call_node
+from leveret.cli.ctl.backup import restore_or_fail
+from leveret.cli.ctl.target import CtlTarget, pass_target
+from leveret.cli.exits import DataUnusable, OperationFailed
+from leveret.management.operations.operation import vhost_option
+from leveret.management.operations.queues.restore import RestoredBatch, restore_messages
+from leveret.node.members.membership import read_membership
+from leveret.node.repair.folder import open_for_recovery
+from leveret.storage import JournalConfig, RealDisk, StorageError
+
+SUBJECT: Final = "Definitions and back-ups"
+BATCH_MESSAGES_MAX: Final = 1_000
+BATCH_BYTES_MAX: Final = 1 << 20
+
+
+@click.command("restore_queue", params=[vhost_option()])
+@click.argument("folder", type=click.Path(path_type=Path))
+@click.argument("queue")
+@click.option("--to", metavar="QUEUE", help="Add the messages to this queue instead.")
+@pass_target
+def restore_queue(
+    *, target: CtlTarget, folder: Path, queue: str, vhost: str, to: str | None
+) -> None:
+    """Add the messages that QUEUE has in the back-up in FOLDER to the running cluster.
+
+    This includes messages that were consumed after the back-up. A missing queue is created.
+
+    \b
+    Examples:
+      leveret ctl restore_queue /backups/monday orders
+      leveret ctl restore_queue -p shop /backups/monday orders --to orders-monday
+    """  # noqa: D301 - click's marker against rewrapping
+    node, destination = target.any_member_folder(), to or queue
+    done: list[RestoredBatch] = []
+
+    async def copy_messages(disk: RealDisk) -> None:
+        member = read_membership(disk)
+        assert member is not None, "the copy was verified"
+        async with open_for_recovery(disk, member, JournalConfig(), groups=1) as opened:
+            found = await opened.salvage.read_queue(vhost, queue)
+            if found is None:
+                target.fail(f'the back-up has no durable queue "{queue}" in "{vhost}"')
+            if is_stream(found[0]):
+                target.fail(f'"{queue}" is a stream; use `leveret ctl restore` and a shovel')
+            arguments = found[0].arguments if destination == queue else EMPTY_TABLE
+            for records in _batches(found[1]):
+                data = msgspec.msgpack.encode((arguments, records))
+                done.append(await _send(node, vhost, destination, data))
+
+    # Opening a journal writes to it, so read a copy.
+    with tempfile.TemporaryDirectory(prefix="leveret-restore.") as copy:
+        restore_or_fail(folder.absolute(), Path(copy))
+        try:
+            with closing(RealDisk(Path(copy))) as disk:
+                trio.run(copy_messages, disk)
+        except* (click.ClickException, StorageError, OSError) as errors:
+            if done:
+                target.warn(f"at least {sum(one.messages for one in done)} messages were added")
+            if isinstance(error := errors.exceptions[0], click.ClickException):
+                raise error from None
+            raise DataUnusable(f"the queue could not be restored: {error}") from None
+    if not done:
+        raise OperationFailed(f'queue "{queue}" is empty in this back-up; try an earlier one')
+    total = RestoredBatch(sum(one.messages for one in done), done[0].is_new)
+    note = "; the queue is new, and has no bindings" if total.is_new else ""
+    target.print_result(
+        total, f'{total.messages} messages were added to queue "{destination}"{note}'
+    )
+
+
+def _batches(records: Iterable[bytes]) -> Iterator[list[bytes]]:
+    batch: list[bytes] = []
+    size = 0
+    for record in records:
+        if batch and (len(batch) == BATCH_MESSAGES_MAX or size + len(record) > BATCH_BYTES_MAX):
+            yield batch
+            batch, size = [], 0
+        batch.append(record)
+        size += len(record)
+    if batch:
+        yield batch
+
+
+async def _send(node: Path, vhost: str, queue: str, data: bytes) -> RestoredBatch:
+    with tempfile.NamedTemporaryFile(prefix=".restore.", dir=node) as file:
+        file.write(data)
+        file.flush()
+        if os.geteuid() == 0:
+            os.fchown(file.fileno(), (await trio.Path(node).stat()).st_uid, -1)
+        return await call_node(
+            node, restore_messages.name, RestoredBatch, vhost=vhost, queue=queue, file=file.name
+        )

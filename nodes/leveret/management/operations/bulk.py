@@ -1,0 +1,78 @@
+"""What bulk actions share. `task_protocol/bulk.py` has the client's side."""
+
+from __future__ import annotations
+
+import re
+import sys
+from typing import Annotated, Any, Final, NamedTuple
+
+import click
+import msgspec
+
+from leveret.task_protocol.bulk import BATCH_MAX, DEFAULT_RATE, Request, Selection
+
+from .operation import CommandTarget, Operation
+from .table import OperationError
+
+BATCH_TIME_LIMIT_S: Final = 1.0
+BatchLimit = Annotated[int, msgspec.Meta(ge=1, le=BATCH_MAX)]
+BULK_OPTIONS: Final = (
+    click.Option(
+        ["--rate"],
+        type=click.IntRange(1),
+        default=DEFAULT_RATE,
+        show_default=True,
+        metavar="N",
+        help="At most N per second.",
+    ),
+)
+
+
+class BatchResult(msgspec.Struct, kw_only=True):
+    """The result of one request of a bulk action. `next` is None after the last batch."""
+
+    matched: int = 0
+    changed: int = 0
+    start: str = ""
+    next: str | None = None
+
+
+class Cursor(NamedTuple):
+    """The numbers of the items that remain, and the time from which ages are measured."""
+
+    after: int
+    until: int
+    now_ms: int
+
+    @classmethod
+    def parse(cls, text: str) -> Cursor:
+        """Read a cursor that `describe` has written."""
+        if not re.fullmatch(r"([0-9]{1,18}\.){2}[0-9]{1,18}", text):
+            raise OperationError("refused", "the cursor must be `start` or `next` of a reply")
+        return cls(*map(int, text.split(".")))
+
+    def describe(self, result: BatchResult, last: int) -> None:
+        """Set the cursors of a batch that has ended at the item `last`."""
+        result.start = f"0.{self.until}.{self.now_ms}"
+        result.next = f"{last}.{self.until}.{self.now_ms}" if last < self.until else None
+
+
+def batch_request(target: CommandTarget, batch: Operation[..., Any], **fixed: object) -> Request:
+    """Return a function with which a command requests one batch."""
+    return lambda **more: msgspec.to_builtins(target.invoke(batch, **fixed, **more))
+
+
+def confirm_and_apply(
+    target: CommandTarget, selection: Selection, action: str, rate: int, noun: str, verb: str
+) -> None:
+    """Show the count, ask at a terminal, and apply an action with a progress bar."""
+    if not selection.count:
+        target.fail(f"no {noun} match, so nothing was {verb}; check the filters and --vhost")
+    target.confirm(f"{selection.count} {noun} will be {verb}")
+    bar: Any = click.progressbar(length=selection.count, show_pos=True, file=sys.stderr)
+    with bar:
+        done = selection.apply(action, rate, bar.update)
+    if not done:
+        target.fail(f"nothing was {verb}, because the {noun} have changed meanwhile")
+    reply = {"matched": selection.count, "changed": done}
+    target.print_result(reply, f"{done} of {selection.count} {noun} were {verb}")

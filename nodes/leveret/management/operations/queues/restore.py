@@ -1,0 +1,49 @@
+"""The node's side of `leveret ctl restore_queue`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from leveret.broker.channels.in_process import InProcessChannel, run_channel
+from leveret.catalog.commands import DeclareQueue
+from leveret.management.operations.catalog_access import change_catalog, read_catalog_requiring
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.operation import operation
+from leveret.management.operations.table import OperationError
+
+
+class RestoredBatch(msgspec.Struct, frozen=True):
+    """How many messages were stored, and whether their queue had to be created."""
+
+    messages: int
+    is_new: bool
+
+
+@operation()
+async def restore_messages(
+    context: NodeContext, vhost: str, queue: str, file: str
+) -> RestoredBatch:
+    """Append messages to a queue.
+
+    file: a file in the data folder with the queue's arguments and the stored messages, which may
+        be too large for a request.
+    """
+    if context.alarms.reason is not None:
+        raise OperationError("unavailable", f"an alarm blocks publishers: {context.alarms.reason}")
+    data = await context.in_thread((context.config.node.data_dir / Path(file).name).read_bytes)
+    arguments, records = msgspec.msgpack.decode(data, type=tuple[bytes, list[bytes]])
+    is_new = (await read_catalog_requiring(context, vhost=vhost)).queue(vhost, queue) is None
+    if is_new:
+        me = context.identity
+        declare = DeclareQueue(vhost, queue, True, False, False, arguments, me.node, me.boot, 0)
+        await change_catalog(context, declare)
+    async with run_channel(InProcessChannel(context.services, vhost, "restore_queue")) as channel:
+        if not await channel.store_as_node(queue, records):
+            raise OperationError(
+                "refused",
+                f'queue "{queue}" refused some messages, because it is full or not available',
+                remedy="restore them to another queue with --to",
+            )
+    return RestoredBatch(len(records), is_new)

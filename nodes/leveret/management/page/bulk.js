@@ -1,0 +1,66 @@
+// Actions on many failed calls or runs: count them first, then change them in batches.
+
+import { html, useEffect, useRef, useState } from "./html.js";
+import { get, request } from "./api.js";
+import { DialogButton, ErrorMessage } from "./components.js";
+import { formatNumber, pluralize } from "./format.js";
+
+const BATCH_MAX = 1000;
+
+/** Count what matches at each API path. The cursors in `starts` select the same items again. */
+export async function select(apiPaths, filters) {
+  const selection = { count: 0, starts: new Map(), batches: [], filters };
+  for (const apiPath of apiPaths) {
+    for (let cursor = ""; cursor !== null; ) {
+      const batch = await get(`${apiPath}?${new URLSearchParams({ ...filters, cursor })}`);
+      selection.count += batch.matched;
+      selection.batches.push(batch);
+      if (batch.matched) selection.starts.set(apiPath, batch.start);
+      cursor = batch.next;
+    }
+  }
+  return selection;
+}
+
+/** Counts when its dialog opens, and stops the job when the dialog closes. */
+function Progress({ job, apiPaths, filters, noun, verb }) {
+  const [state, setState] = useState({});
+  useEffect(() => {
+    const own = (job.current = { done: 0, show: () => setState({ ...own }) });
+    select(apiPaths, filters).then((selection) => (own.selection = selection), (error) => (own.error = error)).then(own.show);
+    return () => (own.isStopped = true);
+  }, []);
+  const { selection, error, done, isStarted } = state;
+  if (!selection) return error ? html`<${ErrorMessage} error=${error} />` : html`<p role="status">Counting …</p>`;
+  return html`<p role="status">${isStarted
+    ? html`<progress max=${selection.count} value=${done} aria-label="Progress" /> ${formatNumber(done)} of ${formatNumber(selection.count)}. Closing this dialog stops the action.`
+    : html`<strong>${pluralize(selection.count, noun)} will be ${verb}.</strong>`}</p>`;
+}
+
+export function BulkButton({ action, apiPaths, filters, noun, verb, onChange, ...dialog }) {
+  const job = useRef(null);
+  const run = async (values) => {
+    const own = job.current;
+    const rate = Number(values.rate);
+    if (!own?.selection) throw new Error("Please wait for the count.");
+    if (!Number.isInteger(rate) || rate < 1) throw new Error("The rate must be a whole number, and at least 1.");
+    const { count, starts } = own.selection;
+    own.isStarted = true;
+    for (let [apiPath, cursor] of starts) {
+      while (cursor !== null && !own.isStopped) {
+        const beganMs = Date.now();
+        const batch = await request("POST", `${apiPath}/${action}`, { ...own.selection.filters, cursor, limit: Math.min(rate, BATCH_MAX) });
+        starts.set(apiPath, (cursor = batch.next));
+        own.done += batch.changed;
+        own.show();
+        if (own.done < count) await new Promise((resolve) => setTimeout(resolve, beganMs + (1000 * batch.changed) / rate - Date.now()));
+      }
+    }
+    if (!own.done) throw new Error(`No ${noun} matches, so nothing was ${verb}.`);
+    onChange?.();
+    return `${pluralize(own.done, `${noun} was`, `${noun}s were`)} ${verb}.`;
+  };
+  return html`<${DialogButton} ...${dialog} submitLabel="Start" action=${run}
+    fields=${[{ name: "rate", label: "At most this many per second", type: "number", value: BATCH_MAX, isRequired: true }]}
+    preview=${() => html`<${Progress} job=${job} apiPaths=${apiPaths} filters=${filters} noun=${noun} verb=${verb} />`} />`;
+}

@@ -1,0 +1,19 @@
+"""How failed calls are kept: each task queue has a system queue for them.
+
+A kept call is a task message that is ready to run, with one more header. So running it again is an
+ordinary move between two queues, which happens exactly once.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+FAILED_QUEUE_PREFIX: Final = "celery.failed-calls."
+FAILED_QUEUE_ARGUMENTS: Final[dict[str, str | int]] = {
+    "x-queue-type": "classic",
+    "x-message-ttl": 30 * 86_400_000,
+    "x-max-length": 1_000_000,
+    "x-max-length-bytes": 1 << 30,
+}
+FAILURE_HEADER: Final = "x-failure"
+"""The header that describes the failure, as a JSON object."""

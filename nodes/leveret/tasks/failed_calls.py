@@ -1,0 +1,99 @@
+"""Lists failed calls, and runs them again or discards them, through a node's HTTP API."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64encode
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from typing import Any, Final
+from urllib.parse import quote, unquote, urlencode, urlsplit
+
+from leveret.task_protocol.bulk import DEFAULT_RATE, Selection
+from leveret.tasks.exceptions import OperationalError
+
+REQUEST_TIMEOUT_S: Final = 30.0
+
+
+class FailedCalls:
+    """The failed calls that match a filter at this moment. Later failures aren't included.
+
+    `url` is the address of a node's management page, with a user and a password. The filters are
+    those of `leveret ctl list_failed_calls`. All methods block, and may raise `OperationalError`.
+
+    Examples:
+        >>> def send_the_mails_again(url: str) -> int:
+        ...     return FailedCalls(url, task="shop.mail", newer_than="2h").rerun(rate=50)
+    """
+
+    def __init__(
+        self,
+        url: str,
+        *,
+        vhost: str = "/",
+        queue: str = "",
+        task: str = "",
+        error: str = "",
+        text: str = "",
+        newer_than: str | float = "",
+        older_than: str | float = "",
+    ) -> None:
+        self._url = urlsplit(url)
+        if self._url.scheme not in {"http", "https"} or not self._url.hostname:
+            raise ValueError("url must have the form http://USER:PASSWORD@HOST:15672")
+        self._path = f"{self._url.path.rstrip('/')}/api/failed-calls/{quote(vhost, safe='')}"
+        queues = [queue] if queue else [row["queue"] for row in self._send("GET", self._path)]
+        ages = {"newer_than": str(newer_than), "older_than": str(older_than)}
+        self._selection = Selection(
+            partial(self._request, one, task=task, error=error, text=text, **ages) for one in queues
+        )
+        self.count = self._selection.count
+        """The number of calls."""
+        self.groups = self._selection.groups
+        """Dictionaries with `queue`, `task`, `error`, `message`, `count`, `first_ms`, `last_ms`."""
+
+    def rerun(
+        self, *, rate: int = DEFAULT_RATE, progress: Callable[[int], object] = lambda _: None
+    ) -> int:
+        """Send the calls to their queues, at most `rate` per second, and return their number.
+
+        `progress` is called with the size of each batch. After an error, call this method again:
+        no call is sent twice.
+        """
+        return self._selection.apply("rerun", rate, progress)
+
+    def discard(
+        self, *, rate: int = DEFAULT_RATE, progress: Callable[[int], object] = lambda _: None
+    ) -> int:
+        """Delete the calls, and return their number."""
+        return self._selection.apply("discard", rate, progress)
+
+    def _request(self, queue: str, action: str, **fields: object) -> Any:
+        path = f"{self._path}/{quote(queue, safe='')}"
+        if action == "count":
+            return self._send("GET", f"{path}?{urlencode(fields)}")
+        return self._send("POST", f"{path}/{action}", json.dumps(fields))
+
+    def _send(self, method: str, path: str, body: str | None = None) -> Any:
+        from http import client  # noqa: PLC0415 - slow to import, and rarely needed
+
+        url = self._url
+        login = b64encode(unquote(f"{url.username or ''}:{url.password or ''}").encode()).decode()
+        headers = {"Authorization": f"Basic {login}", "Content-Type": "application/json"}
+        kind = client.HTTPSConnection if url.scheme == "https" else client.HTTPConnection
+        address = url.netloc.rpartition("@")[2]
+        try:
+            with closing(kind(address, timeout=REQUEST_TIMEOUT_S)) as connection:
+                connection.request(method, path, body, headers)
+                response = connection.getresponse()
+                reply = json.load(response)
+        except (OSError, ValueError, client.HTTPException) as error:
+            raise OperationalError(
+                f"the HTTP API at {address} did not answer: {error}. Check the address of the "
+                "management page, or use another node"
+            ) from error
+        if response.status >= 300:
+            reason = "; ".join(str(reply[key]) for key in ("reason", "remedy") if reply.get(key))
+            raise OperationalError(f"the node refused the request ({response.status}): {reason}")
+        return reply

@@ -1,0 +1,35 @@
+"""What somebody on call sees and mends with the page."""
+
+from __future__ import annotations
+
+from leveret.tasks import FailedCalls
+from leveret.testing.tasks import worker
+from tests.management.test_failed_calls import Mailer
+from tests.support.browser import Visitor, needs_browser, visited
+
+pytestmark = needs_browser
+
+
+async def test_failed_calls_are_found_and_run_again(driver) -> None:
+    def steps(visitor: Visitor) -> None:
+        url = visitor.url.replace("//", "//guest:guest@")
+        visitor.until(lambda: FailedCalls(url, newer_than="1h").count == 4, "four failures")
+        assert 0 == FailedCalls(url, older_than=3600).count
+        assert 1 == FailedCalls(url, error="ValueError").discard()
+        visitor.log_in()
+        visitor.click("Tasks")
+        visitor.see("ConnectionError: <b>down</b>")
+        visitor.find("//summary[contains(., 'Show 3 of 3 calls')]").click()
+        visitor.see("('<i>ann',)")
+        mailer.is_down = False
+        visitor.click("Run these again")
+        visitor.see("3 failed calls will be sent again")
+        visitor.fill(rate="2")
+        visitor.click("Start")
+        visitor.see("No failed calls are waiting")
+        visitor.until(lambda: len(mailer.sent) == 3, "three mails")
+
+    mailer = Mailer()
+    async with visited(driver) as here, worker(mailer.app, here.broker.url):
+        await mailer.send("<i>ann", "bob", "eve", "bad")
+        await here.does(steps)

@@ -1,0 +1,190 @@
+"""Failed calls are kept, and run again exactly once."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from leveret.client import connect
+from leveret.tasks import App, chord
+from leveret.tasks.exceptions import NotRegistered
+from leveret.testing.tasks import worker
+from tests.management.test_workflows import shop_on
+from tests.support.http_api import Api, managed
+
+CALLS = "/api/failed-calls/%2F/celery"
+KEPT = "celery.failed-calls.celery"
+
+
+class Mailer:
+    def __init__(self, backend: str | None = "rpc://", **options: object) -> None:
+        self.app = App("mailer", backend=backend, set_as_current=False)
+        self.is_down = True
+        self.sent: list[object] = []
+
+        @self.app.task(name="mail", shared=False, **options)
+        async def mail(address):
+            if self.is_down:
+                raise (ValueError if address == "bad" else ConnectionError)("<b>down</b> \udc80")
+            self.sent.append(address)
+            return f"to {address}"
+
+        self.mail = mail
+
+    async def send(self, *addresses: object) -> None:
+        for address in addresses:
+            await self.mail.send(address)
+        await trio.sleep(2)
+
+
+async def change_all(api: Api, path: str, **fields: object) -> int:
+    changed, cursor = 0, fields.pop("cursor", "")
+    while cursor is not None:
+        batch = (await api.call("POST", path, {**fields, "cursor": cursor})).fields
+        changed, cursor = changed + batch["changed"], batch["next"]
+    await trio.sleep(3)
+    return changed
+
+
+async def add_user(api: Api, name: str, configure: str, write: str, read: str) -> Api:
+    await api.call("PUT", f"/api/users/{name}", {"password": name, "tags": "management"})
+    rights = {"configure": configure, "write": write, "read": read}
+    await api.call("PUT", f"/api/permissions/%2F/{name}", rights)
+    return api.as_user(name)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"ignore_result": True},
+        {"acks_late": False},
+        {"acks_on_failure": False},
+        {"ordered_by": "address"},
+        {"autoretry_for": (Exception,), "max_retries": 1, "default_retry_delay": 0},
+    ],
+    ids=lambda options: next(iter(options)),
+)
+async def test_calls_are_grouped_filtered_and_run_again(autojump_clock, options) -> None:
+    mailer = Mailer(**options)
+    async with managed() as here, worker(mailer.app, here.cluster.url):
+        await mailer.send("ann", "ann", "bob", "bad")
+        assert 4 == await change_all(here.api, f"{CALLS}/rerun", limit=1)  # they fail again
+        seen = await here.api.get(CALLS)
+        assert {"ConnectionError": 3, "ValueError": 1} == {
+            group["error"]: group["count"] for group in seen["groups"]
+        }
+        [call] = (await here.api.get(CALLS, text="BOB", details="5"))["calls"]
+        assert ("('bob',)", "celery") == (call["args"], call["routing_key"])
+        assert 0 == (await here.api.get(CALLS, task="other"))["matched"]
+        await mailer.send("late")
+        mailer.is_down = False
+        assert 1 == await change_all(here.api, f"{CALLS}/discard", error="ValueError")
+        assert 3 == await change_all(here.api, f"{CALLS}/rerun", cursor=seen["start"])
+        assert ["ann", "ann", "bob"] == sorted(mailer.sent)
+        assert 1 == (await here.api.get(CALLS))["matched"]
+
+
+async def test_a_chain_continues_with_new_results_and_a_chord_stays_failed(autojump_clock) -> None:
+    mailer, reader = Mailer(), Mailer().app
+    async with managed() as here, worker(mailer.app, here.cluster.url):
+        result = await (mailer.mail.s("ann") | mailer.mail.s()).send()
+        await chord([mailer.mail.s("bob"), mailer.mail.s("eve")], mailer.mail.si("body")).send()
+        await trio.sleep(2)
+        mailer.is_down = False
+        assert 3 == await change_all(here.api, f"{CALLS}/rerun")
+        reader.conf.broker_url = here.cluster.url
+        async with reader.open():
+            assert "to ann" == await reader.AsyncResult(result.parent.id)
+            assert "to to ann" == await reader.AsyncResult(result.id)
+    assert ["ann", "bob", "eve", "to ann"] == sorted(mailer.sent)
+
+
+async def test_a_task_can_opt_out(autojump_clock) -> None:
+    mailer = Mailer(keep_failed=False)
+    async with managed() as here, worker(mailer.app, here.cluster.url):
+        await mailer.send("ann")
+        assert [] == await here.api.get("/api/failed-calls/%2F")
+
+
+async def test_failed_calls_have_the_permissions_of_their_queue(autojump_clock) -> None:
+    mailer = Mailer()
+    async with managed() as here, worker(mailer.app, here.cluster.url):
+        await mailer.send("ann")
+        stranger = await add_user(here.api, "stranger", *[r"^celery\."] * 3)
+        reader = await add_user(here.api, "reader", "", "", "^celery$")
+        assert [] == await stranger.get("/api/failed-calls/%2F")
+        for path in CALLS, f"/api/queues/%2F/{KEPT}/peek":
+            assert 401 == (await stranger.call("GET", path)).status
+        assert 1 == (await reader.get(CALLS, action="discard"))["matched"]
+        assert 401 == (await reader.call("POST", f"{CALLS}/rerun")).status
+        assert 1 == (await reader.get(CALLS))["matched"]
+
+
+async def test_a_worker_that_may_not_keep_calls_goes_on(autojump_clock, caplog) -> None:
+    mailer = Mailer(backend=None)
+    async with managed() as here, worker(mailer.app, here.cluster.url):
+        await mailer.send("ann")
+        async with connect(here.cluster.url) as connection, connection.channel() as channel:
+            await channel.delete_queue(KEPT)
+        await add_user(here.api, "guest", "", ".*", ".*")
+        await mailer.send("bob")
+        assert 0 == (await here.api.get("/api/queues/%2F/celery"))["messages"]
+    assert 1 == caplog.text.count("is not kept")
+
+
+@pytest.mark.parametrize("turns", [20, 45, 70, 110])
+async def test_each_call_is_sent_once_although_the_leader_dies(autojump_clock, turns) -> None:
+    async with managed(3, seed=turns) as here:
+        async with connect(here.cluster.url) as connection, connection.channel() as channel:
+            for name in "celery", KEPT:
+                await channel.declare_queue(name)
+            for number in range(30):
+                await channel.publish(b"%d" % number, KEPT)
+        node = here.parts[1]
+        leader = node.replicas.groups[node.catalog.model.queue("/", KEPT).shard].leader
+        api = here.nodes[leader % 3 + 1]
+
+        await api.get(CALLS)  # logs in
+
+        async def kill() -> None:
+            for _ in range(turns):
+                await trio.lowlevel.checkpoint()
+            await here.cluster.kill(leader)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(kill)
+            assert 30 == await change_all(api, f"{CALLS}/rerun", limit=3)
+        sent = await api.get("/api/queues/%2F/celery/peek", count="100")
+    assert list(range(30)) == [int(one["payload"]) for one in sent]
+
+
+async def test_an_unknown_call_waits_for_a_worker_and_is_kept_in_the_end(autojump_clock) -> None:
+    old, new = App("old", backend="rpc://", set_as_current=False), Mailer()
+    new.is_down, old.conf.task_unknown_timeout = False, 60
+    async with managed() as here, worker(old, here.cluster.url):
+        with pytest.raises(NotRegistered):
+            await (await old.call_async(old.signature("mail", ["ann"])))
+        [group] = (await here.api.get(CALLS))["groups"]
+        assert ("mail", "NotRegistered") == (group["task"], group["error"])
+        assert (await here.api.get("/api/queues/%2F/celery"))["message_stats"]["deliver"] < 15
+        await change_all(here.api, f"{CALLS}/rerun")
+        async with worker(new.app, here.cluster.url, hostname="new"):
+            await trio.sleep(20)
+    assert ["ann"] == new.sent
+
+
+async def test_runs_are_cancelled_and_resumed_in_bulk(autojump_clock) -> None:
+    path = "/api/workflow-batches/%2F"
+    async with shop_on() as (shop, here):
+        shop.is_closed = True
+        for name in "a1", "a2", "b":
+            await shop.start(name)
+        reader = await add_user(here.api, "reader", "", "", ".*")
+        assert 0 == await change_all(reader, f"{path}/cancel", state="running")
+        assert 3 == (await here.api.get(path, state="running"))["matched"]
+        assert 2 == await change_all(here.api, f"{path}/cancel", state="running", text="a", limit=1)
+        await here.api.call("POST", "/api/workflow-runs/%2F/order/b/signal", {"name": "approved"})
+        await trio.sleep(5)
+        [counts] = await here.api.get("/api/workflows/%2F")
+        assert (2, 1) == (counts["cancelled"], counts["failure"])
+        assert 1 == await change_all(here.api, f"{path}/resume", state="failure")
