@@ -6,6 +6,7 @@ import socket
 import ssl
 import time
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pika
@@ -15,6 +16,7 @@ import trustme
 from leveret.cli.control_client import call_node_blocking
 from leveret.cli.exits import OperationFailed
 from leveret.management.operations.catalog_access import ChangeOutcome
+from leveret.transport import CertificateAuthority, NodeId
 from tests.cluster.test_operating import data_of
 from tests.support import nodes
 
@@ -109,3 +111,25 @@ def test_files_that_cannot_be_used_change_nothing(secured: Secured) -> None:
         call_node_blocking(data_of(secured.node), "reload_certificates", ChangeOutcome)
 
     assert secured.is_of(secured.authority)
+
+
+def test_the_certificate_for_other_nodes_is_announced_and_reloaded(tmp_path: Path) -> None:
+    def problems() -> list[str]:
+        return [one["kind"] for one in call_node_blocking(data_of(node), "list_problems", list)]
+
+    now, port = datetime.now(UTC), nodes.free_port()
+    authority = CertificateAuthority.create("leveret", now=now - timedelta(days=823))
+    files = authority.issue(NodeId(1), tmp_path / "tls", now=now - timedelta(days=823))
+    settings = [f"peers.listen=127.0.0.1:{port}", f"peers.tls_ca={files.authority}"]
+    settings += [f"peers.tls_certificate={files.certificate}", f"peers.tls_key={files.key}"]
+    node = nodes.node(tmp_path, settings=settings)
+    node.start()
+    try:
+        assert ["certificate"] == problems()
+        authority.issue(NodeId(1), tmp_path / "tls", now=now)
+        call_node_blocking(data_of(node), "reload_certificates", ChangeOutcome)
+        assert [] == problems()
+        served = ssl.get_server_certificate(("127.0.0.1", port), timeout=WITHIN_S)
+        assert files.certificate_der() == ssl.PEM_cert_to_DER_cert(served)
+    finally:
+        node.kill()

@@ -54,6 +54,8 @@ async def test_each_query_is_about_metrics_and_labels_that_nodes_have(
             await channel.declare_queue("q", durable=True)
             await channel.publish(b"hay", "q")
             await channel.get("q", no_ack=True)
+            await channel.declare_queue("celery.failed-calls.q")
+            await channel.publish(b"", "celery.failed-calls.q", headers={"task": "eat"})
             await channel.declare_exchange("workflow.order/paused", "fanout", internal=True)
         answers = [await here.api.call("GET", "/metrics")]
         answers += [

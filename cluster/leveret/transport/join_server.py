@@ -71,10 +71,14 @@ class JoinServer:
         self._handshaker = handshaker
         self._config = config
         self._tls = handshaker.credentials.tls
-        self._channel_binding = channel_binding(self._tls.certificate_der() if self._tls else None)
+        self.reload_certificate()
         self._handler: JoinHandler | None = None
         self._now: Callable[[], datetime] | None = None
         self._active_joins = 0
+
+    def reload_certificate(self) -> None:
+        """Read the certificate that joining nodes see, or raise `TransportError`."""
+        self._channel_binding = channel_binding(self._tls.certificate_der() if self._tls else None)
 
     def set_handler(self, handler: JoinHandler, now: Callable[[], datetime]) -> None:
         """Set the handler that admits new nodes, and the clock for their certificates."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 import secrets
+import ssl
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
@@ -33,7 +34,6 @@ from .wire import WIRE_ERRORS, connect, describe_error, plain_wire, tls_wire
 
 if TYPE_CHECKING:
     import random
-    import ssl
     from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
     from datetime import datetime
 
@@ -98,7 +98,7 @@ class Peers:
         self._handshaker = Handshaker(
             identity, credentials, make_nonce, self._config.hello_max_bytes
         )
-        tls = credentials.tls
+        self.tls_files = tls = credentials.tls
         self._server_tls = tls.create_ssl_context(server_side=True) if tls else None
         self._client_tls = tls.create_ssl_context(server_side=False) if tls else None
         self._join_server = JoinServer(self._handshaker, self._config, hosts=self._member_hosts)
@@ -605,6 +605,13 @@ class Peers:
         if failure is not None and not isinstance(connection, Tunnel):
             self._warn_connection_failed(log_subject, peer_address, failure)
 
+    def reload_certificates(self) -> None:
+        """Use the current TLS files for new links, or raise `TransportError` and change nothing."""
+        if (tls := self.tls_files) is not None:
+            server, client = (tls.create_ssl_context(server_side=side) for side in (True, False))
+            self._join_server.reload_certificate()
+            self._server_tls, self._client_tls = server, client
+
     async def _make_wire(
         self, socket: Connection, tls: ssl.SSLContext | None, deadline_scope: trio.CancelScope
     ) -> Wire:
@@ -614,7 +621,7 @@ class Peers:
             await socket.recv(1, trio.socket.MSG_PEEK)
             self._unauthenticated_connections[deadline_scope] = True
         if tls is not None:
-            return await tls_wire(socket, tls, server_side=tls is self._server_tls)
+            return await tls_wire(socket, tls, server_side=tls.protocol == ssl.PROTOCOL_TLS_SERVER)
         wire = plain_wire(socket)
         if not is_loopback(wire.remote_address.host):
             raise TransportError(

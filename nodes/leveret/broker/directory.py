@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from leveret.actors import ActorStopped, Ref, tell
 from leveret.actors.pacing import PacedQueue
+from leveret.broker.queues.interfaces import LeaderStatus
 from leveret.broker.queues.logs.spill import SpillStore
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
@@ -385,10 +386,14 @@ class ActorDirectory:
         actor_state = self._actor_states.get(uid)
         return 0 if actor_state is None else actor_state.unacked
 
+    def running_leader(self, uid: int) -> LeaderStatus | None:
+        """Return a queue's leader for inspection, if it runs here. This wakes no actor."""
+        actor_state = self._actor_states.get(uid)
+        return None if actor_state is None else actor_state.leader
+
     def has_consumers(self, uid: int) -> bool:
         """Return whether a queue that this node leads has a consumer."""
-        actor_state = self._actor_states.get(uid)
-        leader = None if actor_state is None else actor_state.leader
+        leader = self.running_leader(uid)
         return leader is not None and leader.subscribed_count > 0
 
     def wants_messages(self, uid: int) -> bool:

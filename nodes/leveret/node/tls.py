@@ -5,24 +5,21 @@ from __future__ import annotations
 import logging
 import re
 import ssl
+from contextlib import suppress
 from dataclasses import replace
-from itertools import chain
 from typing import TYPE_CHECKING, Final
-
-import trio
 
 from .configuration.text_files import find_pem_problem
 from .configuration.tls_limits import limit_context
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from pathlib import Path
 
+    from .configuration.auth_sections import ProviderSection
     from .configuration.sections import AmqpSection, NodeConfig
 
 log = logging.getLogger(__name__)
-
-POLL_INTERVAL_S: Final = 10.0
-"""How often to check whether the certificate files have changed."""
 
 _PEM_LABEL: Final = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----")
 _VERIFY_MODES = {
@@ -131,37 +128,35 @@ class ClientCertificates:
         log.info("the node now uses the new TLS certificates for its client connections")
 
     def _load_contexts(self) -> None:
-        self._loaded_signatures = self._file_signatures()
         contexts = {port: server_context(one) for port, one in self._settings.items()}
         for port in ("https", "websocket"):
             contexts[port].set_alpn_protocols(["h2", "http/1.1"])
         self._contexts = contexts
 
-    async def watch_files(self) -> None:
-        """Reload the files whenever they change, until cancelled."""
-        while True:
-            await trio.sleep(POLL_INTERVAL_S)
-            # If the certificate and key are replaced one at a time, the first reload fails. The
-            # second change then triggers another reload.
-            if self._file_signatures() != self._loaded_signatures:
-                try:
-                    self.reload()
-                except OSError as error:
-                    # A traceback would add nothing.
-                    log.error(  # noqa: TRY400
-                        "cannot use the new certificates, so the node keeps the old ones",
-                        extra={"error": str(error)},
-                    )
 
-    def _file_signatures(self) -> list[tuple[int, int, int] | None]:
-        """Return the inode, modification time and size of each file; None for a missing file."""
-        signatures: list[tuple[int, int, int] | None] = []
-        for path in chain.from_iterable(map(_tls_file_paths, self._settings.values())):
-            try:
-                status = path.stat()
-            except OSError:
-                status = None
-            signatures.append(
-                None if status is None else (status.st_ino, status.st_mtime_ns, status.st_size)
-            )
-        return signatures
+class ProviderContext:
+    """The SSL context for a login back end's server, which follows its files."""
+
+    def __init__(self, settings: ProviderSection) -> None:
+        self._settings = settings
+        self._paths = settings.tls_certificate, settings.tls_key, settings.tls_ca
+        self._signatures = file_signatures(self._paths)
+        self._context = settings.make_tls_context()
+
+    def current(self) -> ssl.SSLContext:
+        """Return the context for a new connection."""
+        if (signatures := file_signatures(self._paths)) != self._signatures:
+            self._signatures = signatures
+            with suppress(OSError):  # `CertificateWatcher` reports it
+                self._context = self._settings.make_tls_context()
+        return self._context
+
+
+def file_signatures(paths: Iterable[Path | None]) -> dict[Path, tuple[int, int, int]]:
+    """Return the inode, modification time and size of each file that exists."""
+    signatures = {}
+    for path in filter(None, paths):
+        with suppress(OSError):
+            status = path.stat()
+            signatures[path] = status.st_ino, status.st_mtime_ns, status.st_size
+    return signatures

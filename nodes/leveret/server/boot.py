@@ -44,6 +44,8 @@ from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.depths import local_depths
 from leveret.management.operations.operation import register_operations
+from leveret.management.operations.problem_state import ProblemState
+from leveret.management.operations.problems.listing import watch_problems
 from leveret.management.operations.queue_history import QueueStatsHistory
 from leveret.management.operations.rates import NodeRateMeter, RateTracker
 from leveret.management.operations.registry import OPERATIONS
@@ -52,6 +54,7 @@ from leveret.management.operations.task_index import StepTaskIndex
 from leveret.management.operations.workflows.watchdog import RunWatchdog
 from leveret.node.alarms import Alarms
 from leveret.node.auth_backends.chain import AuthChain
+from leveret.node.certificates import CertificateWatcher
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.endpoints import Endpoints
 from leveret.node.machine.boot_counter import allocate_boot_number, read_last_boot_number
@@ -314,8 +317,8 @@ async def _run_broker(
                 add_shutdown_operation(operations, stack.environment.shut_down)
             nursery.start_soon(timers.run)
             nursery.start_soon(context.alarms.run)
-            if listeners.certificates is not None:
-                nursery.start_soon(listeners.certificates.watch_files)
+            if context.certificate_watcher.files:
+                nursery.start_soon(context.certificate_watcher.run, stack.clock.now_ms)
             directory = services.directory
             nursery.start_soon(
                 context.rates.run, directory.now_ms, partial(local_depths, directory)
@@ -361,6 +364,8 @@ async def _run_broker(
                 nursery.start_soon(context.processors.run)
                 nursery.start_soon(context.links.run)
                 nursery.start_soon(RunWatchdog(context).run)
+                if stack.environment.has_control_socket or context.endpoints.management:
+                    nursery.start_soon(watch_problems, context)
                 context.phase = "serving"
                 has_guest = stack.catalog.model.user(GUEST) is not None
                 on_ready(replace(context.endpoints, has_guest=has_guest))
@@ -517,6 +522,10 @@ def _build_context(
         mqtt=listeners.websocket_handler("mqtt"),
         stomp=listeners.websocket_handler("stomp"),
         certificates=listeners.certificates,
+        certificate_watcher=CertificateWatcher(
+            stack.config, stack.identity, stack.peers, listeners.certificates
+        ),
+        problems=ProblemState(),
         processors=ProcessorManager(
             NodeServices(
                 broker=services,

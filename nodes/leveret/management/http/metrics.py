@@ -21,6 +21,7 @@ from leveret.broker.clients.counters import BODY_SIZE_BUCKETS
 from leveret.links.status import LinkStatus
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.overview import NodeDetails, describe_local_node
+from leveret.management.operations.problems.listing import local_problems
 from leveret.management.operations.queues.counts import QueueCountsReport, count_local_queues
 from leveret.management.operations.queues.message_groups import largest_local_groups
 from leveret.management.operations.repair import ScrubStatus, scrub_status
@@ -262,7 +263,8 @@ API."""
 async def scrape_metrics(call: ApiCall) -> Response:
     """Show the metrics of this node."""
     node = await call.invoke(describe_local_node)
-    return _metrics_response(generate_latest(_StaticCollector(_node_metrics(call, node))))
+    families = [*_node_metrics(call, node), *await _problem_metrics(call)]
+    return _metrics_response(generate_latest(_StaticCollector(families)))
 
 
 @plain_route("GET /metrics/per-object")
@@ -272,6 +274,7 @@ async def scrape_per_object(call: ApiCall) -> Response:
     others = [
         family for family in _node_metrics(call, node) if family.name not in _QUEUE_METRIC_NAMES
     ]
+    others += await _problem_metrics(call)
     return await _render_in_thread(
         call, [*others, *await _queue_metrics(call, "rabbitmq_", list(QUEUE_FAMILIES))]
     )
@@ -432,6 +435,37 @@ def _node_metrics(call: ApiCall, node: NodeDetails) -> Iterator[Metric]:
         yield _build_family(family, name, description, rows, ["vhost", "type", "name", "upstream"])
 
 
+async def _problem_metrics(call: ApiCall) -> list[Metric]:
+    context = call.context
+    problems = await local_problems(context)
+    return [
+        _build_family(
+            GaugeMetricFamily,
+            "leveret_problem_since_seconds",
+            "When each problem that this node sees began, in seconds since 1970",
+            [((*one.key, one.severity), one.since_ms / 1000) for one in problems],
+            ("kind", "vhost", "subject", "severity"),
+        ),
+        _build_family(
+            CounterMetricFamily,
+            "leveret_task_failures",
+            "Failed calls that were kept in the queues that this node leads",
+            context.problems.failures.items(),
+            ("vhost", "task"),
+        ),
+        _build_family(
+            GaugeMetricFamily,
+            "leveret_certificate_expiry_seconds",
+            "When each certificate in use expires, in seconds since 1970",
+            [
+                ((one.purpose, str(one.path)), one.expires_at.timestamp())
+                for one in context.certificate_watcher.in_use
+            ],
+            ("purpose", "file"),
+        ),
+    ]
+
+
 def _workflow_metric(call: ApiCall) -> Metric:
     model = call.context.catalog.model
     rows = [
@@ -494,6 +528,14 @@ async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) ->
                 _build_family(GaugeMetricFamily, f"{prefix}{name}", description, rows, QUEUE_LABELS)
             )
             await trio.lowlevel.checkpoint()
+    if "queue_metrics" in families:
+        await local_problems(call.context)
+        now_ms = call.context.directory.now_ms()
+        since_ms = {uid: one.ready_since_ms for uid, one in call.context.problems.oldest.items()}
+        rows = [(at, max(now_ms - since_ms.get(one.uid, now_ms), 0) / 1000) for at, one in reports]
+        name = "leveret_queue_oldest_message_age_seconds"
+        description = "How long the oldest ready message has waited"
+        found.append(_build_family(GaugeMetricFamily, name, description, rows, QUEUE_LABELS))
     if "queue_delivery_metrics" in families:
         name, description = (
             f"{prefix}queue_messages_published",

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from leveret.consensus import Group, Replicas, StateMachine
     from leveret.links.manager import LinkManager
     from leveret.node.alarms import Alarms
+    from leveret.node.certificates import CertificateWatcher
     from leveret.node.configuration.sections import NodeConfig
     from leveret.node.endpoints import Endpoints
     from leveret.node.machine.poison_commands import PoisonCommandStore
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from leveret.transport import Identity, Peers
 
     from .cluster_rpc import ClusterRpc
+    from .problem_state import ProblemState
     from .queue_history import QueueStatsHistory
     from .rates import NodeRateMeter, RateTracker
     from .replies import NodePhase
@@ -67,6 +69,8 @@ class NodeContext:
     stomp: ProtocolHandler | None
     certificates: ClientCertificates | None
     """The certificates of the client TLS listeners, if there are any."""
+    certificate_watcher: CertificateWatcher
+    problems: ProblemState
     processors: ProcessorManager
     links: LinkManager
     counters: NodeCounters

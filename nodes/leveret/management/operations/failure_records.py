@@ -73,7 +73,7 @@ class FailureMatcher(CriteriaMatcher):
         header, wanted = Record(record).header, self._wanted
         self.work_done += _DECODING_WORK_UNITS + (len(header) >> 8)
         try:
-            call = msgspec.json.decode(_header_text(header, FAILURE_HEADER), type=FailedCall)
+            call = msgspec.json.decode(header_text(header, FAILURE_HEADER), type=FailedCall)
         except (ValueError, RecursionError):  # anybody who may publish can put a message here
             call = FailedCall(at_ms=arrived_ms or 0)
         age_s = (self._now_ms - call.at_ms) / 1000
@@ -89,14 +89,15 @@ class FailureMatcher(CriteriaMatcher):
         group.count, group.last_ms, group.message = group.count + 1, call.at_ms, call.message
         if len(self.calls) < self._details:
             call.id, call.args, call.kwargs = (
-                _header_text(header, name)[:REPR_LENGTH_MAX]
+                header_text(header, name)[:REPR_LENGTH_MAX]
                 for name in ("id", "argsrepr", "kwargsrepr")
             )
             self.calls.append(call)
         return True
 
 
-def _header_text(header: bytes, name: str) -> str:
+def header_text(header: bytes, name: str) -> str:
+    """Return the value of a message header as text, or "" if it is missing."""
     try:
         encoded = find_header(header, name.encode())
         return str(decode_value(encoded)) if encoded else ""

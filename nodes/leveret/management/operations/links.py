@@ -160,7 +160,7 @@ async def list_links(context: NodeContext, vhost: VhostFilter = None) -> Cluster
     running = {tuple(one.key): one for rows in replies.values() for one in rows}
     is_supported = context.directory.supports_format(FEDERATION_FORMAT)
     rows = [
-        _link_info(planned[key], running.get(key), is_supported=is_supported)
+        link_info(planned[key], running.get(key), is_supported=is_supported)
         for key in sorted(planned)
     ]
     return ClusterListing(rows=rows, silent=silent)
@@ -176,7 +176,8 @@ async def list_local_links(context: NodeContext) -> list[RunningLink]:
     ]
 
 
-def _link_info(link: PlannedLink, running: RunningLink | None, *, is_supported: bool) -> LinkInfo:
+def link_info(link: PlannedLink, running: RunningLink | None, *, is_supported: bool) -> LinkInfo:
+    """Combine a link's definition with its status, if it runs."""
     from leveret.links.definition import ShovelDefinition, uri_list  # noqa: PLC0415
     from leveret.links.uris import public_uri  # noqa: PLC0415
 

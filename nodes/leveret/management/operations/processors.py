@@ -150,7 +150,7 @@ async def list_processors(
     parameters.sort(key=lambda one: (one.vhost, one.name))
     return ClusterListing(
         rows=[
-            _processor_info(model, one, progress.get((one.vhost, one.name))) for one in parameters
+            processor_info(model, one, progress.get((one.vhost, one.name))) for one in parameters
         ],
         silent=silent,
     )
@@ -184,9 +184,10 @@ async def list_local_processors(context: NodeContext) -> list[ProcessorProgress]
     ]
 
 
-def _processor_info(
+def processor_info(
     model: CatalogModel, parameter: Parameter, progress: ProcessorProgress | None
 ) -> ProcessorInfo:
+    """Combine a processor's definition with its progress, if it runs."""
     from leveret.processors.definition import (  # noqa: PLC0415 - imported lazily
         decode_stored_definition,
         source_binding_problem,

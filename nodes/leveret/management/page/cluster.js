@@ -14,7 +14,7 @@ export function Cluster({ user }) {
   return html`<h1>Cluster</h1>
     <${Health} nodes=${nodes} />
     ${nodes.error?.status !== 401 && html`<${Loaded} response=${nodes}>${(allNodes) => html`
-      <div class="cards">${allNodes.map((node) => html`<${NodeCard} key=${node.name} node=${node} mayRemove=${allNodes.length > 1 && user.tags.includes("administrator")} />`)}</div>
+      <div class="cards">${allNodes.map((node) => html`<${NodeCard} key=${node.name} node=${node} hasMajority=${hasMajority(allNodes)} mayRemove=${allNodes.length > 1 && user.tags.includes("administrator")} />`)}</div>
       <details class="card"><summary>Add a node</summary>
         <p>Copy the cluster's token to a file on the new machine. Then run this command there, with the address of any node of this cluster:</p>
         <pre>leveret node --join HOST:25672 --token-file token --peer-listen ITS-ADDRESS:25672</pre></details>
@@ -31,11 +31,13 @@ function RemoveNode({ node: { name } }) {
     text="The other nodes keep all replicated queues. Queues that exist only on this node are deleted. You don't have to remove a node to restart it: a removed node can come back only as a new one." />`;
 }
 
-function NodeCard({ node, mayRemove }) {
+const hasMajority = (nodes) => 2 * nodes.filter((node) => node.running).length > nodes.length;
+
+function NodeCard({ node, hasMajority, mayRemove }) {
   if (!node.running) {
     return html`<section class="card"><h2><${Name} value=${node.name} /> <${Badge} kind="bad">does not answer</${Badge}></h2>
-      <p>Clients can use the other nodes, which lead its queues now. When you start this node again, it catches up on its own.</p>
-      ${mayRemove && html`<div class="buttons"><${RemoveNode} node=${node} /></div>`}</section>`;
+      <p>${hasMajority ? "The other nodes take over each queue of which they have most replicas." : "There is no majority, so durable queues stand still until enough nodes are back."} When you start this node again, it catches up on its own.</p>
+      ${mayRemove && hasMajority && html`<div class="buttons"><${RemoveNode} node=${node} /></div>`}</section>`;
   }
   const ledGroups = node.raft.filter((replica) => replica.role === "leader");
   const isLeader = ledGroups.some((replica) => replica.group === CATALOG_GROUP);

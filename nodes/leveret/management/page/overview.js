@@ -1,30 +1,23 @@
 // The overview page: the cluster's state, and problems that need attention.
 
 import { html, useEffect, useState } from "./html.js";
-import { encodePath, get } from "./api.js";
+import { get } from "./api.js";
 import { Chart } from "./charts.js";
 import { recordSample, seedHistory, useLive } from "./live.js";
-import { Badge, Empty, Link, Loaded, Name, Table, withNames } from "./components.js";
-import { useVhosts } from "./queues.js";
+import { Badge, Empty, Link, Loaded, Name, Table } from "./components.js";
+import { Problems } from "./problems.js";
 import { formatDuration, formatNumber, formatRate, formatSize, pluralize } from "./format.js";
 
-const FULLEST_QUEUES_PATH = "/queues?page=1&page_size=20&sort=messages&sort_reverse=true&system=false";
-const DROPPING_EXCHANGES_PATH = "/exchanges?page=1&page_size=5&sort=message_stats.drop_unroutable_details.rate&sort_reverse=true";
-/** A backlog up to this size is normal while consumers are busy. */
-const BACKLOG_THRESHOLD = 1000;
-const RATE_THRESHOLD = 1;
-const RECENT_MS = 60_000;
-
 export function Overview() {
-  const [overview, nodes, queues, dropping, deadLetterQueues] = useLive("/overview", "/nodes", FULLEST_QUEUES_PATH, DROPPING_EXCHANGES_PATH, "/dead-letters");
-  const isLoaded = queues.data && (dropping.data || dropping.error) && (deadLetterQueues.data || deadLetterQueues.error);
+  const [overview, nodes] = useLive("/overview", "/nodes");
   return html`<h1>Overview</h1>
     <${Health} nodes=${nodes} />
+    <${Problems} />
     <${Loaded} response=${overview}>${(data) => html`
       <${Totals} overview=${data} />
+      ${data.object_totals?.queues === 0 && html`<${Empty}><p>There are no queues yet. <${Link} to=${["queues"]}>Add one</${Link}>, or connect a program: clients for RabbitMQ work without changes.</p></${Empty}>`}
       ${data.message_stats && html`<${ChartsWithHistory} overview=${data} />`}
     `}</${Loaded}>
-    ${isLoaded && html`<${ProblemList} nodes=${nodes.data ?? []} queues=${queues.data} exchanges=${dropping.data?.items ?? []} deadLetterQueues=${deadLetterQueues.data ?? []} />`}
     ${nodes.data && html`<section><h2>Nodes</h2><${Table} label="Nodes" columns=${NODE_COLUMNS} rows=${nodes.data} keyOf=${(node) => node.name} /></section>`}`;
 }
 
@@ -41,7 +34,7 @@ export function Health({ nodes }) {
     const nodesUp = running.length === allNodes.length ? `${pluralize(allNodes.length, "node")} running` : `${running.length} of ${pluralize(allNodes.length, "node")} running`;
     const text = [
       nodesUp,
-      leader ? `${leader.name} leads` : "no leader at the moment",
+      !hasMajority ? "no majority" : leader ? `${leader.name} leads` : "no leader at the moment",
       alarms.length ? pluralize(alarms.length, "alarm") : "no alarms",
     ].join(", ");
     return html`<p class=${`health ${isHealthy ? "good" : hasMajority && leader ? "warning" : "bad"}`} role="status">
@@ -100,65 +93,4 @@ function Charts({ overview: { message_stats: stats, queue_totals: totals } }) {
     <${Chart} title="Messages in queues" history=${backlog} format=${formatNumber}
       series=${[["ready", "--first"], ["unacknowledged", "--second"]]} />
   </div>`;
-}
-
-const lastTrueAt = new Map();
-
-/** Return whether a condition held within the last minute. The rate of a slow queue is often briefly zero. */
-function wasRecentlyTrue(key, isTrueNow) {
-  if (isTrueNow) lastTrueAt.set(key, Date.now());
-  return Date.now() - (lastTrueAt.get(key) ?? 0) < RECENT_MS;
-}
-
-function findNodeProblems(nodes) {
-  const problems = [];
-  const waiting = nodes.find((node) => node.copies_wait);
-  if (waiting) problems.push(["replicas", `Replicas of queues should move to other nodes, but ${waiting.copies_wait}.`]);
-  for (const node of nodes) {
-    if (!node.running) problems.push([node.name, withNames`Node ${node.name} does not answer. Start it again. The cluster works as long as more than half of its nodes run.`]);
-    if (node.mem_alarm) problems.push([`${node.name} memory`, withNames`${node.name} is short of memory, so publishers have to wait until consumers catch up.`]);
-    if (node.disk_free_alarm) problems.push([`${node.name} disk`, withNames`${node.name} is short of disk space, so publishers may have to wait until some is free again.`]);
-    if (node.disk_slow) problems.push([`${node.name} slow`, withNames`The disk of ${node.name} hangs or is very slow. Nodes with faster disks lead its queues until it recovers.`]);
-    for (const [other, via] of Object.entries(node.relayed)) {
-      if (node.name < other) problems.push([`${node.name} ${other}`, withNames`${node.name} reaches ${other} only through ${via}. Check the network between the two.`]);
-    }
-  }
-  return problems;
-}
-
-/**
- * Return the problems that an operator must fix. A queue without consumers is fine, since it may be for dead
- * letters or a nightly job. It is reported only if messages keep arriving.
- */
-function findProblems(nodes, queues, exchanges, deadLetterQueues, hasVhosts) {
-  const problems = findNodeProblems(nodes);
-  const link = (kind, { vhost, name }) =>
-    html`<${Link} to=${[kind, vhost, name || "amq.default"]} name=${name || "(default)"} />${hasVhosts && withNames` in ${vhost}`}`;
-  for (const exchange of exchanges) {
-    // Topics without subscribers are normal, but a direct routing key without a queue is a mistake.
-    const dropRate = exchange.message_stats.drop_unroutable_details.rate;
-    if (exchange.type === "direct" && dropRate > RATE_THRESHOLD) problems.push([`lost ${encodePath(exchange.vhost, exchange.name)}`, html`${formatRate(dropRate)} of the messages to exchange ${link("exchanges", exchange)} reach no queue, because no binding has their routing key.`]);
-  }
-  const deadLetterKeys = new Set(deadLetterQueues.map((queue) => encodePath(queue.vhost, queue.name)));
-  for (const queue of queues.items) {
-    const key = encodePath(queue.vhost, queue.name);
-    const name = link("queues", queue);
-    const waiting = pluralize(queue.messages_ready, "message is", "messages are");
-    const growthRate = queue.messages_details?.rate;
-    if (queue.state !== "running") problems.push([key, html`Queue ${name} is ${queue.state}.`]);
-    else if (queue.type === "stream" || deadLetterKeys.has(key) || !queue.messages_ready) continue;
-    else if (!queue.consumers && wasRecentlyTrue(key, queue.message_stats?.publish_details.rate > 0)) problems.push([key, html`Queue ${name} gets messages, but has no consumer. ${waiting} waiting.`]);
-    else if (queue.consumers && queue.messages_ready > BACKLOG_THRESHOLD && growthRate > RATE_THRESHOLD) problems.push([key, html`Queue ${name} grows by ${formatRate(growthRate)}, because its consumers are too slow. ${waiting} waiting.`]);
-  }
-  return problems;
-}
-
-function ProblemList({ nodes, queues, exchanges, deadLetterQueues }) {
-  const problems = findProblems(nodes, queues, exchanges, deadLetterQueues, useVhosts().length > 1);
-  return html`<section><h2>Needs attention</h2>
-    ${problems.length > 0 && html`<ul class="attention">${problems.map(([key, text]) => html`<li key=${key}>${text}</li>`)}</ul>`}
-    ${!problems.length && queues.total_count > 0 && html`<p class="quiet">Nothing needs your attention.</p>`}
-    ${!queues.total_count &&
-    html`<${Empty}><p>There are no queues yet. <${Link} to=${["queues"]}>Add one</${Link}>, or connect a program: clients for RabbitMQ work without changes.</p></${Empty}>`}
-  </section>`;
 }

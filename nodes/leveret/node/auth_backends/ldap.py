@@ -21,6 +21,7 @@ from leveret.node.auth_rules.ldap_queries import (
 from leveret.node.auth_rules.scopes import ScopeRules
 from leveret.node.configuration.auth_sections import AuthSection, LdapSection
 from leveret.node.configuration.text_files import read_secret
+from leveret.node.tls import ProviderContext
 
 from .ldap_connection import LdapConnection, connect
 from .remote import ProviderError, RemoteBackend
@@ -38,7 +39,7 @@ class LdapBackend(RemoteBackend):
     def __init__(self, settings: LdapSection, auth: AuthSection, cache_key: bytes) -> None:
         super().__init__(settings, auth, cache_key)
         self._settings = settings
-        self._tls = settings.make_tls_context()
+        self._tls = ProviderContext(settings)
         self._servers = list(settings.servers)
         self._tag_queries = parse_tag_queries(settings.tag_queries)
         self._resource_query = parse_query(settings.resource_access_query)
@@ -54,7 +55,7 @@ class LdapBackend(RemoteBackend):
     async def _connect(self) -> AsyncIterator[LdapConnection]:
         start_tls, timeout_s = self._settings.start_tls, self._settings.timeout_s
         async with connect(
-            list(self._servers), self._tls, start_tls=start_tls, timeout_s=timeout_s
+            list(self._servers), self._tls.current(), start_tls=start_tls, timeout_s=timeout_s
         ) as connection:
             # Prefer a server that works. One that accepts connections but fails goes last.
             is_working = False

@@ -15,6 +15,7 @@ import httpcore2 as http
 import trio
 
 from leveret.node.configuration.auth_sections import ProviderSection
+from leveret.node.tls import ProviderContext
 
 from .remote import ProviderError, ProviderUnreachable
 
@@ -51,7 +52,7 @@ class WebClient:
     """Sends requests with a back end's TLS settings and timeout."""
 
     def __init__(self, settings: ProviderSection) -> None:
-        self._tls = settings.make_tls_context()
+        self._tls = ProviderContext(settings)
         self._timeout_s = settings.timeout_s
         self._is_reusing = False
         # The library's own pool looks at every connection for each request.
@@ -101,7 +102,7 @@ class WebClient:
                         return await send(idle.pop()[1])
                 backend = http.TrioBackend()
                 return await send(
-                    http.AsyncHTTPConnection(origin, self._tls, network_backend=backend)
+                    http.AsyncHTTPConnection(origin, self._tls.current(), network_backend=backend)
                 )
         except ProviderError:
             raise

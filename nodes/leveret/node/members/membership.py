@@ -305,7 +305,7 @@ def load_or_create_credentials(
                 extra={"folder": str(folder), "tls": needs_tls},
             )
     if stored is not None and tls is not None and tls == stored.tls:
-        _renew_certificate(member, tls, folder, now)
+        renew_certificate(member.cluster, member.node, tls, now)
     # A standalone node accepts no connections from other nodes, so any random token works.
     return ClusterCredentials(member.cluster, token or random_bytes(32), tls)
 
@@ -317,7 +317,7 @@ def _configured_tls(config: NodeConfig) -> TlsFiles | None:
     return None
 
 
-def _renew_certificate(member: Membership, tls: TlsFiles, folder: Path, now: datetime) -> None:
+def renew_certificate(cluster: str, node: NodeId, tls: TlsFiles, now: datetime) -> None:
     """Renew the node's certificate if it expires soon and this node has the CA's key."""
     expires_at = tls.expires_at()
     if now < expires_at - RENEW_BEFORE_EXPIRY:
@@ -326,12 +326,12 @@ def _renew_certificate(member: Membership, tls: TlsFiles, folder: Path, now: dat
         log.warning(
             "the node's certificate expires soon. To renew it, the node needs ca.key, the key of "
             "the cluster's certificate authority. Copy ca.key into the folder that contains "
-            "ca.pem, and restart the node",
+            "ca.pem",
             extra={"ends": expires_at.isoformat(), "file": str(tls.certificate)},
         )
         return
-    authority = CertificateAuthority.from_files(member.cluster, tls.authority, tls.authority_key)
-    authority.issue(member.node, folder, now=now)
+    authority = CertificateAuthority.from_files(cluster, tls.authority, tls.authority_key)
+    authority.issue(node, tls.certificate.parent, now=now)
     log.info("renewed the node's certificate", extra={"ended": expires_at.isoformat()})
 
 

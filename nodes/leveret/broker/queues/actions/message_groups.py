@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from heapq import nlargest
+from itertools import chain, islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -57,6 +58,26 @@ def _observe(groups: GroupScheduler, name: bytes) -> GroupObservation:
     if group is None:
         return GroupObservation(name, 0, 0, 0, is_paused)
     return GroupObservation(name, group.count, group.occupied, groups.waited_ms(group), is_paused)
+
+
+class FindGroups(LeaderAction[list[bytes]]):
+    """Returns a name if it is in use, or else some names that consist of a prefix and this one."""
+
+    def __init__(self, name: bytes) -> None:
+        super().__init__()
+        self._name = name
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Reply at once, or fail with `NoGroups`."""
+        leader.scan_new_messages()
+        groups, suffix = leader.messages.groups, b":" + self._name
+        if groups is None:
+            self.fail(NoGroups())
+        elif (own := _observe(groups, self._name)).messages or own.is_paused:
+            self.reply([self._name])
+        else:
+            names = chain(groups.by_name, leader.state.paused_groups or ())
+            self.reply(sorted(set(islice((one for one in names if one.endswith(suffix)), 5))))
 
 
 class SetGroupPaused(LeaderAction[bool]):

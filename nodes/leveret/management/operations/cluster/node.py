@@ -13,7 +13,6 @@ from typing import Final, Literal
 
 import msgspec
 import trio
-from cryptography import x509
 
 from leveret.amqp import codec
 from leveret.consensus import GroupStatus
@@ -96,13 +95,14 @@ async def status(context: NodeContext) -> NodeStatus:
         put_aside=list(context.poison_store.file_names),
         is_disk_slow=context.replicas.disk_health.is_slow,
         relayed={
-            _node_name(context, node): _node_name(context, via)
+            node_name(context, node): node_name(context, via)
             for node, via in sorted(context.peers.relay_by_node.items())
         },
     )
 
 
-def _node_name(context: NodeContext, node: int) -> str:
+def node_name(context: NodeContext, node: int) -> str:
+    """Return a node's name, or its number if the catalog doesn't know it."""
     known = context.catalog.model.node(node)
     return str(node) if known is None else known.name
 
@@ -207,7 +207,7 @@ async def alarms(context: NodeContext) -> list[AlarmInfo]:
       leveret ctl alarms --json
     """
     return [
-        AlarmInfo(node=_node_name(context, alarm.node), reason=alarm.reason)
+        AlarmInfo(node=node_name(context, alarm.node), reason=alarm.reason)
         for alarm in context.alarms.active_alarms()
     ]
 
@@ -237,7 +237,7 @@ async def set_vm_memory_high_watermark(context: NodeContext, watermark: str) -> 
 
 @operation(success_message="the certificates were read, and new connections use them")
 async def reload_certificates(context: NodeContext) -> ChangeOutcome:
-    """Reload the TLS certificates of the client ports.
+    """Reload all TLS certificates of a node.
 
     A node also does this on its own, some seconds after the files have changed. Open
     connections stay open, and new ones get the new certificate. If the files cannot be used,
@@ -246,20 +246,22 @@ async def reload_certificates(context: NodeContext) -> ChangeOutcome:
     Examples:
       leveret ctl reload_certificates --node node-2
     """
-    if context.certificates is None:
+    watched = context.certificate_watcher.files
+    if not watched:
         raise OperationError(
             "refused",
-            "this node has no port for AMQP with TLS",
+            "this node has no port for AMQP with TLS, and no other certificates",
             remedy="see the setting amqp.tls_listen",
         )
-    try:
-        context.certificates.reload()
-    except OSError as error:
+    for files in watched:
+        files.reload()
+    if errors := "; ".join(files.error for files in watched if files.error):
         raise OperationError(
             "refused",
-            f"the new certificates cannot be used, so the node keeps the old ones: {error}",
-            remedy="see the settings amqp.tls_certificate, amqp.tls_key and amqp.tls_ca",
-        ) from None
+            f"the new certificates cannot be used, so the node keeps the old ones: {errors}",
+            remedy="see the settings amqp.tls_certificate, amqp.tls_key and amqp.tls_ca, or those "
+            "of the section that names the file",
+        )
     return ChangeOutcome(outcome="changed")
 
 
@@ -385,17 +387,13 @@ async def check_protocols(_: ApiCall, reply: NodeHealth, protocols: str) -> obje
 
 @operation(access=MANAGEMENT)
 async def certificate_expiry(context: NodeContext) -> datetime | None:
-    """Return when the node's TLS certificate expires, or None if the node has none."""
-    path = context.config.amqp.tls_certificate
-    if path is None:
-        return None
-    certificate = x509.load_pem_x509_certificate(await context.in_thread(path.read_bytes))
-    return certificate.not_valid_after_utc
+    """Return when the first of the node's certificates expires, or None if it has none."""
+    return min((one.expires_at for one in context.certificate_watcher.in_use), default=None)
 
 
 @certificate_expiry.route(f"{CHECKS_ENDPOINT}/certificate-expiration/{{within}}/{{unit}}")
 async def check_certificate(call: ApiCall, within: str, unit: str) -> object:
-    """Check that the node's TLS certificate won't expire within a period such as `1/months`."""
+    """Check that none of the node's certificates expires within a period such as `1/months`."""
     days = DAYS_PER_UNIT.get(unit.lower())
     if days is None or not is_whole_number(within):
         raise bad_request(

@@ -12,6 +12,7 @@ import trio
 
 from leveret.broker.queues.actions.action import LeaderAction
 from leveret.broker.queues.actions.message_groups import (
+    FindGroups,
     ListGroups,
     NoGroups,
     PurgeGroup,
@@ -32,6 +33,16 @@ R = TypeVar("R")
 SUBJECT: Final = "Messages"
 GROUPS_LISTED_MAX: Final = 1_000
 GROUPS_IN_METRICS_MAX: Final = 10
+_UNKNOWN_GROUP_NOTE: Final = (
+    ", but no message has this group at the moment. The groups of tasks have names such as "
+    "fair:KEY or ordered:KEY"
+)
+
+
+class GroupPauseResult(PauseResult, frozen=True, kw_only=True, omit_defaults=True):
+    """`is_unknown` is set if the group had no messages and wasn't paused."""
+
+    is_unknown: bool = False
 
 
 class GroupInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,9 +107,12 @@ async def largest_local_groups(context: NodeContext) -> dict[int, list[GroupInfo
     return found
 
 
-def _pause_success_message(state: str, result: PauseResult, arguments: Mapping[str, object]) -> str:
+def _pause_success_message(
+    state: str, result: GroupPauseResult, arguments: Mapping[str, object]
+) -> str:
+    note = _UNKNOWN_GROUP_NOTE if result.is_unknown else ""
     already = "" if result.is_changed else " already"
-    return f'group "{arguments["group"]}" of queue "{arguments["queue"]}" is{already} {state}'
+    return f'group "{arguments["group"]}" of queue "{arguments["queue"]}" is{already} {state}{note}'
 
 
 @operation(
@@ -108,7 +122,7 @@ def _pause_success_message(state: str, result: PauseResult, arguments: Mapping[s
 )
 async def pause_message_group(
     context: NodeContext, vhost: VhostArgument, queue: str, group: str
-) -> PauseResult:
+) -> GroupPauseResult:
     """Stop delivering the messages of one GROUP of QUEUE.
 
     The group stays paused after a restart, until you call resume_message_group.
@@ -127,7 +141,7 @@ async def pause_message_group(
 )
 async def resume_message_group(
     context: NodeContext, vhost: VhostArgument, queue: str, group: str
-) -> PauseResult:
+) -> GroupPauseResult:
     """Resume the deliveries of a paused GROUP of QUEUE.
 
     Examples:
@@ -140,14 +154,16 @@ async def resume_message_group(
 @operation(name="node pause_message_group")
 async def pause_local_group(
     context: NodeContext, uid: int, group: str, *, is_paused: bool
-) -> PauseResult:
+) -> GroupPauseResult:
     """Pause or resume a group of a queue that this node leads."""
     if context.directory.cluster_format() < SET_GROUPS_FORMAT:
         raise OperationError(
             "unavailable", "a group can't be paused until all nodes are upgraded and running"
         )
     action = SetGroupPaused(encode_group_name(group), is_paused=is_paused)
-    return PauseResult(is_paused=is_paused, is_changed=await _run_on_groups(context, uid, action))
+    is_known = await _check_group_name(context, uid, group)
+    is_changed = await _run_on_groups(context, uid, action)
+    return GroupPauseResult(is_paused=is_paused, is_changed=is_changed, is_unknown=not is_known)
 
 
 def _purge_success_message(result: DeletedCount, arguments: Mapping[str, object]) -> str:
@@ -174,6 +190,7 @@ async def purge_message_group(
 @operation(name="node purge_message_group")
 async def purge_local_group(context: NodeContext, uid: int, group: str) -> DeletedCount:
     """Delete the ready messages of a group of a queue that this node leads."""
+    await _check_group_name(context, uid, group)
     action = PurgeGroup(encode_group_name(group))
     with trio.move_on_after(0.8 * LEADER_TIMEOUT_S):  # Answer before the caller gives up.
         return DeletedCount(messages=await _run_on_groups(context, uid, action))
@@ -184,6 +201,17 @@ async def purge_local_group(context: NodeContext, uid: int, group: str) -> Delet
         + ("is still running" if is_running else "may be incomplete, because the leader changed"),
         remedy="see what is left with `leveret ctl list_message_groups`",
     )
+
+
+async def _check_group_name(context: NodeContext, uid: int, group: str) -> bool:
+    """Return whether a group is in use. Refuse a name that lacks its prefix, such as `fair:`."""
+    name = encode_group_name(group)
+    found = await _run_on_groups(context, uid, FindGroups(name))
+    if found and found != [name]:
+        similar = " or ".join(f'"{one.decode(errors="replace")}"' for one in found)
+        text = f'the queue has no group "{group}", so nothing was changed'
+        raise OperationError("refused", text, remedy=f"use the full name, {similar}")
+    return bool(found)
 
 
 async def _run_on_groups(context: NodeContext, uid: int, action: LeaderAction[R]) -> R:

@@ -3,6 +3,13 @@
 groups:
   - name: leveret-cluster
     rules:
+      - alert: LeveretProblem
+        # The label `severity` comes from the problem.
+        expr: min by (kind, vhost, subject, severity) (leveret_problem_since_seconds)
+        for: 2m
+        annotations:
+          summary: "{{ $labels.kind }}: {{ $labels.subject }}"
+          description: "`leveret ctl list_problems` and the overview page say what to do."
       - alert: LeveretNodeDown
         expr: up{job=~"leveret.*"} == 0
         for: 1m
@@ -70,7 +77,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A replica of what {{ $labels.instance }} leads lacks {{ $value }} entries"
-      - alert: LeveretMessagesLost
+      - alert: LeveretMessagesUnroutable
         expr: sum by (instance) (rate(rabbitmq_global_messages_unroutable_dropped_total[5m])) > 0
         for: 5m
         labels: {severity: warning}
@@ -81,7 +88,7 @@ groups:
     rules:
       - alert: LeveretTasksWithoutWorker
         expr: >-
-          sum by (vhost, queue) (rabbitmq_detailed_queue_messages_ready) > 0
+          sum by (vhost, queue) (rabbitmq_detailed_queue_messages_ready{queue!~"celery.failed-calls..*"}) > 0
           and sum by (vhost, queue) (rabbitmq_detailed_queue_consumers) == 0
         for: 10m
         labels: {severity: warning}
@@ -96,6 +103,12 @@ groups:
         annotations:
           summary: "{{ $labels.queue }} has {{ $value }} waiting messages, and gets more"
           description: Start more workers, or look why the tasks take longer.
+      - alert: LeveretTasksKeepFailing
+        expr: sum by (vhost, task) (increase(leveret_task_failures_total[10m])) > 10
+        labels: {severity: warning}
+        annotations:
+          summary: "Calls of {{ $labels.task }} keep failing"
+          description: "`leveret ctl list_failed_calls` shows the errors."
       - alert: LeveretTasksComeBack
         expr: sum by (queue) (rate(rabbitmq_detailed_queue_messages_redelivered_total[10m])) > 1
         for: 10m

@@ -1,0 +1,148 @@
+"""Collects the problems of each node, and merges them into one list."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from typing import Final, cast
+
+import msgspec
+import trio
+
+from leveret.actors import paced
+from leveret.management.operations.access_rules import AccessRule, has_tag
+from leveret.management.operations.cluster_wide import call_all_nodes
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.operation import CommandTarget, operation
+from leveret.management.operations.problem_state import Problem
+from leveret.management.operations.rows import format_utc_time
+from leveret.management.operations.table import Principal
+
+from .nodes import certificate_problems, cluster_problems, resource_problems
+from .queues import queue_problems
+from .work import exchange_problems, link_problems, processor_problems, run_problems
+
+log = logging.getLogger(__name__)
+
+SUBJECT: Final = "Nodes and cluster"
+RPC_TIMEOUT_S: Final = 2.0
+SEARCH_INTERVAL_S: Final = 15.0
+INTERVAL_PER_QUEUE_S: Final = 0.002
+"""With many queues, searches become rarer, so that their share of the CPU stays small."""
+PER_KIND_MAX: Final = 20
+_LOGGED_KINDS: Final = frozenset({"certificate", "failed_calls_limit"})
+"""The problems that nothing else writes to the log."""
+
+
+class _ProblemAccess(AccessRule):
+    def filter_reply(self, context: NodeContext, principal: Principal, reply: object) -> object:
+        def is_visible(problem: Problem) -> bool:
+            if not problem.vhost:
+                return problem.kind in {"no_majority", "alarm", "incomplete"}
+            if problem.kind in {"link", "processor"} and not has_tag(principal, "policymaker"):
+                return False
+            return context.access.may_open(principal.subject, problem.vhost)
+
+        if has_tag(principal, "monitoring"):
+            return reply
+        return list(filter(is_visible, cast("list[Problem]", reply)))
+
+
+@operation(access=_ProblemAccess(), http="GET /api/problems")
+async def list_problems(context: NodeContext) -> list[Problem]:
+    """List what is wrong, since when, and what to do. This works without a majority.
+
+    Examples:
+      leveret ctl list_problems
+      leveret ctl list_problems --json
+    """
+    replies, silent = await call_all_nodes(context, local_problems, timeout_s=RPC_TIMEOUT_S)
+    reported = (problem for reply in replies.values() for problem in reply)
+    merged = {one.key: one for one in sorted(reported, key=lambda one: -one.since_ms)}
+    incomplete = [
+        Problem(
+            "incomplete",
+            name,
+            f"Node {name} did not report its problems, so this list may be incomplete.",
+            "If it runs an older version, upgrade it. Otherwise, look at its log.",
+            since_ms=context.directory.now_ms(),
+        )
+        for name in silent
+        if ("node_down", "", name) not in merged
+    ]
+    return sorted(
+        [*merged.values(), *incomplete], key=lambda one: (one.severity, one.vhost, one.key)
+    )
+
+
+@list_problems.command()
+def _print_problems(target: CommandTarget, reply: list[Problem]) -> None:
+    lines: list[str] = []
+    for one in reply:
+        where = f', in virtual host "{one.vhost}"' if one.vhost else ""
+        heading = f"{one.severity} since {format_utc_time(one.since_ms)}{where}:"
+        lines += heading, f"  {one.text}", f"  {one.remedy}"
+    target.print_lines(reply, lines or ["Nothing needs your attention."] * target.is_table_output)
+
+
+@operation(name="node problems")
+async def local_problems(context: NodeContext) -> list[Problem]:
+    """Return the problems that this node sees."""
+    memory = context.problems
+    # The problems of nodes are cheap to find, so they are never outdated.
+    found = [
+        *cluster_problems(context),
+        *resource_problems(context),
+        *certificate_problems(context),
+    ]
+    async with memory.lock:
+        model = context.catalog.model
+        queue_count = sum(len(model.queues(vhost.name)) for vhost in model.vhosts())
+        if trio.current_time() - memory.searched_s > 1 + INTERVAL_PER_QUEUE_S * queue_count:
+            found += await _vhost_problems(context)
+            memory.searched_s = trio.current_time()
+        else:
+            found += (one for one in memory.current if one.vhost)
+        known = {one.key: one for one in memory.current}
+        for one in found:
+            before = known.get(one.key)
+            one.since_ms = one.since_ms or (
+                before.since_ms if before else context.directory.now_ms()
+            )
+            if one.kind in _LOGGED_KINDS and (before is None or before.text != one.text):
+                fields = msgspec.structs.asdict(one)
+                log.warning("a problem needs an operator's attention", extra=fields)
+        memory.current = list({one.key: one for one in found}.values())
+        return memory.current
+
+
+async def _vhost_problems(context: NodeContext) -> list[Problem]:
+    """Return the oldest few problems of each kind in each virtual host."""
+    found: list[Problem] = []
+    for check in (queue_problems, link_problems, processor_problems, exchange_problems):
+        found += await check(context)
+    async for vhost in paced(list(context.catalog.model.vhosts())):
+        found += run_problems(context, vhost.name)
+    counts, shown = Counter[tuple[str, str]](), []
+    for one in sorted(found, key=lambda one: one.since_ms):
+        counts[one.kind, one.vhost] += 1
+        if counts[one.kind, one.vhost] <= PER_KIND_MAX:
+            shown.append(one)
+    for (kind, where), count in counts.items():
+        if count > PER_KIND_MAX:
+            me = context.identity.name
+            text = f'{me} sees {count - PER_KIND_MAX:,} more problems of the kind "{kind}".'
+            shown.append(Problem("more", f"{me} {kind}", text, "Fix the others first.", where))
+    return shown
+
+
+async def watch_problems(context: NodeContext) -> None:
+    """Search regularly, so that a problem's start is known even if nobody is looking."""
+    while True:
+        try:
+            await local_problems(context)
+        except Exception:  # a failed search must not stop the node
+            log.exception(
+                "an error in Leveret interrupted the search for problems; please report it"
+            )
+        await trio.sleep(SEARCH_INTERVAL_S)

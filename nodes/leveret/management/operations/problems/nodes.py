@@ -1,0 +1,109 @@
+"""Problems of nodes: lost majorities, missing replicas, alarms, disks and certificates."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from leveret.amqp.blocked import LOW_ON_DISK, LOW_ON_MEMORY
+from leveret.management.operations.cluster.lookup import blocked_moves_reason
+from leveret.management.operations.cluster.node import DAY_MS, node_name
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.problem_state import Problem
+from leveret.management.operations.repair import scrub_status
+
+CRITICAL_EXPIRY_MS: Final = 7 * DAY_MS
+_ALARM_REMEDIES: Final = {
+    LOW_ON_MEMORY: "Let consumers catch up, or raise node.memory_watermark.",
+    LOW_ON_DISK: "Free some disk space, or let consumers empty the longest queues.",
+}
+
+
+def cluster_problems(context: NodeContext) -> Iterator[Problem]:
+    """Yield the problems with other nodes, as this node sees them."""
+    me, peers = context.identity, context.peers
+    up = {me.node, *peers.up_nodes} - peers.silent_nodes
+    voters = {group.group_id: set(group.status().voters) for group in context.groups}
+    stuck = [n for n, nodes in voters.items() if nodes and 2 * len(nodes & up) <= len(nodes)]
+    if stuck or context.alarms.has_lost_quorum:
+        lost = sorted({node_name(context, node) for n in stuck for node in voters[n] - up})
+        effect = "it can neither store nor deliver durable messages"
+        if stuck and 0 not in stuck:
+            effect = f"the queues of {len(stuck)} Raft groups stand still"
+        yield Problem(
+            "no_majority",
+            me.name,
+            f"There is no majority: {me.name} cannot reach {', '.join(lost) or 'a leader'}, so "
+            f"{effect}.",
+            "Start the missing nodes with their data, or repair the network. Only if they are lost "
+            "for good, see `leveret ctl cluster survive --help`.",
+            severity="critical",
+        )
+    for node in context.catalog.model.nodes():
+        if node.id not in up:
+            count = sum(node.id in nodes for nodes in voters.values())
+            yield Problem(
+                "node_down",
+                node.name,
+                f"Node {node.name} does not answer, so {count} Raft groups lack a replica.",
+                "Start it again, and it catches up on its own."
+                + ("" if stuck else " If it is lost for good, remove it, and add a new node."),
+            )
+    if reason := blocked_moves_reason(context):
+        yield Problem(
+            "replicas_wait",
+            "cluster",
+            f"Replicas of queues should move to other nodes, but {reason}.",
+            "See `leveret ctl cluster status`.",
+        )
+    for other, via in peers.relay_by_node.items():
+        pair = " and ".join(sorted((me.name, node_name(context, other))))
+        yield Problem(
+            "relayed_link",
+            pair,
+            f"{pair} reach each other only through {node_name(context, via)}.",
+            "Check the network between the two.",
+        )
+
+
+def resource_problems(context: NodeContext) -> Iterator[Problem]:
+    """Yield the alarms of all nodes, and the problems of this node's disk."""
+    for node, reason in context.alarms.active_alarms():
+        if remedy := _ALARM_REMEDIES.get(reason):
+            subject = f"{node_name(context, node)} is {reason}"
+            text = f"{subject}, so publishers may have to wait."
+            yield Problem("alarm", subject, text, remedy, severity="critical")
+    me = context.identity.name
+    if context.replicas.disk_health.is_slow:
+        text = f"The disk of {me} hangs or is very slow."
+        yield Problem("slow_disk", me, text, "Check the disk, and what else uses it.")
+    if scrub_status(context).lost:
+        text = f"Some waiting messages are damaged on {me}, and no other node has them."
+        yield Problem("damaged_data", me, text, "Run `leveret ctl repair`.", severity="critical")
+
+
+def certificate_problems(context: NodeContext) -> Iterator[Problem]:
+    """Yield this node's certificates that expire soon, or can't be loaded."""
+    me, now_ms = context.identity.name, context.directory.now_ms()
+    for one in context.certificate_watcher.in_use:
+        since_ms = int(one.warn_at.timestamp() * 1000)
+        left_ms = one.expires_at.timestamp() * 1000 - now_ms
+        if since_ms <= now_ms:
+            yield Problem(
+                "certificate",
+                f"{me} {one.path}",
+                f"The certificate {one.path}, which {me} uses for {one.purpose}, "
+                f"{'expires' if left_ms > 0 else 'expired'} on {one.expires_at:%Y-%m-%d %H:%M} "
+                "UTC. After that, new connections fail.",
+                'Replace the files; see "Renew certificates" in the manual. No restart is needed.',
+                severity="critical" if left_ms < CRITICAL_EXPIRY_MS else "warning",
+                since_ms=since_ms,
+            )
+    for files in context.certificate_watcher.files:
+        if files.error:
+            yield Problem(
+                "certificate",
+                f"{me} {files.purpose}",
+                f"{me} cannot use its new certificates for {files.purpose}: {files.error}",
+                "Correct the files before you restart the node. It still uses the old ones.",
+            )

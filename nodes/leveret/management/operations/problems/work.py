@@ -1,0 +1,81 @@
+"""Problems of links, processors, workflows and exchanges."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from leveret.actors import paced
+from leveret.broker.routing.exchange_types import FEDERATION_FORMAT
+from leveret.links import LINK_COMPONENTS
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.links import link_info, list_local_links
+from leveret.management.operations.problem_state import Problem
+from leveret.management.operations.processors import list_local_processors, processor_info
+from leveret.management.operations.workflows.runs import run_counts_by_state
+from leveret.processors import PARAMETER_COMPONENT
+
+UNROUTABLE_PER_S_MAX: Final = 1.0
+
+
+async def link_problems(context: NodeContext) -> list[Problem]:
+    """Return the links that fail on this node, or can start nowhere."""
+    if not any(one.component in LINK_COMPONENTS for one in context.catalog.model.parameters()):
+        return []
+    from leveret.links.plan import plan_all  # noqa: PLC0415 - imported lazily
+
+    running = {tuple(one.key): one for one in await list_local_links(context)}
+    is_supported, found = context.directory.supports_format(FEDERATION_FORMAT), []
+    async for planned in paced(list(plan_all(context.directory))):
+        link = link_info(planned, running.get(planned.key), is_supported=is_supported)
+        if link.reason or link.is_blocked:
+            name = f'Shovel "{link.name}"'
+            if link.type != "shovel":
+                name = f'The federation link of {link.type} "{link.name}" to "{link.upstream}"'
+            text = f"{name} cannot forward messages: {link.reason or 'its destination blocks it'}"
+            remedy = "Check the brokers at both ends, or correct the link's definition."
+            subject = f"{link.type} {link.name} {link.upstream}".strip()
+            found.append(Problem("link", subject, text, remedy, link.vhost))
+    return found
+
+
+async def processor_problems(context: NodeContext) -> list[Problem]:
+    """Return the processors that wait on this node, or can start nowhere."""
+    model, found = context.catalog.model, []
+    progress = {(one.vhost, one.name): one for one in await list_local_processors(context)}
+    async for one in paced([p for p in model.parameters() if p.component == PARAMETER_COMPONENT]):
+        state = processor_info(model, one, progress.get((one.vhost, one.name))).state
+        if state not in {"running", "starting"}:
+            text = f'Processor "{one.name}" {state}'
+            remedy = "Provide what it waits for, or correct its definition."
+            found.append(Problem("processor", one.name, text, remedy, one.vhost))
+    return found
+
+
+def run_problems(context: NodeContext, vhost: str) -> Iterator[Problem]:
+    """Yield the workflows that have failed or paused runs."""
+    for workflow, state, count in run_counts_by_state(context.catalog.model, vhost):
+        if count and (word := {"failure": "failed", "paused": "paused"}.get(state)):
+            yield Problem(
+                f"{word}_runs",
+                workflow,
+                f'Workflow "{workflow}" has {count:,} {word} run{"s" * (count > 1)}.',
+                f"See why under Workflows, or with `leveret ctl list_runs --state {state}`. Fix "
+                "the cause, and then resume or retry the runs.",
+                vhost,
+            )
+
+
+async def exchange_problems(context: NodeContext) -> list[Problem]:
+    """Return the direct exchanges that drop messages. Topics without subscribers are normal."""
+    found = []
+    async for key, counts in paced(list(context.directory.routing_states.items())):
+        exchange = context.catalog.model.exchange(*key) if counts.unroutable else None
+        if exchange is not None and exchange.type == "direct":
+            totals = counts.publish_in, counts.publish_out, counts.unroutable
+            if (rate := context.exchange_rates.sample(key, *totals)[2]) > UNROUTABLE_PER_S_MAX:
+                name = exchange.name or "amq.default"
+                text = f'{rate:,.0f} messages per second to exchange "{name}" reach no queue.'
+                remedy = "Bind a queue with their routing key, or correct the publisher."
+                found.append(Problem("unroutable", name, text, remedy, exchange.vhost))
+    return found

@@ -1,0 +1,48 @@
+// The broker's list of problems.
+
+import { html, useEffect, useState } from "./html.js";
+import { get } from "./api.js";
+import { Badge, Loaded, pageUrl, withNames } from "./components.js";
+import { formatAgo, formatDateTime } from "./format.js";
+import { escapeHidden } from "./values.js";
+
+const POLL_INTERVAL_MS = 2000;
+
+/** Return the text and the URL of the link to the page that deals with a problem. */
+function linkOf({ kind, vhost, subject }) {
+  if (kind.startsWith("failed_calls")) return ["Show the failed calls", pageUrl(["tasks"], { vhost })];
+  if (kind.endsWith("_runs")) return ["Show the runs", pageUrl(["workflows"], { vhost, workflow: subject, state: kind === "failed_runs" ? "failure" : "paused" })];
+  if (kind === "backlog" || kind.startsWith("queue_")) return ["Show the queue", pageUrl(["queues", vhost, subject])];
+  if (kind === "unroutable") return ["Show the exchange", pageUrl(["exchanges", vhost, subject])];
+  if (kind === "link" || kind === "processor") return [`Show the ${kind}s`, pageUrl([`${kind}s`])];
+  return kind === "node_down" ? ["Show the nodes", pageUrl(["cluster"])] : [];
+}
+
+function Problem({ problem }) {
+  const [label, url] = linkOf(problem);
+  return html`<li class=${problem.severity}>
+    ${problem.severity === "critical" && html`<${Badge} kind="bad">critical</${Badge}> `}<strong>${escapeHidden(problem.text)}</strong>
+    <div>${problem.remedy.split("`").map((part, index) => (index % 2 ? html`<code>${part}</code>` : part))}</div>
+    <div class="quiet">Since ${formatDateTime(problem.since_ms)} (${formatAgo(problem.since_ms)})${problem.vhost && problem.vhost !== "/" && withNames`, in ${problem.vhost}`}. ${url && html`<a href=${url}>${label}</a>`}</div>
+  </li>`;
+}
+
+/** Polls on its own, because without a majority, the live updates wait for paths that time out. */
+export function Problems() {
+  const [response, setResponse] = useState({});
+  useEffect(() => {
+    let isShown = true;
+    const load = async () => {
+      if (!isShown) return;
+      if (!document.hidden && getSelection().isCollapsed) setResponse(await get("/problems").then((data) => ({ data }), (error) => ({ error })));
+      setTimeout(load, POLL_INTERVAL_MS);
+    };
+    load();
+    return () => (isShown = false);
+  }, []);
+  return html`<section><h2>Needs attention</h2>
+    <${Loaded} response=${response}>${(problems) => problems.length
+      ? html`<ul class="attention">${problems.map((problem) => html`<${Problem} key=${`${problem.kind} ${problem.vhost} ${problem.subject}`} problem=${problem} />`)}</ul>`
+      : html`<p class="quiet">Nothing needs your attention.</p>`}</${Loaded}>
+  </section>`;
+}

@@ -1,0 +1,81 @@
+"""The list of problems names each cause, and forgets it when it is mended."""
+
+from __future__ import annotations
+
+import trio
+
+from leveret.client import connect
+from tests.management.test_failed_calls import CALLS, KEPT, add_user
+from tests.support.http_api import Api, managed
+
+
+async def problems(api: Api) -> set[tuple[str, str]]:
+    await trio.sleep(3)
+    return {(one["kind"], one["subject"]) for one in await api.get("/api/problems")}
+
+
+async def test_lost_nodes_are_named_without_a_majority(autojump_clock) -> None:
+    async with managed(3) as here:
+        assert set() == await problems(here.api)
+        await here.cluster.kill(3)
+        await trio.sleep(5)
+        assert {("node_down", "node-3")} == await problems(here.api)
+        [first] = await here.api.get("/api/problems")
+        await here.cluster.kill(2)
+        await trio.sleep(5)
+        worst, *others = await here.api.get("/api/problems")
+        assert "no majority: node-1 cannot reach node-2, node-3" in worst["text"]
+        assert ["node-2", "node-3"] == [one["subject"] for one in others]
+        assert abs(first["since_ms"] - others[1]["since_ms"]) < 1000
+        assert b'kind="no_majority"' in (await here.api.call("GET", "/metrics")).body
+
+
+async def test_work_that_stands_still_is_listed_until_it_is_mended(autojump_clock, monkeypatch):
+    monkeypatch.setattr("leveret.management.operations.problems.queues.AGE_MAX_MS", 20_000)
+    shovel = {"src-uri": "amqp://", "src-queue": "in", "dest-uri": "amqp:///no", "dest-queue": "x"}
+    processor = {"type": "transform", "src-queue": "absent", "dest-queue": "x"}
+    async with managed() as here, connect(here.cluster.url) as c, c.channel() as channel:
+        api = here.api
+        await api.call("PUT", "/api/vhosts/no", {})
+        for name, value in ("shovel", shovel), ("processor", processor):
+            assert (
+                201
+                == (await api.call("PUT", f"/api/parameters/{name}/%2F/p", {"value": value})).status
+            )
+        await api.call("DELETE", "/api/vhosts/no")
+        policy = {"pattern": "failed-calls", "definition": {"max-length": 2}}
+        await api.call("PUT", "/api/policies/%2F/p", policy)
+        for name in "old", "later", KEPT:
+            await channel.declare_queue(name)
+        for name in "old", "later":
+            await channel.publish(b"", name, headers={"x-delay": 3_600_000})
+        for name in "old", KEPT, KEPT:
+            await channel.publish(b"", name, headers={"task": "mail"})
+        await trio.sleep(30)
+        work = {("backlog", "old"), ("failed_calls", "celery"), ("failed_calls_limit", "celery")}
+        assert {*work, ("link", "shovel p"), ("processor", "p")} == await problems(api)
+        metrics = (await api.call("GET", "/metrics/per-object")).body.decode()
+        assert 5 == metrics.count("leveret_problem_since_seconds{")
+        assert 'leveret_task_failures_total{task="mail",vhost="/"} 2' in metrics
+        assert 'message_age_seconds{queue="old",vhost="/"} 3' in metrics
+        member = await add_user(api, "member", "", "", "")
+        assert work == await problems(member)
+        await api.call("DELETE", "/api/permissions/%2F/member")
+        assert set() == await problems(member)
+
+        await channel.get("old", no_ack=True)
+        await api.call("POST", f"{CALLS}/discard")
+        for name in "shovel", "processor":
+            await api.call("DELETE", f"/api/parameters/{name}/%2F/p")
+        assert set() == await problems(api)
+
+
+async def test_a_group_without_its_prefix_is_refused(autojump_clock) -> None:
+    async with managed() as here, connect(here.cluster.url) as c, c.channel() as channel:
+        await channel.declare_queue("q")
+        await channel.publish(b"", "q", headers={"x-message-group": "fair:large"})
+        for method, end in ("PUT", "paused"), ("DELETE", "paused"), ("DELETE", "contents"):
+            answer = await here.api.call(method, f"/api/queues/%2F/q/groups/large/{end}")
+            assert (400, True) == (answer.status, b"fair:large" in answer.body)
+        paused = await here.api.call("PUT", "/api/queues/%2F/q/groups/new/paused")
+        assert paused.fields["is_unknown"]
