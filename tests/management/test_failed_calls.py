@@ -87,15 +87,15 @@ async def test_calls_are_grouped_filtered_and_run_again(autojump_clock, options)
 async def test_a_chain_continues_with_new_results_and_a_chord_stays_failed(autojump_clock) -> None:
     mailer, reader = Mailer(), Mailer().app
     async with managed() as here, worker(mailer.app, here.cluster.url):
-        result = await (mailer.mail.s("ann") | mailer.mail.s()).send()
+        await (mailer.mail.s("ann").set(task_id="a") | mailer.mail.s().set(task_id="b")).send()
         await chord([mailer.mail.s("bob"), mailer.mail.s("eve")], mailer.mail.si("body")).send()
         await trio.sleep(2)
         mailer.is_down = False
         assert 3 == await change_all(here.api, f"{CALLS}/rerun")
         reader.conf.broker_url = here.cluster.url
         async with reader.open():
-            assert "to ann" == await reader.AsyncResult(result.parent.id)
-            assert "to to ann" == await reader.AsyncResult(result.id)
+            with trio.fail_after(30):
+                assert ["to ann", "to to ann"] == [await reader.AsyncResult(one) for one in "ab"]
     assert ["ann", "bob", "eve", "to ann"] == sorted(mailer.sent)
 
 
@@ -126,7 +126,9 @@ async def test_a_worker_that_may_not_keep_calls_goes_on(autojump_clock, caplog) 
         await mailer.send("ann")
         async with connect(here.cluster.url) as connection, connection.channel() as channel:
             await channel.delete_queue(KEPT)
-        await add_user(here.api, "guest", "", ".*", ".*")
+        await here.api.call(
+            "PUT", "/api/permissions/%2F/guest", {"configure": "", "write": ".*", "read": ".*"}
+        )
         await mailer.send("bob")
         assert 0 == (await here.api.get("/api/queues/%2F/celery"))["messages"]
     assert 1 == caplog.text.count("is not kept")
@@ -134,7 +136,8 @@ async def test_a_worker_that_may_not_keep_calls_goes_on(autojump_clock, caplog) 
 
 @pytest.mark.parametrize("turns", [20, 45, 70, 110])
 async def test_each_call_is_sent_once_although_the_leader_dies(autojump_clock, turns) -> None:
-    async with managed(3, seed=turns) as here:
+    shards = 1 + turns % 2  # with one, both queues share a log
+    async with managed(3, seed=turns, **{"consensus.shards": shards}) as here:
         async with connect(here.cluster.url) as connection, connection.channel() as channel:
             for name in "celery", KEPT:
                 await channel.declare_queue(name)

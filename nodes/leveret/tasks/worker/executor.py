@@ -174,10 +174,9 @@ class TaskExecutor:
             headers = delivery.properties.headers or {}
             if headers.get("task") and headers.get("id"):  # another `accept_content` may read it
                 unread = Request(str(headers["task"]), str(headers["id"]))
-                unread.reply_to, unread.delivery_info = (
-                    delivery.properties.reply_to,
-                    {"queue": queue},
-                )
+                unread.reply_to = delivery.properties.reply_to
+                route = {"exchange": delivery.exchange, "routing_key": delivery.routing_key}
+                unread.delivery_info = {"queue": queue, **route}
                 await self._failed_calls.keep(unread, TaskOutcome(states.FAILURE, error), delivery)
             await self._unique_keys.release(headers, headers.get("id"))
             await self._finalizer.report_unreadable(delivery.properties, error)

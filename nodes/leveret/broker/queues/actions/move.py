@@ -28,6 +28,7 @@ from leveret.broker.queues.replicated.message_attributes import (
     read_attributes,
 )
 from leveret.broker.queues.replicated.ranges import to_ranges
+from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 
 from .action import LeaderAction, NotForStreams, NotLeader
 from .operator_actions import (
@@ -36,6 +37,7 @@ from .operator_actions import (
     select_ready_or_delayed,
     withdraw_messages,
 )
+from .original_route import with_original_route
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -232,7 +234,7 @@ class _MoveTask:
     def start(self, random_bytes: Callable[[int], bytes]) -> None:
         leader, destination = self._leader, self._destination
         self._delayed = withdraw_messages(leader, self._sequences)
-        if destination.is_in_same_log:
+        if destination.is_in_same_log and not _restores_routes(leader, destination):
             acquire_fencing_token(leader, self._move_within_shard, self._fail)
         else:
             bounds = [bound for pair in to_ranges(self._sequences) for bound in pair]
@@ -364,6 +366,11 @@ class ResumeMove(LeaderAction[None]):
         leader.submit(machine.release_fence(leader.uid, fencing_token), lambda _: None)
 
 
+def _restores_routes(leader: QueueLeader, destination: MoveDestination) -> bool:
+    """Return whether failed calls go back to their queue. They then have to be written anew."""
+    return leader.messages.features.name == FAILED_QUEUE_PREFIX + destination.features.name
+
+
 def _scan_dead_letter_sources(leader: QueueLeader, after: int) -> Iterator[tuple[int, str | None]]:
     """Yield messages in arrival order, each with its `x-first-death-queue`.
 
@@ -445,6 +452,8 @@ def _publish_and_settle(
     ]
     for group in _consecutive_groups(located):
         records = [mark_delay_elapsed(leader.read_record(location)) for _, _, location in group]
+        if _restores_routes(leader, destination):
+            records = list(map(with_original_route, records))
         batch = MoveBatch(leader.uid, label, group[0][0], records, on_complete)
         batches[batch] = [sequence for _, sequence, _ in group]
     if not batches:

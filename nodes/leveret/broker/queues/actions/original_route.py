@@ -1,0 +1,28 @@
+"""Gives a failed call its route back when it is moved. Retries and dead letters depend on it."""
+
+from __future__ import annotations
+
+import msgspec
+
+from leveret.amqp.delivery import Record, encode_record, encode_route
+from leveret.amqp.errors import AmqpError
+from leveret.amqp.fields import decode_value
+from leveret.amqp.properties import find_header
+from leveret.task_protocol.failures import FAILURE_HEADER
+
+
+class _Route(msgspec.Struct):
+    exchange: str
+    routing_key: str
+
+
+def with_original_route(data: bytes) -> bytes:
+    """Return a stored message with the route that its failure header names, if any."""
+    record = Record(data)
+    try:
+        encoded = find_header(record.header, FAILURE_HEADER.encode())
+        found = msgspec.json.decode(str(encoded and decode_value(encoded)), type=_Route)
+        route = encode_route(found.exchange, found.routing_key)
+    except (AmqpError, ValueError, RecursionError):
+        return data
+    return encode_record(route, record.header, record.body)
