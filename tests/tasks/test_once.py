@@ -156,6 +156,7 @@ async def test_a_dead_letter_that_is_sent_back_runs_though_it_is_given_twice(
     async def note(value):
         runs.append(value)
 
+    app.conf.task_unknown_timeout = 0
     if mistake != "it is not registered":
 
         @broken.task(name="note", acks_on_failure=False)

@@ -156,6 +156,7 @@ async def test_a_key_is_kept_by_retries_and_free_after_any_end(app, leveret_work
 async def test_a_task_that_is_not_known_to_the_worker_gives_its_key_back(
     app, leveret_worker, autojump_clock
 ):
+    app.conf.task_unknown_timeout = 5
     async with leveret_worker(app):
         first = await app.call_async(app.signature("farm.nobody"), unique_key=1)
         with pytest.raises(KeyError):

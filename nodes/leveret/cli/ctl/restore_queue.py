@@ -70,10 +70,11 @@ def restore_queue(
         try:
             with closing(RealDisk(Path(copy))) as disk:
                 trio.run(copy_messages, disk)
-        except* (click.ClickException, StorageError, OSError) as errors:
+        except (ExceptionGroup, StorageError, OSError) as raised:
+            error = raised.exceptions[0] if isinstance(raised, ExceptionGroup) else raised
             if done:
                 target.warn(f"at least {sum(one.messages for one in done)} messages were added")
-            if isinstance(error := errors.exceptions[0], click.ClickException):
+            if not isinstance(error, StorageError | OSError):
                 raise error from None
             raise DataUnusable(f"the queue could not be restored: {error}") from None
     if not done:
