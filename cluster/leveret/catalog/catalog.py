@@ -10,6 +10,8 @@ import trio
 
 from leveret.catalog.apply_tracker import ApplyProgress, ApplyTracker
 from leveret.catalog.commands import (
+    AUDIT_FORMAT,
+    AsUser,
     Command,
     CommandResult,
     Event,
@@ -78,6 +80,8 @@ class Catalog:
         """The event for the next read barrier. All callers that arrive while a barrier is in flight
         wait for this event."""
         self._may_wait_for_format = True
+        self.needs_users: Callable[[], bool] = lambda: False
+        """Whether anybody reads the users of events. Only then does the log store them."""
         group.on_applied(self._notify_listeners)
         self._apply_tracker = ApplyTracker(group, links)
 
@@ -96,14 +100,21 @@ class Catalog:
             self._binding_listeners.append(listener)
 
     def submit(
-        self, command: Command[E], on_done: Callable[[CommandResult[E] | Refusal], None]
+        self,
+        command: Command[E],
+        on_done: Callable[[CommandResult[E] | Refusal], None],
+        user: str = "",
     ) -> None:
         """Submit `command`, and call `on_done` with the reply after notifying the listeners.
 
         This node's commands are applied in the order of their submission.
+
+        user: who has asked for the change.
         """
         command = adapt_to_format(command, self.model.format)
         try:
+            if user and self.model.format >= AUDIT_FORMAT and self.needs_users():
+                command = cast("Command[E]", AsUser(user, encode(command)))
             encoded = encode(command)
         except UnicodeEncodeError:
             # Clients may send names that aren't valid UTF-8, and MessagePack can't encode those.
@@ -131,7 +142,9 @@ class Catalog:
         else:
             on_done(cast("CommandResult[E] | Refusal", reply))
 
-    async def change(self, command: Command[E], within_s: float) -> CommandResult[E]:
+    async def change(
+        self, command: Command[E], within_s: float, user: str = ""
+    ) -> CommandResult[E]:
         """Submit `command` and wait for its reply. Actors must not call this.
 
         The change may still happen after a cancellation or a timeout.
@@ -148,7 +161,7 @@ class Catalog:
             answered.set()
 
         await self.wait_for_format(command)
-        self.submit(command, on_done)
+        self.submit(command, on_done, user)
         with trio.move_on_after(within_s):
             await answered.wait()
         if not replies:

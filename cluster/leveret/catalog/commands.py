@@ -420,6 +420,26 @@ class DeclareAutoDeleteQueue(DeclareQueueOnPreferredShards, frozen=True, gc=Fals
     """
 
 
+class AppendAudit(Command[Cluster], frozen=True, gc=False, tag=34):
+    """Add entries to one section of the audit trail, and drop the oldest beyond `entries_max`.
+
+    An entry that the section already has isn't added again.
+    """
+
+    section: Name
+    entries: tuple[Arguments, ...]
+    entries_max: PositiveInt
+
+
+class AsUser(Command[Entity], frozen=True, gc=False, tag=35):
+    """Apply another, encoded command, and name `user` in its events."""
+
+    user: str
+    command: bytes
+
+
+AUDIT_FORMAT: Final = 7
+
 _REQUIRED_FORMATS: Final[dict[type, int]] = {
     ReportNodeVersion: 2,
     SetParameter: 3,
@@ -431,6 +451,8 @@ _REQUIRED_FORMATS: Final[dict[type, int]] = {
     DeclareQueueOnPreferredShards: 4,
     RehashPassword: 5,
     DeclareAutoDeleteQueue: 5,
+    AppendAudit: AUDIT_FORMAT,
+    AsUser: AUDIT_FORMAT,
 }
 
 Outcome = Literal["created", "exists", "changed", "deleted", "absent"]
@@ -480,18 +502,21 @@ class Created(msgspec.Struct, frozen=True, gc=False):
     """Event: `entity` was created."""
 
     entity: Entity
+    user: str = ""
 
 
 class Changed(msgspec.Struct, frozen=True, gc=False):
     """Event: `entity` replaced an earlier version of itself."""
 
     entity: Entity
+    user: str = ""
 
 
 class Deleted(msgspec.Struct, frozen=True, gc=False):
     """Event: `entity` was deleted."""
 
     entity: Entity
+    user: str = ""
 
 
 class Restored(msgspec.Struct, frozen=True, gc=False):

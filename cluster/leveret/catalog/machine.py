@@ -7,6 +7,7 @@ the same order as the entity.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from types import GeneratorType
 from typing import Final, cast
@@ -33,6 +34,7 @@ from leveret.catalog.model import (
     Policy,
     Queue,
     SnapshotV2,
+    SnapshotV3,
     User,
     VirtualHost,
 )
@@ -40,11 +42,12 @@ from leveret.catalog.placement import pick_shard
 from leveret.catalog.users import UserCommandHandlers
 from leveret.storage import NewerFormat
 
-SNAPSHOT_VERSION: Final = 5
+SNAPSHOT_VERSION: Final = 6
 """The version of the catalog's snapshot encoding.
 
 Version 2 added incarnations and removed nodes, version 3 policies, version 4 format versions,
-and version 5 parameters and placements. Fields that an older snapshot lacks get their defaults."""
+version 5 parameters and placements, and version 6 the audit trail. Fields that an older snapshot
+lacks get their defaults."""
 FIRST_RELEASE_SNAPSHOT_VERSION: Final = 3
 """The snapshot version that is written while the cluster uses format 1, so that the first release
 can read it."""
@@ -96,6 +99,8 @@ class CatalogMachine:
             c.ReportLocation: self._report_location,
             c.PausePlacement: self._pause_placement,
             c.GrowShards: self._grow_shards,
+            c.AppendAudit: self._append_audit,
+            c.AsUser: self._apply_as_user,
         }
 
     def apply(
@@ -131,6 +136,7 @@ class CatalogMachine:
         version = (
             FIRST_RELEASE_SNAPSHOT_VERSION
             + isinstance(state, SnapshotV2)
+            + isinstance(state, SnapshotV3)
             + isinstance(state, CatalogSnapshot)
         )
         return bytes((version,)) + msgspec.msgpack.encode(state)
@@ -157,6 +163,29 @@ class CatalogMachine:
     def live_entries(self) -> Iterable[int]:
         """Return no entries, because the model never refers back to the log."""
         return ()
+
+    # Who did what.
+
+    def _append_audit(self, command: c.AppendAudit) -> c.Reply:
+        entries = self.model.audit_trail.setdefault(command.section, OrderedDict())
+        entries.update(dict.fromkeys(command.entries))
+        while len(entries) > command.entries_max:
+            entries.popitem(last=False)
+        return c.CommandResult("changed", self.model.cluster)
+
+    def _apply_as_user(self, command: c.AsUser) -> Steps[c.Reply]:
+        steps, events = self.apply_in_steps(0, 0, command.command, 0), self._events
+        while True:
+            first = len(events)  # events may be taken between two steps
+            try:
+                next(steps)
+            except StopIteration as end:
+                return cast("c.Reply", end.value)
+            finally:
+                events[first:] = [
+                    msgspec.structs.replace(one, user=command.user) for one in events[first:]
+                ]
+            yield
 
     # Cluster and nodes.
 

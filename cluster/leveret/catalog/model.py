@@ -6,6 +6,7 @@ are dicts, never sets, so that all replicas iterate in the same order.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Collection
 from itertools import chain
 from operator import attrgetter
@@ -279,13 +280,19 @@ class SnapshotV2(SnapshotV1, frozen=True, array_like=True):
     node_versions: tuple[NodeVersion, ...] = ()
 
 
-class CatalogSnapshot(SnapshotV2, frozen=True, array_like=True):
-    """A snapshot in the current format. Older snapshots decode into this type too."""
+class SnapshotV3(SnapshotV2, frozen=True, array_like=True):
+    """A snapshot without an audit trail."""
 
     parameters: tuple[Parameter, ...] = ()
     placements: tuple[Placement, ...] = ()
     locations: tuple[NodeLocation, ...] = ()
     is_placement_paused: bool = False
+
+
+class CatalogSnapshot(SnapshotV3, frozen=True, array_like=True):
+    """A snapshot in the current format. Older snapshots decode into this type too."""
+
+    audit_trail: tuple[tuple[str, tuple[bytes, ...]], ...] = ()
 
 
 Owned = TypeVar("Owned", Permission, TopicPermission, Parameter)
@@ -344,6 +351,8 @@ class CatalogModel:
         self._queues_by_shard: dict[int, dict[int, Queue]] = {}
         self._queues_by_home: dict[int, dict[int, Queue]] = {}
         self._policies: dict[str, dict[tuple[bool, str], Policy]] = {}
+        self.audit_trail = {name: OrderedDict.fromkeys(one) for name, one in state.audit_trail}
+        """The encoded entries of each section, oldest first."""
         self._parameters: dict[tuple[str, ...], Parameter] = {}
         self.policy_version += 1
         self._bindings: dict[Binding, None] = {}
@@ -399,12 +408,15 @@ class CatalogModel:
         needs_v3_fields = (
             self._parameters or self._placements or self._locations or self.is_placement_paused
         )
-        if not needs_v3_fields:
+        if not (needs_v3_fields or self.audit_trail):
             return SnapshotV2(*v2_fields)
         placements = tuple(Placement(*placed) for placed in self._placements.items())
         parameters, locations = self._parameters.values(), self._locations.values()
         v3_fields = tuple(parameters), placements, tuple(locations), self.is_placement_paused
-        return CatalogSnapshot(*v2_fields, *v3_fields)
+        if not self.audit_trail:
+            return SnapshotV3(*v2_fields, *v3_fields)
+        trail = tuple((name, tuple(entries)) for name, entries in self.audit_trail.items())
+        return CatalogSnapshot(*v2_fields, *v3_fields, trail)
 
     # Reading.
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from leveret.actors import ActorStopped, Ref, tell
 from leveret.actors.pacing import PacedQueue
+from leveret.broker.announcements.audit import AuditTrail
 from leveret.broker.queues.interfaces import LeaderStatus
 from leveret.broker.queues.logs.spill import SpillStore
 from leveret.catalog.commands import DeleteQueue
@@ -177,6 +178,7 @@ class ActorDirectory:
         self._exchanges: dict[tuple[str, str], Ref[PublishBatch]] = {}
         self.routing_states: dict[tuple[str, str], RoutingState] = {}
         """The routing state and counters of each running exchange actor."""
+        self.audit = AuditTrail(catalog, node, wall_clock_ms)
         self.dead_letter_counts: Counter[DeadLetterReason] = Counter()
         """The number of messages dead-lettered by queues that this node leads, by reason.
 

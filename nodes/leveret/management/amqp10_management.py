@@ -29,7 +29,12 @@ from leveret.management.operations.queues.listing import (
     list_queues,
     purge_queue,
 )
-from leveret.management.operations.table import OperationError, OperationTable, Principal
+from leveret.management.operations.table import (
+    OperationError,
+    OperationTable,
+    Principal,
+    requests_from,
+)
 from leveret.protocols.amqp10.addresses import escape, unescape
 from leveret.protocols.amqp10.errors import Amqp10Error, to_amqp10_error
 from leveret.protocols.amqp10.management import ManagementRequest, ManagementResponse
@@ -158,7 +163,8 @@ class _RequestHandler:
         channel = self._channel
         session, owns_queue = channel.connection.session, partial(names.owns_queue, channel)
         principal = Principal(session.user, _IMPLICIT_TAGS, owns_queue, session.outside_user)
-        return cast("R", await self._operations.invoke(principal, operation.name, arguments))
+        with requests_from(session.origin):
+            return cast("R", await self._operations.invoke(principal, operation.name, arguments))
 
     # Queues
 

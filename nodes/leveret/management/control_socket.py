@@ -15,7 +15,9 @@ import contextlib
 import errno
 import logging
 import os
+import pwd
 import socket
+import struct
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,7 +25,13 @@ from typing import Final
 
 import trio
 
-from leveret.management.operations.table import OperationError, OperationTable, encode_error
+from leveret.broker.announcements.audit import Origin
+from leveret.management.operations.table import (
+    OperationError,
+    OperationTable,
+    encode_error,
+    requests_from,
+)
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +111,7 @@ class ControlServer:
     async def _serve(self, client: trio.socket.SocketType) -> None:
         self._connection_count += 1
         try:
-            with client:
+            with client, requests_from(Origin(_system_user(client), "leveret ctl")):
                 if self._connection_count > CONNECTIONS_MAX:
                     text = (
                         f"the node's control socket accepts at most {CONNECTIONS_MAX} connections"
@@ -140,6 +148,18 @@ class ControlServer:
                 client, await self._operations.handle_line(line)
             ):
                 return
+
+
+def _system_user(client: trio.socket.SocketType) -> str:
+    """Return the operating system's name for the user of a client."""
+    uid = os.geteuid()  # only this user and root can connect
+    if sys.platform == "linux":
+        credentials = client.getsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_PEERCRED, 12)
+        uid = struct.unpack("iII", credentials)[1]
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return f"uid {uid}"
 
 
 async def _send_line(client: trio.socket.SocketType, line: bytes) -> bool:

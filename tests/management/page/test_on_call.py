@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from leveret.client import connect
 from leveret.tasks import FailedCalls
 from leveret.testing.tasks import worker
 from tests.management.test_failed_calls import Mailer
@@ -33,4 +34,19 @@ async def test_failed_calls_are_found_and_run_again(driver) -> None:
     mailer = Mailer()
     async with visited(driver) as here, worker(mailer.app, here.broker.url):
         await mailer.send("<i>ann", "bob", "eve", "bad")
+        await here.does(steps)
+
+
+async def test_the_page_of_a_queue_leads_to_who_purged_it(driver) -> None:
+    def steps(visitor: Visitor) -> None:
+        visitor.log_in()
+        visitor.see("Needs attention")
+        visitor.go("/queues/%2F/<b>orders")
+        visitor.click("Who purged or deleted this queue?")
+        visitor.see("guest purge_queue queue=<b>orders 1", "//tbody")
+
+    async with visited(driver) as here, connect(here.broker.url) as c, c.channel() as channel:
+        await channel.declare_queue("<b>orders")
+        await channel.publish(b"", "<b>orders")
+        await channel.purge_queue("<b>orders")
         await here.does(steps)

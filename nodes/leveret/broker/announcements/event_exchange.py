@@ -3,8 +3,7 @@
 Routing keys and headers are those of RabbitMQ's plugin, and the body is empty. One node publishes
 each event. For a client event, that is the client's node. For a catalog change it is the catalog's
 leader, which also sees changes that no client requested, such as the removal of a lost node's
-queues. So around a leader change an event may be duplicated or lost, and events don't say who made
-the change.
+queues. So around a leader change an event may be duplicated or lost.
 
 If nothing is bound to the exchange, an event costs one dict lookup.
 """
@@ -42,6 +41,8 @@ from .system_publisher import SystemPublisher
 
 EVENT_VHOST: Final = "/"
 EVENT_EXCHANGE: Final = "amq.rabbitmq.event"
+USER_HEADER: Final = "user_who_performed_action"
+INTERNAL_USER: Final = "rmq-internal"
 PERSISTENT: Final = 2
 SET_AND_CLEARED_KINDS: Final = frozenset({"policy", "parameter"})
 """The entity kinds whose events are named "set" and "cleared", not "created" and "deleted"."""
@@ -71,6 +72,7 @@ class EventExchange:
         self._vhosts: dict[str, VirtualHost] = {}
         """The previous state of each virtual host. A change event contains only the new state."""
         catalog.on_change(self._on_catalog_changed, include_bindings=True)
+        catalog.needs_users = lambda: self.has_subscribers
 
     def start(self, is_leader: Callable[[], bool]) -> None:
         """Start publishing. Catalog changes replayed before this call produce no events.
@@ -113,7 +115,7 @@ class EventExchange:
             return
         if self.has_subscribers and self._is_leader():
             for routing_key, headers in self._events_for(event):
-                self.publish(routing_key, headers)
+                self.publish(routing_key, headers | {USER_HEADER: event.user or INTERNAL_USER})
         entity = event.entity
         if isinstance(entity, User):
             _set_or_remove(self._users, entity.name, None if isinstance(event, Deleted) else entity)

@@ -7,6 +7,7 @@ from typing import Literal
 
 from leveret.actors import tell
 from leveret.amqp.fields import Long, Value
+from leveret.broker.announcements.event_exchange import USER_HEADER
 from leveret.broker.publishing.batch import ChannelIdentity
 from leveret.broker.queues.messages import Attach, Detach, LocalConsumer, Settle
 from leveret.broker.queues.protocol import (
@@ -65,6 +66,7 @@ def report_consumer_event(
     headers: dict[str, Value] = {
         "consumer_tag": consumer.tag or "",
         "queue": "" if queue is None else queue.name,
+        USER_HEADER: connection.session.user,
         "vhost": connection.session.vhost,
         "channel": connection.session.channel_event_headers(channel)["pid"],
     }

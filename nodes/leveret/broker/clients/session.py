@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from leveret.amqp.fields import Long, Value
+from leveret.broker.announcements.audit import Origin
+from leveret.broker.announcements.event_exchange import USER_HEADER
 from leveret.broker.outside_users import OutsideUser
 
 _NUMBER_BITS: Final = 32
@@ -71,6 +73,11 @@ class Session:
         self.queue_owner = number
         """The owner of this connection's exclusive queues in the catalog."""
 
+    @property
+    def origin(self) -> Origin:
+        """The client, as the audit trail names it."""
+        return Origin(self.user, f"{self.protocol} {self.name}")
+
     def set_failover_id(self, client_id: str, login_count: int) -> None:
         """Record the ID that the client keeps across reconnects, and the number of this login."""
         self.login_count = login_count
@@ -91,6 +98,7 @@ class Session:
             "pid": name,
             "number": Long(channel),
             "connection": self.endpoints,
+            USER_HEADER: self.user,
             "user": self.user,
             "vhost": self.vhost,
         }

@@ -402,6 +402,9 @@ class Listener:
                         peer_info.publish_login_event, self._services.directory.events
                     ),
                 )
+                handshake.on_refused = partial(
+                    peer_info.record_refusal, self._services.directory.audit, handshake.rules_name
+                )
                 handshake.initial_data, handshake.bytes_max = initial_data, handler.login_bytes_max
                 handshake.local_port = peer_info.local[1]
                 session, early_events = await self._log_in(handshake)

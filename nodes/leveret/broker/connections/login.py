@@ -15,7 +15,7 @@ import trio
 from leveret.actors import Pacer, burst_gate
 from leveret.amqp import errors
 from leveret.amqp.fields import decode_table
-from leveret.broker.access import LoginRefused, subject_of
+from leveret.broker.access import LoginRefused, VirtualHostRefused, subject_of
 from leveret.broker.outside_users import LoginAttempt, OutsideUser, settle
 
 from .codec import Codec
@@ -84,6 +84,8 @@ class LoginBase(Generic[C]):
         self._name = name
         self._certificate_user = certificate_user
         self._on_attempt = on_attempt
+        self.on_refused: Callable[[str, str], None] = lambda _user, _vhost: None
+        """Is called for a refused login, with the virtual host if that was the reason."""
         self.initial_data = b""
         """Bytes that were already read in order to detect the protocol."""
         self.local_port = 0
@@ -193,7 +195,9 @@ class LoginBase(Generic[C]):
         try:
             await self._check_vhost(vhost)
             yield
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, VirtualHostRefused):
+                self.on_refused(user, vhost)
             self._connection_counts.remove_connection(number)
             raise
 
@@ -241,6 +245,7 @@ class LoginBase(Generic[C]):
                 "refused a client's login", extra={"connection": self._name, "reason": str(error)}
             )
             self._report_attempt(name, mechanism, str(error))
+            self.on_refused(name, "")
             await trio.sleep_until(started_s + self._server_info.refused_login_delay_s)
             raise
         self.is_checking_password = False

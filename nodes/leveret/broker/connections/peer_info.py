@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from leveret.amqp.fields import Long
+from leveret.broker.announcements.audit import AuditTrail, Origin
+from leveret.broker.announcements.event_exchange import USER_HEADER
 
 if TYPE_CHECKING:
     from leveret.amqp.fields import Value
@@ -26,6 +28,11 @@ class PeerInfo(NamedTuple):
     def name(self) -> str:
         """The connection's name in lists and logs."""
         return f"{self.peer[0]}:{self.peer[1]} -> {self.local[0]}:{self.local[1]}"
+
+    def record_refusal(self, audit: AuditTrail, protocol: str, user: str, vhost: str) -> None:
+        """Add a refused login to the audit trail."""
+        origin = Origin(user, f"{protocol.upper()} {self.name}")
+        audit.record("refusals", origin, "refused_login", vhost)
 
     def publish_login_event(
         self, events: EventExchange, user: str, mechanism: str, error: str | None
@@ -77,5 +84,6 @@ def _identifying_headers(session: Session) -> dict[str, Value]:
     return {
         "name": session.endpoints,
         "pid": session.endpoints,
+        USER_HEADER: session.user,
         "user_provided_name": session.client_name,
     }

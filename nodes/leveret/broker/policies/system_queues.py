@@ -147,7 +147,7 @@ class SystemQueues:
         return [] if queue is None else self._examine(queue)
 
     def _examine(self, queue: Queue) -> list[Queue]:
-        kind, model = _declared_kind(queue), self._model
+        kind, model = declared_kind(queue), self._model
         if kind is None:
             return []
         if queue.name.startswith(SCHEDULER_PREFIXES) and model.bindings_to(
@@ -161,7 +161,7 @@ class SystemQueues:
             workflow = records.split_history_queue_name(queue.name)[0]
             timers = model.queue(queue.vhost, records.wakeup_queue_name(workflow))
             paused = records.listing_exchange_name(workflow, records.STATE_PAUSED)
-            if kind == "history" and timers is not None and _declared_kind(timers):
+            if kind == "history" and timers is not None and declared_kind(timers):
                 found.append((timers, "timers"))
             elif model.exchange(queue.vhost, paused) is None:
                 return []
@@ -170,7 +170,8 @@ class SystemQueues:
         return changed
 
 
-def _declared_kind(queue: Queue) -> SystemKind | None:
+def declared_kind(queue: Queue) -> SystemKind | None:
+    """Return the kind of system queue that a queue looks like."""
     if not queue.shard or not queue.name.startswith(_PREFIXES):
         return None
     return kind_by_declaration(queue.name, _decode_cached(queue.arguments))

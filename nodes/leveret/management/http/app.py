@@ -28,13 +28,18 @@ from leveret.management.operations.operation import register_operations
 from leveret.management.operations.overview import ClusterHistory
 from leveret.management.operations.registry import OPERATIONS, find_instances, operations_in
 from leveret.management.operations.rows import Rows
-from leveret.management.operations.table import OperationError, OperationTable, Principal
+from leveret.management.operations.table import (
+    OperationError,
+    OperationTable,
+    Principal,
+    requests_from,
+)
 
 from . import event_stream, metrics, websockets
 from .oauth_login import OAuthLogin
 from .responses import accepts_json, error_response, json_response, to_http_error
 from .routing import routes_of
-from .sessions import SAFE_METHODS, Authenticator, login_endpoint
+from .sessions import SAFE_METHODS, Authenticator, login_endpoint, origin_of
 from .task_watches import TaskWatches
 
 log = logging.getLogger(__name__)
@@ -90,7 +95,8 @@ def make_app(context: NodeContext, operations: OperationTable, nursery: trio.Nur
             context=context,
             app_state=app_state,
         )
-        result = await route.handle(call)
+        with requests_from(origin_of(request, principal.user)):
+            result = await route.handle(call)
         if request.method not in SAFE_METHODS:
             fields = {
                 "user": principal.user,

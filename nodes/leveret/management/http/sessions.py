@@ -28,6 +28,7 @@ from starlette.requests import HTTPConnection, Request
 from starlette.responses import Response
 
 from leveret.broker.access import Account, LoginRefused
+from leveret.broker.announcements.audit import Origin
 from leveret.broker.outside_users import ChainLink, LoginAttempt, OutsideUser
 from leveret.broker.password_checks import FailedLogins
 from leveret.catalog.commands import ClearParameter, SetParameter
@@ -238,6 +239,9 @@ class Authenticator:
             async with self._limiter.attempt(attempt.address, counted_name):
                 user = await self._context.access.log_in(attempt)
         except (LoginRefused, HttpError) as error:
+            self._context.directory.audit.record(
+                "refusals", origin_of(request, name), "refused_login"
+            )
             await trio.sleep_until(began_s + self._context.config.limits.refused_login_delay_s)
             if isinstance(error, HttpError):
                 raise
@@ -524,6 +528,11 @@ def _is_from_page_script(request: Request) -> bool:
     """
     mode = request.headers.get("sec-fetch-mode", "navigate")
     return mode != "navigate" or CSRF_TOKEN_HEADER in request.headers
+
+
+def origin_of(request: Request, user: str) -> Origin:
+    """Return the sender of a request, as the audit trail names it."""
+    return Origin(user, f"HTTP {request.client.host if request.client else ''}")
 
 
 def _mark_authenticated(request: Request) -> None:

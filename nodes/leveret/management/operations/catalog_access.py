@@ -15,7 +15,7 @@ from leveret.catalog.model import CatalogModel, Entity
 from leveret.node.definitions.merge import UNSUPPORTED_COMMAND, submit_all
 
 from .context import NodeContext
-from .table import OperationError
+from .table import OperationError, current_origin
 
 CHANGE_TIMEOUT_S: Final = 5.0
 READ_BARRIER_TIMEOUT_S: Final = 5.0
@@ -50,7 +50,7 @@ async def change_catalog(context: NodeContext, command: Command[E]) -> CommandRe
     if command.required_format > context.catalog.model.format:
         raise refusal_to_error(UNSUPPORTED_COMMAND)
     try:
-        done = await context.catalog.change(command, CHANGE_TIMEOUT_S)
+        done = await context.catalog.change(command, CHANGE_TIMEOUT_S, _current_user())
     except ChangeRefused as error:
         raise refusal_to_error(error.refusal) from None
     except CatalogTimeout:
@@ -69,11 +69,15 @@ async def change_catalog_batch(
     """
     await _wait_for_required_data_format(context, commands)
     try:
-        replies = await submit_all(context.catalog, commands, CHANGE_TIMEOUT_S)
+        replies = await submit_all(context.catalog, commands, CHANGE_TIMEOUT_S, _current_user())
     except CatalogTimeout:
         raise _no_majority_error() from None
     await context.catalog.wait_applied_on_all()
     return [refusal_to_error(reply) if isinstance(reply, Refusal) else reply for reply in replies]
+
+
+def _current_user() -> str:
+    return "" if (origin := current_origin.get()) is None else origin.user
 
 
 async def _wait_for_required_data_format(

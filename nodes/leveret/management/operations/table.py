@@ -7,7 +7,8 @@ the operations do.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple, TypeVar
@@ -16,6 +17,7 @@ import msgspec
 import trio
 
 from leveret.amqp.escaping import escape_invalid_utf8
+from leveret.broker.announcements.audit import Origin
 from leveret.broker.outside_users import OutsideUser, Subject, settle
 from leveret.catalog.model import Queue
 from leveret.storage import SyncBarrier
@@ -87,6 +89,24 @@ current_principal: Final[ContextVar[Principal]] = ContextVar("current_principal"
 """The current request's user, for handlers that must check permissions as they work."""
 
 
+current_origin: Final[ContextVar[Origin | None]] = ContextVar("current_origin", default=None)
+"""Who has sent the current request. It is None for requests of nodes."""
+
+
+@contextmanager
+def requests_from(origin: Origin) -> Iterator[None]:
+    """Attribute the operations in the block to `origin`."""
+    before = current_origin.set(origin)
+    try:
+        yield
+    finally:
+        current_origin.reset(before)
+
+
+Auditor = Callable[[str, Mapping[str, Any], Callable[[], Awaitable[object]]], Awaitable[object]]
+"""Gets an operation's name, its arguments and a function that runs it, and returns the reply."""
+
+
 class _TableEntry(NamedTuple):
     arguments_type: type[msgspec.Struct]
     handler: Callable[..., Awaitable[object]]
@@ -113,6 +133,7 @@ class OperationTable:
         self._sync_barrier = SyncBarrier() if sync_barrier is None else sync_barrier
         self._timeout_s = timeout_s
         self._unknown_operation_error = unknown_operation_error
+        self.auditor: Auditor = lambda _name, _arguments, run: run()
         self._table: dict[str, _TableEntry] = {}
 
     def add(
@@ -216,8 +237,9 @@ class OperationTable:
                 "malformed", f"the request {name} has invalid arguments: {error}"
             ) from None
         given = msgspec.structs.asdict(arguments)
+        run = partial(self.auditor, name, given, partial(entry.handler, **given))
         if principal is SUPERUSER:
-            return await entry.handler(**given)
+            return await run()
         if entry.check_access is None:
             raise OperationError(
                 "forbidden", f"only the owner of the node's data folder can use the command {name}"
@@ -225,7 +247,7 @@ class OperationTable:
         await settle(principal.subject, partial(entry.check_access, principal, arguments))
         before = current_principal.set(principal)
         try:
-            reply = await entry.handler(**given)
+            reply = await run()
             return await settle(principal.subject, partial(entry.filter_reply, principal, reply))
         finally:
             current_principal.reset(before)

@@ -2,6 +2,7 @@
 
 import { html, render, useEffect, useRef, useState } from "./html.js";
 import { fetchLoginMethods, fetchSession, finishProviderLogin, get, goToProvider, isBackFromProvider, logIn, logOut } from "./api.js";
+import { Audit } from "./audit.js";
 import { Channels, Connection, Connections } from "./clients.js";
 import { Cluster } from "./cluster.js";
 import { DeadLetters } from "./dead-letters.js";
@@ -39,7 +40,7 @@ const PAGES = {
   connections: ["Connections", Connections, Connection],
   channels: ["Channels", Channels],
   cluster: ["Cluster", Cluster],
-  log: ["Log", Log],
+  log: ["Log", Log, Audit],
   policies: ["Policies", Policies],
   processors: ["Processors", Processors],
   links: ["Links", Links],

@@ -1,6 +1,7 @@
 // Shows a node's log live.
 
 import { html } from "./html.js";
+import { AuditLink } from "./audit.js";
 import { useLive } from "./live.js";
 import { Badge, Empty, Filter, Loaded, Name, pageUrl, Table } from "./components.js";
 import { formatTime } from "./format.js";
@@ -16,13 +17,14 @@ const COLUMNS = [
   { name: "Logger", isWideOnly: true, render: (entry) => entry.logger.replace(/^leveret\./, "") },
 ];
 
-export function Log({ query: { node = "", level = "info", text = "" } }) {
+export function Log({ user, query: { node = "", level = "info", text = "" } }) {
   const [nodes, overview] = useLive("/nodes?columns=name,running", "/overview?columns=node");
   const selectedNode = node || overview.data?.node;
   const navigate = (changes) => {
     location.hash = pageUrl(["log"], { node, level, text, ...changes });
   };
   return html`<h1>Log</h1>
+    <${AuditLink} user=${user}>Audit trail: who has purged, deleted or changed what</${AuditLink}>
     <div class="bar">
       <label class="filter">Node <select onChange=${(event) => navigate({ node: event.target.value })}>
         ${(nodes.data ?? []).map((member) => html`<option key=${member.name} value=${member.name} selected=${member.name === selectedNode}>${member.name}${member.running ? "" : " (does not answer)"}</option>`)}

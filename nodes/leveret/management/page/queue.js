@@ -12,14 +12,16 @@ import { publish, publishFields, TemplateSelect } from "./publish.js";
 import { DeadLetterTarget, FeatureBadges, isEmpty, StateBadge, systemWarning } from "./queues.js";
 import { ClientsOfStream } from "./streams.js";
 import { clientLabel, formatNumber, formatRate, formatSize, pluralize } from "./format.js";
+import { AuditLink } from "./audit.js";
 import { toText } from "./values.js";
 
-export function Queue({ names: [, vhost, name] }) {
+export function Queue({ user, names: [, vhost, name] }) {
   const apiPath = `/queues${encodePath(vhost, name)}`;
   const [queue, bindings] = useLive(apiPath, `${apiPath}/bindings`);
   const heading = html`<h1><${Name} value=${name} />${vhost !== "/" && html` <small>in <${Name} value=${vhost} /></small>`}</h1>`;
+  const auditLink = html`<${AuditLink} user=${user} text=${`queue=${name}`}>Who purged or deleted this queue?</${AuditLink}>`;
   if (queue.error?.status === 404) {
-    return html`${heading}<${Empty}><p>This queue does not exist, or was deleted. <${Link} to=${["queues"]}>See all queues</${Link}></p></${Empty}>`;
+    return html`${heading}<${Empty}><p>This queue does not exist, or was deleted. <${Link} to=${["queues"]}>See all queues</${Link}></p>${auditLink}</${Empty}>`;
   }
   const explicitBindings = (bindings.data ?? []).filter((binding) => binding.source !== "");
   return html`${heading}
@@ -30,6 +32,7 @@ export function Queue({ names: [, vhost, name] }) {
         ? html`<p class="quiet">Only the connection that declared this queue can read or change it.</p>`
         : html`<${QueueActions} queue=${details} apiPath=${apiPath} bindingCount=${explicitBindings.length} />`}
       <${QueueStats} queue=${details} apiPath=${apiPath} />
+      ${auditLink}
       ${details.type === "stream" && html`<${ClientsOfStream} stream=${details} />`}
       ${details.type !== "stream" && !details.exclusive && html`<${MessageGroups} apiPath=${apiPath} />`}
       ${!details.system && html`<${Diagnosis} apiPath=${apiPath} />`}

@@ -38,7 +38,7 @@ def is_supported_by_all(model: CatalogModel, command: Command[Entity]) -> bool:
 
 
 async def submit_all(
-    catalog: Catalog, commands: Sequence[Command[Entity]], timeout_s: float
+    catalog: Catalog, commands: Sequence[Command[Entity]], timeout_s: float, user: str = ""
 ) -> list[CommandResult[Entity] | Refusal]:
     """Submit commands in order, and return the reply to each.
 
@@ -61,7 +61,7 @@ async def submit_all(
             all_replied.set()
 
     for command in supported:
-        catalog.submit(command, on_reply)
+        catalog.submit(command, on_reply, user)
     if supported:
         with trio.move_on_after(timeout_s):
             await all_replied.wait()

@@ -103,7 +103,7 @@ class StreamConnection(OneChannelConnection[None]):
         self._codec = context.protocol
         host = self.session.endpoints.rpartition(" -> ")[2].rpartition(":")[0]
         self._request_handler = StreamRequestHandler(
-            hub, self.permissions, self.vhost, host=host, is_tls=is_tls
+            hub, self.permissions, self.vhost, self.session.origin, host=host, is_tls=is_tls
         )
         self.chunk_bytes_max = min(self.frame_max or codec.FRAME_MAX, codec.FRAME_MAX) - 64
         self.publishers: dict[int, StreamPublisher] = {}

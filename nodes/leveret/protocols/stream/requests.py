@@ -11,6 +11,7 @@ import trio
 from leveret.actors import paced
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import SHORTSTR_MAX
+from leveret.broker.announcements.audit import Origin
 from leveret.broker.queues.replicated import machine, stream_commands
 from leveret.broker.queues.replicated.stream_commands import QueryResult
 from leveret.consensus import UnknownReply
@@ -40,14 +41,21 @@ class StreamRequestHandler:
     """Handles one connection's requests. Its methods raise `RequestRefused` on failure."""
 
     def __init__(
-        self, hub: StreamHub, permissions: ClientPermissions, vhost: str, *, host: str, is_tls: bool
+        self,
+        hub: StreamHub,
+        permissions: ClientPermissions,
+        vhost: str,
+        origin: Origin,
+        *,
+        host: str,
+        is_tls: bool,
     ) -> None:
         """host: the address of this node to which the client has connected."""
         self._hub = hub
         self._permissions = permissions
         self._host = host
         self._is_tls = is_tls
-        self.topology = StreamTopology(hub.directory, vhost)
+        self.topology = StreamTopology(hub.directory, vhost, origin)
 
     def address(self, node: int) -> Address | None:
         """Return where this client can reach a node."""

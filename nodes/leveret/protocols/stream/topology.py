@@ -12,6 +12,7 @@ from leveret.actors import paced
 from leveret.amqp import errors
 from leveret.amqp.fields import Long, Value, encode_table
 from leveret.broker import arguments
+from leveret.broker.announcements.audit import Origin, section_for
 from leveret.broker.channels.operations.names import RESERVED_PREFIX
 from leveret.broker.channels.operations.requests import refusal_to_amqp_error
 from leveret.broker.stream_arguments import STREAM, is_stream
@@ -47,7 +48,9 @@ class StreamTopology:
     All methods raise `RequestRefused` if they fail.
     """
 
-    def __init__(self, directory: ActorDirectory, vhost: str) -> None:
+    def __init__(self, directory: ActorDirectory, vhost: str, origin: Origin | None = None) -> None:
+        """origin: the client, for events and the audit trail."""
+        self._origin = origin
         self._directory = directory
         self._catalog = directory.catalog
         self._vhost = vhost
@@ -83,7 +86,7 @@ class StreamTopology:
     async def delete(self, name: str) -> None:
         """Delete a stream."""
         await self.sync_catalog()
-        await self._change_catalog(DeleteQueue(self._vhost, name, (await self.find(name)).uid))
+        await self._delete_stream(await self.find(name))
         await self._catalog.wait_applied_on_all()
 
     async def partitions(self, name: str) -> list[str]:
@@ -151,7 +154,7 @@ class StreamTopology:
         _check_name(name)
         for partition in partitions:
             if (queue := self.lookup(partition)) is not None:
-                await self._change_catalog(DeleteQueue(self._vhost, partition, queue.uid))
+                await self._delete_stream(queue)
         await self._change_catalog(DeleteExchange(self._vhost, name, False))
         await self._catalog.wait_applied_on_all()
 
@@ -194,9 +197,18 @@ class StreamTopology:
             raise RequestRefused(ResponseCode.PRECONDITION_FAILED, error.reply_text) from None
         raise RequestRefused(ResponseCode.STREAM_EXISTS, f"stream '{name}' already exists")
 
+    async def _delete_stream(self, queue: Queue) -> None:
+        state = self._directory.queue_state(queue.uid)
+        count = None if state is None else state.live_count
+        await self._change_catalog(DeleteQueue(self._vhost, queue.name, queue.uid))
+        if self._origin is not None:
+            what = "delete_queue", self._vhost, f"queue={queue.name}", count
+            self._directory.audit.record(section_for(queue, count), self._origin, *what)
+
     async def _change_catalog(self, command: Command[Any]) -> CommandResult[Any]:
         try:
-            return await self._catalog.change(command, REQUEST_TIMEOUT_S)
+            user = "" if self._origin is None else self._origin.user
+            return await self._catalog.change(command, REQUEST_TIMEOUT_S, user)
         except CatalogTimeout as error:
             raise RequestRefused(ResponseCode.NOT_AVAILABLE, str(error)) from None
         except ChangeRefused as error:

@@ -16,6 +16,7 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.model import Binding
 
+from .audit import record_change
 from .names import (
     NO_ARGUMENTS,
     check_not_default_exchange,
@@ -147,7 +148,10 @@ async def _change_binding(
         binding.arguments,
     )
     try:
-        await change_catalog(channel, command)
+        if (await change_catalog(channel, command)).outcome == "deleted":
+            queue = model.queue(vhost, destination) if kind == "queue" else None
+            details = f"source={source} {kind}={destination} routing_key={routing_key}"
+            record_change(channel, "unbind", details, queue)
     except ChangeRefused as error:
         if error.refusal.kind != "not_found":
             raise

@@ -23,6 +23,7 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.model import Exchange, Queue
 
+from .audit import record_change
 from .names import (
     NO_ARGUMENTS,
     RESERVED_PREFIX,
@@ -176,7 +177,9 @@ async def delete_exchange(channel: ChannelState, name: str, *, if_unused: bool =
             f"deletion of system exchange '{name}' in vhost '{vhost}' not allowed"
         )
     try:
-        await change_catalog(channel, DeleteExchange(vhost, name, if_unused))
+        done = await change_catalog(channel, DeleteExchange(vhost, name, if_unused))
+        if done.outcome == "deleted":
+            record_change(channel, "delete_exchange", f"exchange={name}")
     except ChangeRefused as error:
         if error.refusal.kind == "in_use":
             raise errors.precondition_failed(

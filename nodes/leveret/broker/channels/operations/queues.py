@@ -26,6 +26,7 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.model import Queue
 
+from .audit import record_change
 from .names import (
     NO_ARGUMENTS,
     RESERVED_PREFIX,
@@ -215,6 +216,8 @@ async def handle_queue_delete(
                 raise errors.precondition_failed(f"queue '{name}' in vhost '{vhost}' not empty")
             count = counts.ready
         await delete_queue(channel, queue)
+        lost = 0 if counts is None else counts.ready + counts.unacked
+        record_change(channel, "delete_queue", f"queue={name}", queue, lost)
     return count
 
 
@@ -241,4 +244,5 @@ async def purge_queue(channel: ChannelState, name: str) -> int:
     count = await request_unless_deleted(channel, queue, Purge())
     if count is None:
         raise no_queue_error(channel, name)
+    record_change(channel, "purge_queue", f"queue={name}", queue, count)
     return count

@@ -142,7 +142,7 @@ async def change_catalog(
     catalog = channel.services.catalog
     await channel.publish_handler.wait_routed()
     try:
-        result = await catalog.change(command, REQUEST_TIMEOUT_S)
+        result = await catalog.change(command, REQUEST_TIMEOUT_S, channel.connection.session.user)
     except CatalogTimeout:
         raise no_majority_error() from None
     await catalog.wait_applied_on_all()
@@ -179,7 +179,7 @@ async def submit_queue_declaration(
     catalog = channel.services.catalog
     with current_turn():  # A single-node cluster replies within this event loop iteration.
         channel.services.sync_barrier.expects_second_write = starts_run
-        catalog.submit(command, on_result)
+        catalog.submit(command, on_result, channel.connection.session.user)
     if answers and starts_run:
         # Let the actor start. Its task may run after this one in the next event loop iteration.
         await trio.lowlevel.cancel_shielded_checkpoint()
