@@ -40,10 +40,10 @@ async def test_a_virtual_host_without_room_for_a_queue_holds_up_no_other(
     asked = []
     submit = Catalog.submit
 
-    def noted(catalog, command, done):
+    def noted(catalog, command, *rest):
         if isinstance(command, DeclareQueue) and command.name == "processor.a":
             asked.append(command)
-        submit(catalog, command, done)
+        submit(catalog, command, *rest)
 
     async with lab(queues=("out",)) as here:
         monkeypatch.setattr(Catalog, "submit", noted)

@@ -150,13 +150,13 @@ async def test_a_dead_letter_that_is_sent_back_runs_though_it_is_given_twice(
 ):
     runs = []
     broken = farm(accept_content=["yaml" if mistake == "it is not accepted" else "json"])
+    broken.conf.task_unknown_timeout = 0
     mended = farm()
 
     @mended.task(name="note")
     async def note(value):
         runs.append(value)
 
-    app.conf.task_unknown_timeout = 0
     if mistake != "it is not registered":
 
         @broken.task(name="note", acks_on_failure=False)

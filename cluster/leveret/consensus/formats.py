@@ -26,7 +26,7 @@ for new queues; message notes.
 acknowledgements; nodes report to new leaders; resumed and relayed links; key indexes of streams.
 6: message groups; shovels and federation.
 7: admission by the consumers' credit; the watermark of delayed messages; kept tombstones;
-requeues that recall read-ahead messages;
+requeues that recall read-ahead messages; the audit trail, and the users of events;
 labels of messages, moves and joined messages; the plan of a move, and its shovels' keys;
 sparse entries;
 paused replicas on full disks; announced pauses."""

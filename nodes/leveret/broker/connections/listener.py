@@ -403,7 +403,7 @@ class Listener:
                     ),
                 )
                 handshake.on_refused = partial(
-                    peer_info.record_refusal, self._services.directory.audit, handshake.rules_name
+                    peer_info.record_refusal, self._services.directory.audit
                 )
                 handshake.initial_data, handshake.bytes_max = initial_data, handler.login_bytes_max
                 handshake.local_port = peer_info.local[1]

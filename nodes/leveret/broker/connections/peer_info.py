@@ -29,9 +29,11 @@ class PeerInfo(NamedTuple):
         """The connection's name in lists and logs."""
         return f"{self.peer[0]}:{self.peer[1]} -> {self.local[0]}:{self.local[1]}"
 
-    def record_refusal(self, audit: AuditTrail, protocol: str, user: str, vhost: str) -> None:
+    def record_refusal(self, audit: AuditTrail, user: str, vhost: str) -> None:
         """Add a refused login to the audit trail."""
-        origin = Origin(user, f"{protocol.upper()} {self.name}")
+        # Events use Erlang terms, such as `{0,9,1}` or `{'MQTT',"5.0"}`.
+        protocol = "".join(filter(str.isalpha, self.handler.protocol_name)) or "AMQP"
+        origin = Origin(user, f"{protocol} {self.name}")
         audit.record("refusals", origin, "refused_login", vhost)
 
     def publish_login_event(
