@@ -16,10 +16,11 @@ from leveret.catalog.model import Queue
 
 log = logging.getLogger("leveret.audit")
 
-Section = Literal["administration", "messages", "topology", "temporary", "refusals"]
+Section = Literal["administration", "messages", "batches", "topology", "temporary", "refusals"]
 ENTRIES_MAX: Final[dict[Section, int]] = {
     "administration": 3_000,
     "messages": 3_000,
+    "batches": 1_000,
     "topology": 1_000,
     "temporary": 200,
     "refusals": 1_000,

@@ -74,7 +74,9 @@ async def run_audited(
     finally:
         _is_nested.reset(before)
         section: Section = "administration"
-        if queue is not None:
+        if "cursor" in given:  # a slow bulk action has thousands of batches
+            section = "batches"
+        elif queue is not None:
             section = section_for(queue, messages)
         elif name in {"unbind", "delete_exchange", "export_definitions", "close_connection"}:
             section = "topology"
