@@ -20,7 +20,7 @@ function linkOf({ kind, vhost, subject }) {
 
 function Problem({ problem }) {
   const [label, url] = linkOf(problem);
-  return html`<li class=${problem.severity}>
+  return html`<li class=${problem.severity === "critical" && "critical"}>
     ${problem.severity === "critical" && html`<${Badge} kind="bad">critical</${Badge}> `}<strong>${escapeHidden(problem.text)}</strong>
     <div>${problem.remedy.split("`").map((part, index) => (index % 2 ? html`<code>${part}</code>` : part))}</div>
     <div class="quiet">Since ${formatDateTime(problem.since_ms)} (${formatAgo(problem.since_ms)})${problem.vhost && problem.vhost !== "/" && withNames`, in ${problem.vhost}`}. ${url && html`<a href=${url}>${label}</a>`}</div>
