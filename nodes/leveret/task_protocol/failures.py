@@ -15,5 +15,6 @@ FAILED_QUEUE_ARGUMENTS: Final[dict[str, str | int]] = {
     "x-max-length": 1_000_000,
     "x-max-length-bytes": 1 << 30,
 }
-FAILURE_HEADER: Final = "x-failure"
-"""The header that describes the failure, as a JSON object."""
+FAILURE_HEADER: Final = "x-failure-argsrepr"
+"""The header that describes the failure, as a JSON object. An error may quote arguments, and the
+end of this name makes nodes of all versions leave the value out of their traces."""

@@ -20,6 +20,7 @@ from leveret.broker.stream_arguments import is_stream
 from leveret.catalog import Catalog
 from leveret.catalog.commands import Changed, Created, Deleted, Event, Restored
 from leveret.catalog.model import Policy, Queue, VirtualHost
+from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.transport import Peers
 
 from .archive import EventKind, TraceArchive
@@ -184,6 +185,8 @@ class TraceRecorder:
 
         A trace policy on its exchange applies to this event.
         """
+        if batch.routing_key.startswith(FAILED_QUEUE_PREFIX):
+            return  # the worker declares the queue, and publishes again
         exchange = self._model.exchange(vhost, batch.exchange)
         definition = {} if exchange is None else self._policies.exchange_definition(exchange)
         traced_queue = _TracedQueue(vhost, "", _sample_threshold(definition))
@@ -300,7 +303,8 @@ class TraceRecorder:
         traced_queue = self._traced_queue_cache.get(uid)
         if traced_queue is None:
             queue = self._model.queue_by_uid(uid)
-            if queue is None:
+            # A kept copy of a failed call would look like a task that waits for a worker.
+            if queue is None or queue.name.startswith(FAILED_QUEUE_PREFIX):
                 return None
             threshold = _sample_threshold(self._policies.queue_definition(queue))
             traced_queue = self._traced_queue_cache[uid] = _TracedQueue(

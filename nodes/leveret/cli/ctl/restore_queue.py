@@ -17,7 +17,7 @@ from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.model import EMPTY_TABLE
 from leveret.cli.control_client import call_node
 from leveret.cli.ctl.backup import restore_or_fail
-from leveret.cli.ctl.target import CtlTarget, pass_target
+from leveret.cli.ctl.target import CtlTarget, custom_command
 from leveret.cli.exits import DataUnusable, OperationFailed
 from leveret.management.operations.operation import vhost_option
 from leveret.management.operations.queues.restore import RestoredBatch, restore_messages
@@ -30,23 +30,23 @@ BATCH_MESSAGES_MAX: Final = 1_000
 BATCH_BYTES_MAX: Final = 1 << 20
 
 
-@click.command("restore_queue", params=[vhost_option()])
-@click.argument("folder", type=click.Path(path_type=Path))
-@click.argument("queue")
-@click.option("--to", metavar="QUEUE", help="Add the messages to this queue instead.")
-@pass_target
-def restore_queue(
-    *, target: CtlTarget, folder: Path, queue: str, vhost: str, to: str | None
-) -> None:
+@custom_command(
+    restore_messages,
+    vhost_option(),
+    click.Argument(["folder"], type=click.Path(path_type=Path)),
+    click.Argument(["queue"]),
+    click.Option(["--to"], metavar="QUEUE", help="Add the messages to this queue instead."),
+    omitted_arguments=("file",),
+)
+def restore_queue(target: CtlTarget, folder: Path, queue: str, vhost: str, to: str | None) -> None:
     """Add the messages that QUEUE has in the back-up in FOLDER to the running cluster.
 
     This includes messages that were consumed after the back-up. A missing queue is created.
 
-    \b
     Examples:
       leveret ctl restore_queue /backups/monday orders
       leveret ctl restore_queue -p shop /backups/monday orders --to orders-monday
-    """  # noqa: D301 - click's marker against rewrapping
+    """
     node, destination = target.any_member_folder(), to or queue
     done: list[RestoredBatch] = []
 
