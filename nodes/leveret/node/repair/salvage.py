@@ -36,6 +36,7 @@ from leveret.consensus.entries import (
     payload_timestamp,
     split_commands,
     unframe_entry,
+    view_payload,
 )
 from leveret.consensus.repair.recovery import GroupRecovery
 from leveret.consensus.repair.repairer import correct_flipped_bit
@@ -270,7 +271,8 @@ class Salvage:
 
         def records() -> Iterator[bytes]:
             for _, (index, offset, size) in () if state is None else state.live_from(1):
-                yield bytes(unframe_entry(replay.log.command_at(index))[offset : offset + size])
+                entry = view_payload(replay.log.command_at(index), queue.shard, index)
+                yield bytes(entry[offset : offset + size])
 
         return queue, records()
 
