@@ -50,8 +50,7 @@ async def test_every_node_knows_who_did_it_but_no_secret(autojump_clock) -> None
 
 
 async def test_a_flood_pushes_out_only_its_own_kind(autojump_clock, monkeypatch) -> None:
-    for section in audit.ENTRIES_MAX:
-        monkeypatch.setitem(audit.ENTRIES_MAX, section, 3)
+    monkeypatch.setattr(audit, "AUDIT_SECTION_ENTRIES_MAX", 3)
     async with managed() as here, connect(here.cluster.url) as c, c.channel() as channel:
         await channel.declare_queue("orders")
         await channel.delete_queue("orders")

@@ -50,6 +50,7 @@ SMALL_CACHES = dict.fromkeys(
     (
         "_PREFIX_CACHE_MAX",
         "_RECENTLY_CANCELLED_MAX",
+        "AUDIT_SECTION_ENTRIES_MAX",
         "BATCH_MESSAGES_MAX",
         "CACHED_MESSAGES_MAX",
         "CACHED_NAMES_MAX",

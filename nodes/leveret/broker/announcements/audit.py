@@ -6,7 +6,7 @@ import logging
 from collections import Counter, deque
 from collections.abc import Callable
 from itertools import count
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, get_args
 
 import msgspec
 
@@ -17,14 +17,7 @@ from leveret.catalog.model import Queue
 log = logging.getLogger("leveret.audit")
 
 Section = Literal["administration", "messages", "batches", "topology", "temporary", "refusals"]
-ENTRIES_MAX: Final[dict[Section, int]] = {
-    "administration": 3_000,
-    "messages": 3_000,
-    "batches": 1_000,
-    "topology": 1_000,
-    "temporary": 200,
-    "refusals": 1_000,
-}
+AUDIT_SECTION_ENTRIES_MAX: Final = 2_000
 """Each section has its own limit, so that a flood in one can't push out the others."""
 _RATE_LIMITED: Final = frozenset({"temporary", "refusals"})
 PER_MINUTE_MAX: Final = 30
@@ -69,7 +62,9 @@ class AuditTrail:
     def __init__(self, catalog: Catalog, node: int, now_ms: Callable[[], int]) -> None:
         self._catalog, self._node, self._now_ms = catalog, node, now_ms
         self._numbers = count(1)
-        self._pending = {name: deque[bytes](maxlen=most) for name, most in ENTRIES_MAX.items()}
+        self._pending = {
+            name: deque[bytes](maxlen=AUDIT_SECTION_ENTRIES_MAX) for name in get_args(Section)
+        }
         self._minute = 0
         self._this_minute, self._skipped = Counter[Section](), Counter[Section]()
         self.is_stored = False
@@ -114,7 +109,7 @@ class AuditTrail:
             if size := min(len(pending), ENTRIES_PER_COMMAND_MAX):
                 entries = tuple(pending.popleft() for _ in range(size))
                 self.commands_in_flight += 1
-                command = AppendAudit(section, entries, ENTRIES_MAX[section])
+                command = AppendAudit(section, entries, AUDIT_SECTION_ENTRIES_MAX)
                 self._catalog.submit(command, self._on_stored)
 
     def _on_stored(self, _: object) -> None:
