@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from leveret.amqp import Properties, spec
 from leveret.amqp.frames import encode_content, encode_method
-from leveret.cli.chaos.observations import Activity, Exit, Observations, Stall
+from leveret.cli.chaos.observations import Activity, Exit, Observations, QueueCounts, Stall
 from leveret.cli.chaos.observer import PROTOCOL_HEADER, ConnectionObserver
 from leveret.cli.chaos.plan import Fault
 from leveret.cli.chaos.verdict import judge
@@ -14,7 +14,10 @@ from leveret.cli.chaos.verdict import judge
 FAULTS = [Fault(1.0, 2.0, "reset", (1, 2, 3))]
 CONFIRMS, CONFIRM = spec.ConfirmSelect(), spec.BasicAck(delivery_tag=1)
 FAULT, LOST = "a fault begins", "the connection ends, and the client may open another"
-REPLIES = (spec.BasicAck, spec.BasicConsumeOk, spec.BasicDeliver, spec.ConnectionCloseOk)
+EOF = "the client closes a working socket"
+OPEN, GET = spec.ConnectionOpenOk(), spec.BasicGet(queue="q")
+SHUTDOWN = spec.ConnectionClose(reply_code=320, reply_text="", class_id=0, method_id=0)
+REPLIES = (spec.BasicAck, spec.BasicConsumeOk, spec.BasicDeliver, type(OPEN), type(SHUTDOWN))
 
 
 def publish(body=b"order", exchange=""):
@@ -22,9 +25,9 @@ def publish(body=b"order", exchange=""):
     return encode_content(1, method, Properties().encode(len(body)), body, 10)
 
 
-def consume(**options):
+def consume(queue="q", **options):
     return [
-        spec.BasicConsume(queue="q", **options),
+        spec.BasicConsume(queue=queue, **options),
         spec.BasicConsumeOk(consumer_tag="c"),
         spec.BasicDeliver(consumer_tag="c", delivery_tag=1, exchange="", routing_key="q"),
     ]
@@ -38,6 +41,8 @@ def observe(script, chunk_bytes=1000):
             observer.on_client_data(PROTOCOL_HEADER)
         if step is FAULT:
             observer.on_fault("all connections broke")
+        elif step is EOF:
+            observer.on_client_eof()
         elif step is LOST:
             observer = observer.on_lost(set())
         else:
@@ -63,6 +68,14 @@ def kinds(activity, **seen):
         ([CONFIRMS, publish(), FAULT, LOST, CONFIRMS, publish(), CONFIRM], []),
         ([CONFIRMS, FAULT, publish(), LOST, CONFIRMS, publish(b"next"), CONFIRM], ["not-resent"]),
         ([CONFIRMS, publish(), CONFIRM, FAULT, LOST], ["no-reconnect"]),
+        ([OPEN, CONFIRMS, FAULT, publish(), CONFIRM, EOF, LOST], []),
+        ([OPEN, CONFIRMS, FAULT, publish(), CONFIRM, SHUTDOWN, EOF, LOST], ["no-reconnect"]),
+        ([CONFIRMS, publish(), CONFIRM, *consume(), FAULT, LOST, *consume()], ["no-reconnect"]),
+        ([*consume(), CONFIRMS, publish(), CONFIRM, FAULT, LOST, *consume()], []),
+        ([GET, FAULT, LOST, CONFIRMS, publish()], ["no-reconnect"]),
+        ([GET, FAULT, LOST, GET, CONFIRMS, publish()], []),
+        ([*consume("workflow.order/7"), FAULT, LOST, *consume()], []),
+        ([*consume("celery.limit.add"), FAULT, LOST, *consume()], []),
         (consume(no_ack=True), ["auto-ack"]),
         ([spec.QueueDeclare(queue="q", exclusive=True), *consume(no_ack=True)], []),
         ([spec.QueueDeclare(queue="q"), *consume()], ["transient-queue"]),
@@ -92,6 +105,28 @@ def test_redeliveries_are_named_only_if_the_check_fails():
 
     assert kinds(activity, check=Exit(0, "")) == []
     assert kinds(activity, check=Exit(1, "")) == ["check-failed", "repeats"]
+
+
+def test_messages_just_before_the_first_fault_are_no_pass():
+    seen = Observations([observe(consume())], [Fault(6.5, 7.0, "reset", (1,))])
+
+    assert [one.kind for one in judge(seen).findings] == ["no-traffic"]
+
+
+def test_a_running_publisher_that_has_gone_quiet_is_named():
+    faults = [*FAULTS, Fault(30.0, 31.0, "kill", (1,))]
+    seen = Observations([observe([CONFIRMS, publish()])], faults, stopped_publishers=["shop"])
+
+    assert [one.kind for one in judge(seen).findings] == ["quiet-publisher"]
+
+
+@pytest.mark.parametrize(("left", "is_pass"), [(1, True), (101, False)])
+def test_new_messages_of_a_command_that_also_consumes_are_no_backlog(left, is_pass):
+    seen = Observations([observe([CONFIRMS, publish(), *consume()])], FAULTS)
+
+    seen.record_backlog({"q": QueueCounts(1, 100)}, {"q": QueueCounts(left, 200)})
+
+    assert judge(seen).is_pass == is_pass
 
 
 @given(

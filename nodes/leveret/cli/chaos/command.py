@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import secrets
 import shlex
 import sys
@@ -117,6 +118,8 @@ def chaos(
         raise click.UsageError(
             'name your commands, for example: --run "python shop.py". None may be empty'
         )
+    if math.isnan(seconds + patience):  # It passes every range check.
+        raise click.UsageError("--seconds and --patience must be numbers")
     options = RunOptions(
         commands=commands,
         killed_commands=kill,
@@ -136,14 +139,13 @@ def chaos(
     check_ports(port, 2 * NODE_COUNT, "chaos")  # the proxies, and the nodes behind them
     _check_folder(options.folder)
     page = options.folder / "report.html"
-    with using_folder(options.folder):
+    console = Console(stderr=as_json, highlight=False, soft_wrap=True)
+    with using_folder(options.folder, "--keep"):
         (options.folder / OWNER_FILE).touch()
         for old in (page, *options.folder.glob("command-*.log"), options.folder / "check.log"):
             old.unlink(missing_ok=True)
         prepare_folder(options.folder, node_count=NODE_COUNT, base_port=port, deletes_old_data=True)
-        seen = trio.run(
-            _run_on_screen, options, Console(stderr=as_json, highlight=False, soft_wrap=True)
-        )
+        seen = trio.run(_run_on_screen, options, console)
         if seen is None:
             sys.exit(INTERRUPTED_EXIT_CODE)
         verdict = judge(seen)
@@ -152,7 +154,8 @@ def chaos(
     if as_json:
         print(json.dumps({**report.to_json(), "report": str(page)}, indent=2))
     else:
-        print(f"{report.to_text()}\nReport, beside the logs: {page.as_uri()}\n{report.summary}")
+        text = report.to_text(console.width if console.is_terminal else sys.maxsize)
+        print(f"{text}\nReport, beside the logs: {page.as_uri()}\n{report.summary}")
     sys.exit(0 if verdict.is_pass else 1)
 
 

@@ -24,6 +24,13 @@ class Exit(NamedTuple):
     fault: str = ""
 
 
+class QueueCounts(NamedTuple):
+    """How many messages a queue holds, and how many have ever entered it."""
+
+    messages: int
+    arrived: int
+
+
 class Stall(NamedTuple):
     """A client with work to do kept a silent connection for the whole of a fault."""
 
@@ -53,6 +60,8 @@ class Activity:
     delivered: Counter[int] = field(default_factory=Counter)
     redelivered: Counter[str] = field(default_factory=Counter)
     """The number of messages by queue."""
+    is_source: bool = False
+    """Whether it published before it received anything, so not only in response to messages."""
     consumed_queues: set[str] = field(default_factory=set)
     auto_ack_queues: set[str] = field(default_factory=set)
     transient_queues: set[str] = field(default_factory=set)
@@ -98,5 +107,17 @@ class Observations:
     """The kinds of faults that weren't tried on the application, with the reasons."""
     backlog: dict[str, int] = field(default_factory=dict)
     """The messages that the consumers have left in each queue."""
+    busy_queues: list[str] = field(default_factory=list)
+    """The queues that never got empty only because new messages kept arriving."""
     stopped_publishers: list[str] = field(default_factory=list)
     check: Exit | None = None
+
+    def record_backlog(self, first: dict[str, QueueCounts], last: dict[str, QueueCounts]) -> None:
+        """Compare the queues that had messages before and after the wait for the consumers."""
+        for name, (messages, arrived) in last.items():
+            has_only_new = name not in first or messages <= arrived - first[name].arrived
+            is_fed = any(one.is_source and not one.only_publishes for one in self.activities)
+            if has_only_new and is_fed:
+                self.busy_queues.append(name)
+            else:
+                self.backlog[name] = messages

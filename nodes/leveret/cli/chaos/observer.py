@@ -14,6 +14,7 @@ from zlib import crc32
 from leveret.amqp import AmqpError, Method, spec
 from leveret.amqp.frames import FRAME_OVERHEAD
 from leveret.cli.chaos.observations import TEMPORARY, Activity
+from leveret.task_protocol.histories.records import is_history_queue
 
 PROTOCOL_HEADER: Final = b"AMQP\x00\x00\x09\x01"
 METHOD_FRAME: Final = 1
@@ -21,10 +22,10 @@ HEADER_FRAME: Final = 2
 BODY_FRAME: Final = 3
 FRAME_HEAD: Final = Struct(">BHI")
 BUSY_S: Final = 1.0
-"""A publisher counts as busy for this long after each message."""
+"""A client counts as busy for this long after it has published or polled."""
 FRAMEWORK_NAMES: Final = re.compile(
     r"celeryev(\..*)?|.*\.pidbox|amq\.(rabbitmq\.reply-to|leveret).*"
-    r"|celery\.(results|revoked|running|chords|(chord|unique|beat|periodic|worker)\..*)"
+    r"|celery\.(results|revoked|running|chords|(chord|unique|limit|beat|periodic|worker)\..*)"
 )
 """The queues and exchanges of replies, events and remote control, which aren't the user's work."""
 
@@ -59,6 +60,8 @@ class _Channel:
     """The checksum of the body that is arriving, if its confirm is of interest."""
     missing_bytes: int = 0
     declared_queue: str = ""
+    polled_at_s: dict[str, float] = field(default_factory=dict)
+    """The time of each queue's latest basic.get."""
     requested: list[tuple[str | None, bool]] = field(default_factory=list)
     """The queue and `no_ack` of each unanswered basic.consume and basic.get."""
     consumers: dict[str, tuple[str | None, bool]] = field(default_factory=dict)
@@ -88,6 +91,7 @@ class ConnectionObserver:
         self._now_s = now_s
         self._published_at_s: float | None = None
         self._fault_began_s = 0.0
+        self._kills_before_fault = 0
         self._header = b""
         self._is_open = False
         self._from_client, self._from_broker = _FrameReader(), _FrameReader()
@@ -124,8 +128,16 @@ class ConnectionObserver:
     def on_fault(self, fault: str) -> None:
         """Record that a fault begins."""
         self.fault, self._fault_began_s = fault, self._now_s()
+        self._kills_before_fault = self.activity.kill_count
         for channel in self._channels.values():
             self.activity.in_doubt.update(channel.unconfirmed.values())
+
+    def on_client_eof(self) -> None:
+        """Record that the client has closed a working socket, as many do when they are done."""
+        was_killed = self.activity.kill_count > self._kills_before_fault
+        awaits_confirms = any(channel.unconfirmed for channel in self._channels.values())
+        if self._is_open and not (was_killed or awaits_confirms):
+            self._published_at_s = None
 
     def on_lost(self, still_consumed: set[str]) -> None:
         """Record that the connection has ended because of `fault`.
@@ -136,10 +148,13 @@ class ConnectionObserver:
         activity.faults.add(fault)
         activity.lost_publishes[fault] += self.publishes_at_risk
         activity.lost_deliveries[fault] += self.deliveries_at_risk
-        activity.lost_consumers |= dict.fromkeys(self.consumed_queues - still_consumed, fault)
+        busy_since_s = self._fault_began_s - BUSY_S
+        polls = (one for channel in self._channels.values() for one in channel.polled_at_s.items())
+        queues = self.consumed_queues | {queue for queue, at_s in polls if at_s > busy_since_s}
+        activity.lost_consumers |= dict.fromkeys(queues - still_consumed, fault)
         if self._published_at_s is not None:
             activity.lost_publisher = fault
-            activity.was_publishing = self._published_at_s > self._fault_began_s - BUSY_S
+            activity.was_publishing = self._published_at_s > busy_since_s
 
     def _on_request(self, number: int, method: Method | None) -> None:
         activity, channel = self.activity, self._channels[number]
@@ -181,7 +196,9 @@ class ConnectionObserver:
         return TEMPORARY if name in self._temporary_queues or name.startswith("amq.gen") else name
 
     def _on_consume(self, channel: _Channel, method: spec.BasicConsume | spec.BasicGet) -> None:
-        queue = self._label(method.queue or channel.declared_queue)
+        name = method.queue or channel.declared_queue
+        # A workflow's history is read only while its run is active, and by any worker.
+        queue = None if is_history_queue(name) else self._label(name)
         if isinstance(method, spec.BasicConsume) and method.nowait:
             channel.consumers[method.consumer_tag] = queue, method.no_ack
         else:
@@ -190,6 +207,8 @@ class ConnectionObserver:
             self.request_count += 1
             self.activity.consumed_queues.add(queue)
             self.activity.lost_consumers.pop(queue, None)
+            if isinstance(method, spec.BasicGet):
+                channel.polled_at_s[queue] = self._now_s()
             if method.no_ack and queue != TEMPORARY:
                 self.activity.auto_ack_queues.add(queue)
 
@@ -201,6 +220,7 @@ class ConnectionObserver:
         self.request_count += 1
         self._published_at_s = self._now_s()
         self.activity.lost_publisher = ""
+        self.activity.is_source |= not self.activity.delivered
         self.activity.published[int(self._now_s())] += 1
         if channel.has_confirms:
             channel.checksum = 0
@@ -258,6 +278,8 @@ class ConnectionObserver:
                 self._is_open = True
             case spec.ConnectionClose() if not self._is_open:
                 self.activity.refusal = method.reply_text
+            case spec.ConnectionClose():
+                self._is_open = False
 
     def _on_delivery(
         self, channel: _Channel, consumer: tuple[str | None, bool], *, is_repeat: bool

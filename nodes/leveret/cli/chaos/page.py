@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 
@@ -12,10 +13,15 @@ body { font: 15px/1.5 system-ui, sans-serif; margin: 2rem auto; max-width: 1300p
        color: #2c3e50; padding: 0 1rem; }
 h1 { font-size: 1.4rem; } .pass { color: #1e8449; } .fail { color: #c0392b; }
 pre { background: #f4f6f7; padding: 1rem; overflow-x: auto; }
+code { background: #f4f6f7; padding: .1rem .2rem; }
 li { white-space: pre-wrap; margin-bottom: .4rem; }
 td, th { padding: .15rem .8rem .15rem 0; text-align: left; }
 svg { max-width: 100%; height: auto; border: 1px solid #eaeded; }
 """
+
+
+def _list_item(text: str) -> str:
+    return "<li>" + re.sub(r"`([^`\n]+)`", r"<code>\1</code>", escape(text)) + "</li>"
 
 
 def render_report(
@@ -30,7 +36,7 @@ def render_report(
 ) -> str:
     """Return a self-contained HTML page. `charts` is SVG, and everything else is plain text."""
     sections = "".join(
-        f"<h2>{escape(heading)}</h2><ul>{''.join(f'<li>{escape(one)}</li>' for one in items)}</ul>"
+        f"<h2>{escape(heading)}</h2><ul>{''.join(map(_list_item, items))}</ul>"
         for heading, items in lists.items()
         if items
     )

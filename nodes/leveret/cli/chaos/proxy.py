@@ -78,6 +78,8 @@ class ProxiedConnection:
                 await chunks.send(data)
         if is_from_client and self.is_silent:
             self.reset()
+        elif is_from_client:
+            observer.on_client_eof()
         await chunks.send(b"")
 
     async def _write(

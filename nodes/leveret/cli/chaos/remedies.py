@@ -16,7 +16,7 @@ LIBRARIES: Final = {
 
 _RECONNECT: Final = {
     "": "After any connection error, connect again, and start the consumers anew.",
-    "pika": "Catch `AMQPError` in a loop around the whole connection.",
+    "pika": "Catch `AMQPError` and `AMQPConnectorException` in a loop around the whole connection.",
     "aio-pika": "Use `connect_robust`, and catch the errors of `publish`.",
     "Celery": "Keep `broker_connection_retry` on, and catch the errors of `delay()`.",
     "amqplib": "Listen for the connection's `error` event, and reconnect on `close`.",
@@ -73,7 +73,13 @@ REMEDIES: Final = {
         "are in `AMQP_URLS`.",
         "Celery": "Set `broker_url` to a list.",
     },
-    "backlog": {"": "Check that the consumer acknowledges every message, also after a reconnect."},
+    "quiet-publisher": {
+        "": "If it waits for a reply, add a timeout and ask again, because replies can get lost."
+    },
+    "backlog": {
+        "": "Acknowledge every message, also after a reconnect. If one takes long, raise "
+        "--patience. If these messages are due later, add --check, which then decides."
+    },
     "failed-start": {"": "Make sure that the command works against `leveret cluster`."},
     "no-traffic": {
         "": "Let a command publish for the whole run, to the address in `AMQP_URL`. If your "

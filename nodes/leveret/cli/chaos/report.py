@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import asdict
+from textwrap import TextWrapper
 from typing import Final
 
 from rich.console import Console, ConsoleOptions, RenderResult
@@ -50,6 +51,13 @@ class RunScreen(LiveTable):
         yield from ("", table, Text(f" {now} s: {self.run.phase}", style="bold"))
 
 
+def _bullet(item: str, width: int) -> str:
+    """Wrap an item's sentences, but not the indented lines of a command's output."""
+    wrapper = TextWrapper(max(width - 4, 1), break_long_words=False, break_on_hyphens=False)
+    lines = (line if line.startswith(" ") else wrapper.fill(line) for line in item.split("\n"))
+    return "  • " + "\n".join(lines).replace("\n", "\n    ")
+
+
 class Report:
     """The result of a run. `repeat` is the command that injects the same faults again."""
 
@@ -62,9 +70,9 @@ class Report:
     @property
     def summary(self) -> str:
         """One line that begins with PASS or FAIL."""
-        counts = "  ".join(f"{name.lower()}: {len(items)}" for name, items in self._lists().items())
+        counts = ", ".join(f"{name.lower()}: {len(items)}" for name, items in self._lists().items())
         word = "PASS" if self._verdict.is_pass else "FAIL"
-        return f"{word}  faults: {len(self._seen.faults)}  {counts}"
+        return f"{word}  faults: {len(self._seen.faults)}, {counts}"
 
     def _lists(self) -> dict[str, list[str]]:
         lists = {"Failures": [], "Warnings": [], "Not judged": self._verdict.not_judged}
@@ -82,12 +90,12 @@ class Report:
             )
         yield f"To repeat these faults: {self._repeat}"
 
-    def to_text(self) -> str:
-        """Return the report for a terminal."""
+    def to_text(self, width: int) -> str:
+        """Return the report for a terminal with `width` columns."""
         lines = []
         for heading, items in self._lists().items():
             if items:
-                lines += ["", heading, *("  • " + item.replace("\n", "\n    ") for item in items)]
+                lines += ["", heading, *(_bullet(item, width) for item in items)]
         return escape_invisible("\n".join([*lines, "", *self._lines()]), keep="\n")
 
     def to_json(self) -> dict[str, object]:

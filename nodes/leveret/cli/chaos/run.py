@@ -14,7 +14,7 @@ import trio
 
 from leveret.cli.banner import local_client_url
 from leveret.cli.chaos.nemesis import FAULT_KINDS, NODE_COUNT, Nemesis, plan_faults, wait_until
-from leveret.cli.chaos.observations import Activity, Exit, Observations
+from leveret.cli.chaos.observations import Activity, Exit, Observations, QueueCounts
 from leveret.cli.chaos.plan import Fault, PlannedFault
 from leveret.cli.chaos.programs import Program, find_owner, stop_programs
 from leveret.cli.chaos.proxy import Proxy
@@ -208,7 +208,8 @@ class ApplicationRun:
         await trio.sleep(POLL_INTERVAL_S * 3)  # for closes that a silence has held up
 
         def alive() -> list[Activity]:
-            return [one.activity for one in self.programs if one.process or one.will_restart]
+            programs = (one for one in self.programs if one.process or one.will_restart)
+            return [*(one.activity for one in programs), self._strangers]
 
         await wait_until(
             lambda: all(fault not in one.lost_consumers.values() for one in alive()),
@@ -225,21 +226,22 @@ class ApplicationRun:
         """Stop the publishers, wait while the consumers make progress, and stop them too."""
         self._enter_phase("all faults are healed; waiting for the queues to drain")
         publishers = [one for one in self._running if one.activity.only_publishes]
+        sources = [*publishers, *(one for one in self._running if one.activity.is_source)]
         await wait_until(
-            lambda: not any(one.process and one.activity.lost_publisher for one in publishers),
+            lambda: not any(one.process and one.activity.lost_publisher for one in sources),
             self._options.patience_s,
         )
         await self._finish_publishers(publishers)
         smallest, was_empty = float("inf"), False
+        first = backlog = await self._read_backlog()
         with trio.move_on_after(self._options.patience_s) as patience:
-            while True:
-                backlog = self.observations.backlog = await self._read_backlog()
-                if was_empty and not backlog:
-                    break
-                if (count := sum(backlog.values())) < smallest:
+            while backlog or not was_empty:
+                if (count := sum(one.messages for one in backlog.values())) < smallest:
                     smallest, patience.relative_deadline = count, self._options.patience_s
                 was_empty = not backlog
                 await trio.sleep(DRAIN_INTERVAL_S)
+                backlog = await self._read_backlog()
+        self.observations.record_backlog(first, backlog)
         await stop_programs(self.programs)
 
     async def _finish_publishers(self, publishers: Sequence[Program]) -> None:
@@ -249,8 +251,8 @@ class ApplicationRun:
         ]
         await stop_programs(publishers)
 
-    async def _read_backlog(self) -> dict[str, int]:
-        """Return the lengths of the queues that have messages, and a command that consumes them."""
+    async def _read_backlog(self) -> dict[str, QueueCounts]:
+        """Return the counts of the queues that have messages, and a command that consumes them."""
         activities = [*(program.activity for program in self._running), self._strangers]
         names = {
             name for one in activities for name in one.consumed_queues - one.lost_consumers.keys()
@@ -258,7 +260,7 @@ class ApplicationRun:
         data_dir = self._cluster.folder / self._cluster.nodes[0].name
         queues = await call_node(data_dir, "list_queues", ClusterListing[QueueInfo])
         return {
-            queue.name: queue.messages
+            queue.name: QueueCounts(queue.messages, queue.arrived or 0)
             for queue in queues.rows
             if queue.messages
             and queue.name in names

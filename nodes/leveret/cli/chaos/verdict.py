@@ -11,6 +11,8 @@ from leveret.cli.chaos.observations import TEMPORARY, Activity, Observations
 from leveret.cli.chaos.remedies import remedy_for
 
 NAMES_MAX: Final = 3
+QUIET_S: Final = 10
+"""A publisher may be stuck if it sends nothing in this time before the last fault's end."""
 
 
 @dataclass(frozen=True)
@@ -41,8 +43,11 @@ def judge(seen: Observations) -> Verdict:
     findings: list[Finding] = []
     for activity in seen.activities:
         findings += [*_judge_settings(activity), *_judge_recovery(activity)]
-    if not any(finding.kind == "failed-start" for finding in findings):
-        findings += _judge_outcome(seen)
+    failures = {finding.kind for finding in findings if not finding.is_warning}
+    if "failed-start" not in failures:
+        if "no-reconnect" not in failures:  # That would explain missing traffic.
+            findings += _judge_traffic(seen)
+        findings += [*_judge_quiet_publishers(seen), *_judge_outcome(seen)]
     return Verdict(sorted(findings, key=lambda one: one.is_warning), list(_not_judged(seen)))
 
 
@@ -86,7 +91,7 @@ def _judge_recovery(one: Activity) -> Iterator[Finding]:
     for fault in dict.fromkeys(lost.values()):
         queues = _names(name for name in lost if lost[name] == fault)
         yield _finding("no-reconnect", one, f"never came back to consume {queues} after {fault}.")
-    if one.lost_publisher and one.only_publishes:
+    if one.lost_publisher and (one.only_publishes or (one.is_source and one.was_publishing)):
         text = f"published nothing more after {one.lost_publisher}."
         yield _finding("no-reconnect", one, text, is_warning=not one.was_publishing)
     if one.stall and not one.stall.has_short_heartbeat:
@@ -105,7 +110,7 @@ def _judge_recovery(one: Activity) -> Iterator[Finding]:
         yield _finding("one-address", one, text, is_warning=True)
 
 
-def _judge_outcome(seen: Observations) -> Iterator[Finding]:
+def _judge_traffic(seen: Observations) -> Iterator[Finding]:
     seconds = [second for one in seen.activities for second in (*one.published, *one.delivered)]
     if not seconds:
         refusals = "".join(
@@ -114,8 +119,20 @@ def _judge_outcome(seen: Observations) -> Iterator[Finding]:
             if one.refusal
         )
         yield _finding("no-traffic", None, f"No command published or received a message.{refusals}")
-    elif not seen.faults or max(seconds) < int(seen.faults[0].t) - 1:
+    elif not seen.faults or max(seconds) < seen.faults[0].t:
         yield _finding("no-traffic", None, "The messages stopped before the first fault.")
+
+
+def _judge_quiet_publishers(seen: Observations) -> Iterator[Finding]:
+    for one in seen.activities:
+        if one.command in seen.stopped_publishers and not one.lost_publisher and seen.faults:
+            quiet_s = seen.faults[-1].until - max(one.published, default=0)
+            if quiet_s > QUIET_S:
+                text = f"kept running, but published nothing for the last {quiet_s:.0f} s."
+                yield _finding("quiet-publisher", one, text, is_warning=True)
+
+
+def _judge_outcome(seen: Observations) -> Iterator[Finding]:
     check = seen.check
     if seen.backlog:
         text = (
@@ -157,6 +174,13 @@ def _not_judged(seen: Observations) -> Iterator[str]:
             )
     if not seen.faults:
         return
+    if not any(one.consumed_queues for one in seen.activities):
+        yield "Your consumers, because no command consumed a queue."
+    if seen.busy_queues:
+        yield (
+            f"The last messages of {_names(seen.busy_queues)}, because new ones kept arriving. "
+            "Publish and consume in separate commands for that."
+        )
     if seen.check is None:
         yield "Whether each message had its effect exactly once. Add --check for that."
     elif seen.check.code:

@@ -83,19 +83,22 @@ class LocalNode(ChildProcess):
 
 
 @contextlib.contextmanager
-def using_folder(folder: Path) -> Iterator[None]:
-    """Lock a local cluster's folder, and raise the block's failures as one `CommandError`."""
+def using_folder(folder: Path, option: str = "--data-dir") -> Iterator[None]:
+    """Lock a local cluster's folder, and raise the block's failures as one `CommandError`.
+
+    option: the command's option for choosing another folder.
+    """
     try:
         with lock_folder(folder):
             yield
     except FolderUnusable as error:
-        raise DataUnusable(str(error)) from error
+        raise DataUnusable(str(error).replace("--data-dir", option)) from error
     except OSError as error:
         if not str(error.filename or "").startswith(str(folder)):
             raise
         raise DataUnusable(
             f"the path {error.filename} cannot be used: {error.strerror}; correct the permissions "
-            "of the data folder or choose another one with --data-dir"
+            f"of the data folder or choose another one with {option}"
         ) from error
     except BaseExceptionGroup as group:
         failure = first_command_error(group)
