@@ -7,11 +7,13 @@ shows how much would survive a power loss.
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Protocol
 
 import trio
 
+from leveret.actors.pacing import Steps
 from leveret.storage.cache import CommandCache
 from leveret.storage.errors import DamagedEntry, LogViolation, NoSuchEntry
 from leveret.storage.records import PAYLOAD_BYTES_MAX, JournalRecord, RecordKind, record_from_tuple
@@ -117,6 +119,8 @@ class GroupLog:
         self.needs_rollback = False
         self._rollback_count = 0
         self.live_entries: Callable[[], Iterable[int]] | None = None
+        self.live_entries_in_steps: Callable[[], Steps[array[int]]] | None = None
+        """For a large state: returns `live_entries` as of its first step, ascending."""
         self.live_entry_count = self.live_entry_bytes = 0
         self.sparse_layouts: dict[int, SparseLayout] = {}
         self.last_abandoned_segment = 0

@@ -12,12 +12,14 @@ and leaves the rest for acknowledgements.
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from array import array
+from bisect import bisect_left, bisect_right
 from contextlib import suppress
 from dataclasses import dataclass
 
 import trio
 
+from leveret.actors.pacing import STEP_ROWS_MAX, run_paced
 from leveret.storage.errors import DamagedEntry
 from leveret.storage.journal import Journal
 from leveret.storage.log import GroupLog
@@ -25,7 +27,6 @@ from leveret.storage.records import HEADER_BYTES
 
 _COMPACT_BELOW_RATIO = 1 / 3
 _COMPACT_ABANDONED_BELOW_RATIO = 2 / 3
-_ROWS_PER_SLICE = 10_000  # Processing this many rows blocks the event loop for about 3 ms.
 
 
 @dataclass(frozen=True)
@@ -118,13 +119,14 @@ class _SegmentUsage:
         while position < len(table):
             # Concurrent appends are counted too. A concurrent truncation can only make the counts
             # too high.
-            stop = position + _ROWS_PER_SLICE
+            stop = position + STEP_ROWS_MAX
             rows = slice(position, stop)
+            live_here = _live_among(live, table.indexes[rows])
             for index, segment, length in zip(
                 table.indexes[rows], table.segments[rows], table.lengths[rows], strict=True
             ):
                 compacted = log.compacted_length(index, length) if layouts else length
-                if index in live:
+                if index in live_here:
                     live_entry_bytes += compacted
                 needed = compacted if index < log.first_index else length
                 self.live_bytes[segment] = self.live_bytes.get(segment, 0) + HEADER_BYTES + needed
@@ -136,28 +138,39 @@ class _SegmentUsage:
             self.pinned_segments.update(table.segments[uncommitted:])
 
 
-async def _drop_dead_rows(log: GroupLog) -> frozenset[int]:
-    """Forget the trimmed entries that aren't live, and return the indexes of the live ones."""
+def _live_among(live: array[int], indexes: array[int]) -> set[int]:
+    """Return the live entries within the range of `indexes`. Both arrays are ascending."""
+    return set(live[bisect_left(live, indexes[0]) : bisect_right(live, indexes[-1])])
+
+
+async def _drop_dead_rows(log: GroupLog) -> array[int]:
+    """Forget the trimmed entries that aren't live, and return the live ones, ascending."""
     if log.live_entries is None:
-        return frozenset()
-    live = frozenset(log.live_entries())
-    indexes = log.table.indexes
-    older = indexes[: bisect_left(indexes, log.first_index)]
-    if not await log.wait_committed():
+        return array("Q")
+    indexes, first_index = log.table.indexes, log.first_index
+    older = indexes[: bisect_left(indexes, first_index)]
+    if log.live_entries_in_steps is None:
+        live = array("Q", sorted(log.live_entries()))
+        is_committed = await log.wait_committed()
+    else:
+        next(steps := log.live_entries_in_steps())
+        is_committed = await log.wait_committed()
+        live = await run_paced(steps)
+    if not is_committed:
         return live  # a rollback could make settled entries live again
-    is_live: list[bool] = []
-    for start in range(0, len(older), _ROWS_PER_SLICE):
-        is_live += [index in live for index in older[start : start + _ROWS_PER_SLICE]]
+    # Start at the end, so that the remaining rows keep their positions.
+    for start in reversed(range(0, len(older), STEP_ROWS_MAX)):
         await trio.lowlevel.checkpoint()
-    # The log may have been reset while this task yielded. `is_live` then no longer matches the
-    # table's rows, so nothing is dropped until the next call.
-    if not all(is_live) and indexes[: len(older)] == older:
-        log.table.filter_rows(is_live)
-        log.damaged_entries = {
-            index: term for index, term in log.damaged_entries.items() if index in log
-        }
-        for index in log.sparse_layouts.keys() - live:
-            del log.sparse_layouts[index]
+        part = older[start : start + STEP_ROWS_MAX]
+        if log.first_index < first_index or indexes[start : start + len(part)] != part:
+            break  # The log was reset meanwhile, so the rest waits for the next call.
+        if dead := set(part) - _live_among(live, part):
+            log.table.filter_rows([index not in dead for index in part], start)
+            for index in dead:
+                log.sparse_layouts.pop(index, None)
+            log.damaged_entries = {
+                index: term for index, term in log.damaged_entries.items() if index in log
+            }
     return live
 
 
@@ -165,7 +178,7 @@ async def _compact_segment(journal: Journal, segment_number: int, bytes_max: int
     """Copy a segment's entries to the end of the journal, and return the bytes copied."""
     moved_bytes = 0
     for log in journal.logs:
-        for index in log.table.indexes_in_segment(segment_number):
+        for index in await run_paced(log.table.indexes_in_segment(segment_number)):
             if moved_bytes >= bytes_max:
                 return moved_bytes
             if index in log:

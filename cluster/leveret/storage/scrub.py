@@ -9,6 +9,7 @@ from typing import Final
 
 import trio
 
+from leveret.actors.pacing import run_paced
 from leveret.storage.errors import DamagedEntry
 from leveret.storage.journal import Journal
 from leveret.storage.log import GroupLog
@@ -121,7 +122,7 @@ class Scrubber:
     async def _check_entries(self, segment_number: int) -> None:
         """Check each entry of a damaged segment, and rewrite or report the damaged ones."""
         for group_log in self._journal.logs:
-            for index in group_log.table.indexes_in_segment(segment_number):
+            for index in await run_paced(group_log.table.indexes_in_segment(segment_number)):
                 row = group_log.locate(index)
                 if row is None or row.segment != segment_number:
                     continue

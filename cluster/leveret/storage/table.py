@@ -10,9 +10,10 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from itertools import compress
 from typing import NamedTuple
+
+from leveret.actors.pacing import STEP_MESSAGES_MAX, Steps
 
 # This marks an entry that isn't in a segment yet. Real segment numbers start at 1.
 UNWRITTEN_SEGMENT = 0
@@ -68,13 +69,14 @@ class EntryTable:
             return position
         return -1
 
-    def indexes_in_segment(self, segment: int) -> list[int]:
-        """Return the indexes of the entries in `segment`. This is fast even for a million rows."""
-        found, at = [], -1
-        with suppress(ValueError):
-            while True:
-                at = self.segments.index(segment, at + 1)
-                found.append(self.indexes[at])
+    def indexes_in_segment(self, segment: int) -> Steps[list[int]]:
+        """Return the indexes of the entries in `segment`. Rows may change between the steps."""
+        found: list[int] = []
+        start = 0
+        while indexes := self.indexes[(rows := slice(start, start + STEP_MESSAGES_MAX))]:
+            found += compress(indexes, map(segment.__eq__, self.segments[rows]))
+            yield
+            start = bisect_left(self.indexes, indexes[-1] + 1)
         return found
 
     def append(self, entry_index: int, term: int, segment: int, offset: int, length: int) -> None:
@@ -97,11 +99,11 @@ class EntryTable:
         for column in self._columns():
             del column[position:]
 
-    def filter_rows(self, keep: Sequence[bool]) -> None:
-        """Of the first `len(keep)` rows, remove those for which `keep` is false."""
-        count = len(keep)
+    def filter_rows(self, keep: Sequence[bool], start: int = 0) -> None:
+        """Of the rows from position `start` on, remove those for which `keep` is false."""
+        rows = slice(start, start + len(keep))
         for column in self._columns():
-            column[:count] = array(column.typecode, compress(column[:count], keep))
+            column[rows] = array(column.typecode, compress(column[rows], keep))
 
     def merge(self, rows: Iterable[EntryLocation]) -> None:
         """Insert `rows` in sorted order, replacing any row with the same index."""

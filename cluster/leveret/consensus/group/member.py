@@ -59,7 +59,7 @@ from leveret.consensus.snapshots.transfer import (
     finish_interrupted_install,
     reset_log_to_snapshot,
 )
-from leveret.consensus.state.applier import EntryApplier, PoisonCommand, StateMachine
+from leveret.consensus.state.applier import EntryApplier, HasLargeState, PoisonCommand, StateMachine
 from leveret.consensus.state.manifest import SnapshotManifest
 from leveret.storage import GroupLog
 from leveret.transport import NodeId
@@ -199,6 +199,8 @@ class RaftMember:
         # Storage may ask which entries are still in use only after the state machine has caught up
         # with the log.
         log.live_entries = machine.live_entries
+        if isinstance(machine, HasLargeState):
+            log.live_entries_in_steps = machine.live_entries_in_steps
         # If part of the journal is lost, the log doesn't know that entries are missing. The state
         # machine still refers to them, so they are found this way.
         missing = set(log.live_entries()).difference(log.table.indexes, log.fetched_entries)

@@ -289,6 +289,10 @@ class HasLongCommands(Protocol):
 class HasLargeState(Protocol):
     """A state machine whose snapshot takes too long for one turn of the event loop."""
 
+    def live_entries_in_steps(self) -> Steps[array[int]]:
+        """Return `live_entries` as of the first step, after at least one step."""
+        ...
+
     def snapshot_in_steps(self) -> Steps[tuple[array[int], bytes]]:
         """Return `live_entries` and `snapshot` as of the first step, after at least one step."""
         ...

@@ -14,6 +14,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from functools import partial
+from operator import itemgetter
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
@@ -148,9 +149,10 @@ class ChunkIndex:
         )
         return removed
 
-    def log_entries(self) -> list[int]:
-        """Return the index of each chunk's log entry."""
-        return [row[3] for row in _CHUNK_ROW_STRUCT.iter_unpack(self._rows)]
+    def log_entries(self, start: int, stop: int) -> Iterator[int]:
+        """Return the log entries of the chunks at these positions, from a copy of their rows."""
+        rows = self._rows[start * _CHUNK_ROW_STRUCT.size : stop * _CHUNK_ROW_STRUCT.size]
+        return map(itemgetter(3), _CHUNK_ROW_STRUCT.iter_unpack(rows))
 
     def to_wire(self) -> bytes:
         """Return the rows for a snapshot."""

@@ -874,6 +874,16 @@ class ShardMachine:
         """Return the whole state; equal states give equal bytes."""
         return run_at_once(SnapshotWriter(self.queues, self.tombstones).encode())
 
+    def live_entries_in_steps(self) -> Steps[array[int]]:
+        """Return `live_entries` as of the first step. Commands may come between."""
+        writer = SnapshotWriter(self.queues, {}, encodes=False)
+        self._snapshot_writers.append(writer)
+        try:
+            yield
+            return (yield from writer.live_entries())
+        finally:
+            self._snapshot_writers.remove(writer)
+
     def snapshot_in_steps(self) -> Steps[tuple[array[int], bytes]]:
         """Return `live_entries` and `snapshot` as of the first step. Commands may come between."""
         writer = SnapshotWriter(self.queues, self.tombstones)

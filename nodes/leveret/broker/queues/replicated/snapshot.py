@@ -9,7 +9,7 @@ from array import array
 from bisect import bisect_left
 from collections import defaultdict
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 import msgpack
 
@@ -27,38 +27,62 @@ ENTRIES_PER_BUCKET: Final = 512
 class SnapshotWriter:
     """A snapshot of a shard as it was when this object was created."""
 
-    def __init__(self, queues: Mapping[int, QueueState], tombstones: Mapping[int, int]) -> None:
+    def __init__(
+        self,
+        queues: Mapping[int, QueueState],
+        tombstones: Mapping[int, int],
+        *,
+        encodes: bool = True,
+    ) -> None:
+        """encodes: False if only `live_entries` is needed."""
+        self._encodes = encodes
         self._uids = sorted(queues)
         self._unsaved = dict(queues)
         self._tombstones = dict(tombstones)
         self._version = 1
-        self._encoded: dict[int, bytes] = {}
+        self._packer = msgpack.Packer()
+        self._encoded: dict[int, tuple[bytes, list[object], bytes]] = {}
+        """For each queue, copies of its blocks, and the encoded fields before and after them."""
         self._entry_runs: list[Iterable[int]] = []
 
     def save_queue(self, uid: int) -> None:
         """Encode a queue, unless that is done. Call it before the queue changes."""
         queue = self._unsaved.pop(uid, None)
         if queue is not None:
-            self._version = max(self._version, _required_version(queue))
-            self._encoded[uid] = msgpack.packb(queue.to_wire())
+            if self._encodes:
+                self._version = max(self._version, _required_version(queue))
+                wire = queue.to_wire()
+                pack, header = self._packer.pack, self._packer.pack_array_header
+                blocks = cast("list[object]", wire[3])
+                before = b"".join((header(len(wire)), *map(pack, wire[:3]), header(len(blocks))))
+                self._encoded[uid] = before, blocks[::-1], b"".join(map(pack, wire[4:]))
             self._entry_runs += queue.live_entry_runs()
 
     def encode(self) -> Steps[bytes]:
         """Return the whole state; equal states give equal bytes."""
+        packer, parts = self._packer, []
         for uid in self._uids:
             yield
             self.save_queue(uid)
-        packer = msgpack.Packer()
+            before, blocks, after = self._encoded.pop(uid)
+            parts.append(before)
+            while blocks:
+                parts.append(packer.pack(blocks.pop()))
+                yield
+            parts.append(after)
         head = (
             packer.pack_array_header(3),
             packer.pack(self._version),
             packer.pack(sorted(self._tombstones.items())),
             packer.pack_array_header(len(self._uids)),
         )
-        return b"".join((*head, *map(self._encoded.pop, self._uids)))
+        return b"".join((*head, *parts))
 
     def live_entries(self) -> Steps[array[int]]:
-        """Return the log entries that hold a live message, ascending. Call it after `encode`."""
+        """Return the log entries that hold a live message, ascending."""
+        for uid in list(self._unsaved):
+            yield
+            self.save_queue(uid)
         buckets: defaultdict[int, array[int]] = defaultdict(partial(array, "Q"))
         while self._entry_runs:
             yield

@@ -669,7 +669,8 @@ class QueueState:
 
         An index may appear more than once. The messages before `sequence` may be left out.
         """
-        entries = [] if self.stream is None else self.stream.chunks.log_entries()
+        stream = self.stream
+        entries = [] if stream is None else list(stream.chunks.log_entries(0, len(stream.chunks)))
         for block in self._blocks[(bisect_right(self._block_first_sequences, sequence) or 1) - 1 :]:
             column = block.entries
             if block.removed_flags is not None:
@@ -693,11 +694,10 @@ class QueueState:
 
         It only copies memory, and leaves the work for each message to whoever reads a run.
         """
-        chunks = [] if self.stream is None else self.stream.chunks.log_entries()
-        runs: list[Iterable[int]] = [
-            chunks[start : start + MESSAGES_PER_BLOCK]
-            for start in range(0, len(chunks), MESSAGES_PER_BLOCK)
-        ]
+        runs: list[Iterable[int]] = []
+        if self.stream is not None:
+            for start in range(0, len(self.stream.chunks), MESSAGES_PER_BLOCK):
+                runs += (self.stream.chunks.log_entries(start, start + MESSAGES_PER_BLOCK),)
         runs += (_live_values(block, block.entries[:]) for block in self._blocks)
         return runs
 
