@@ -14,9 +14,12 @@ from types import CodeType, FrameType, ModuleType
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+import msgspec
 import trio
 from trio.testing import MockClock
 
+from leveret.consensus.messages import EntriesChunk
+from leveret.consensus.repair.protocol import RepairRequest
 from leveret.testing.node import NodeUnderTest
 
 LINE_S = 1e-7
@@ -80,6 +83,9 @@ class Work(NamedTuple):
 
 @contextmanager
 def with_constants(values: Mapping[str, object]) -> Iterator[None]:
+    # msgspec evaluates a struct's bounds on first use, and would keep the small ones for good.
+    for struct in EntriesChunk, RepairRequest:
+        msgspec.msgpack.Decoder(struct)
     with ExitStack() as stack:
         for module in _our_modules():
             for name in values.keys() & vars(module).keys():
