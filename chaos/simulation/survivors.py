@@ -45,7 +45,7 @@ def make_body(number: int, size: int = 600) -> bytes:
 
 
 class SurvivorClients:
-    """Publishes bursts of which little stays, and checks what the nodes keep."""
+    """Publishes bursts with few lasting messages, and checks what the nodes keep."""
 
     def __init__(self, world: SimulatedCluster) -> None:
         self._world = world

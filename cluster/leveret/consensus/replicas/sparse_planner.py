@@ -1,4 +1,4 @@
-"""Finds the log entries of which a group needs only a part, so that storage can drop the rest.
+"""Finds the log entries that a group needs only in part, so that storage can drop the rest.
 
 Each replica does this by itself. Storage gets the result only after a later snapshot is on disk.
 Bytes that the state has stopped using are never used again, so no restart can miss them.
