@@ -79,3 +79,13 @@ def autojump_clock(request: pytest.FixtureRequest) -> MockClock:
     markers = request.node.own_markers
     markers[:] = [pytest.mark.trio(run=run).mark if m.name == "trio" else m for m in markers]
     return jumping
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    """Escape lone surrogates in captured logs, because xdist would end the whole run at one."""
+    report = yield
+    report.sections = [
+        (name, text.encode(errors="backslashreplace").decode()) for name, text in report.sections
+    ]
+    return report

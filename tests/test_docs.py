@@ -503,7 +503,9 @@ def test_a_cluster_is_restored_as_the_guide_says(tmp_path: Path) -> None:
         if block.kind == "console" and "/backups" in block.text
         for line in block.text.splitlines()
     ]
-    back_up, restore, start = [line.replace("/var/lib", f"{tmp_path}") for line in commands]
+    back_up, restore, start, restore_queue = [
+        line.replace("/var/lib", f"{tmp_path}") for line in commands
+    ]
     send, receive = [
         block
         for block in blocks_of(ROOT / "docs/tutorial/first-message.md")
@@ -517,11 +519,18 @@ def test_a_cluster_is_restored_as_the_guide_says(tmp_path: Path) -> None:
     )
     broker.start()
     leveret = f"{Path(sys.executable).with_name('leveret')}"
+
+    def run_command(command: str) -> None:
+        words = command.replace("leveret", leveret, 1)
+        subprocess.run(["bash", "-ec", words], cwd=tmp_path, check=True)
+
     try:
         run_program(send, tmp_path, {r"\b5672\b": port})
-        for command in (back_up, restore):
-            words = command.replace("leveret", leveret, 1)
-            subprocess.run(["bash", "-ec", words], cwd=tmp_path, check=True)
+        run_command(back_up)
+        run_command(restore)
+        run_program(receive, tmp_path, {r"\b5672\b": port})
+        run_command(restore_queue.replace("orders", "greetings"))
+        assert run_program(receive, tmp_path, {r"\b5672\b": port}) == "Hello, hare!\n"
         broker.stop()
         broker = nodes.LeveretProcess(
             [*start.split()[1:], *listen], [port], tmp_path / "restored.log"
