@@ -11,34 +11,24 @@ from chaos.model.run_queue import QueueRun
 from chaos.model.run_race import RaceRun
 from chaos.model.run_stream import StreamRun
 from chaos.model.steps import SMALL_STEP, Script
-from chaos.simulation.world import SimulatedCluster, changed_constants, run_simulated_cluster
-from leveret.broker.queues import enqueue_batcher
-from leveret.broker.queues.leader import (
-    dead_letterer,
-    dispatch,
-    groups,
-    incremental,
-    limits,
-    order,
-    stream_leader,
-    tracker,
-)
+from chaos.simulation.constants import with_constants
+from chaos.simulation.world import SimulatedCluster, run_simulated_cluster
 from leveret.transport import TransportConfig
 
-SMALL_STEPS: Final = (
-    *(
-        (module, "STEP_MESSAGES_MAX", SMALL_STEP)
-        for module in (enqueue_batcher, groups, incremental, tracker)
-    ),
-    (dead_letterer, "IN_FLIGHT_MAX", 5),
-    (dispatch, "STEP_BYTES_MAX", 12_000),
-    (dispatch, "PARKING_CONSUMERS_MIN", 2),
-    (stream_leader, "PARKING_CONSUMERS_MIN", 2),
-    (stream_leader, "STEP_MESSAGES_MAX", 9),
-    (groups, "SKIPPED_GROUPS_MAX", 3),
-    (limits, "STEP_MESSAGES_MAX", 11),
-    (order, "TAKEN_AHEAD_MAX", 2),
-)
+SMALL_STEPS: Final = {
+    "enqueue_batcher.STEP_MESSAGES_MAX": SMALL_STEP,
+    "groups.STEP_MESSAGES_MAX": SMALL_STEP,
+    "incremental.STEP_MESSAGES_MAX": SMALL_STEP,
+    "tracker.STEP_MESSAGES_MAX": SMALL_STEP,
+    "dead_letterer.IN_FLIGHT_MAX": 5,
+    "dispatch.STEP_BYTES_MAX": 12_000,
+    "dispatch.PARKING_CONSUMERS_MIN": 2,
+    "stream_leader.PARKING_CONSUMERS_MIN": 2,
+    "stream_leader.STEP_MESSAGES_MAX": 9,
+    "groups.SKIPPED_GROUPS_MAX": 3,
+    "limits.STEP_MESSAGES_MAX": 11,
+    "order.TAKEN_AHEAD_MAX": 2,
+}
 """With these values, short scripts reach the code for long queues and crowds of consumers."""
 
 
@@ -49,7 +39,7 @@ def run_script(script: Script, print_trace: Callable[[str], None] | None = None)
         kind = StreamRun if script.is_stream else RaceRun if script.is_race else QueueRun
         return await kind(script, world).run()
 
-    with changed_constants(SMALL_STEPS if script.has_small_steps else ()):
+    with with_constants(SMALL_STEPS if script.has_small_steps else {}):
         return run_simulated_cluster(
             script.seed,
             main,

@@ -15,7 +15,7 @@ import gc
 import hashlib
 import logging
 import tempfile
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
@@ -26,6 +26,7 @@ import trio._core._run as trio_run
 from trio._core._run import GLOBAL_RUN_CONTEXT
 from trio.testing import MockClock
 
+from chaos.simulation.constants import with_constants
 from chaos.simulation.disk import DiskFaults, SimulatedDisk
 from chaos.simulation.instrumentation import (
     ApplyRecorder,
@@ -35,8 +36,6 @@ from chaos.simulation.instrumentation import (
 )
 from chaos.simulation.network import NetworkConditions, SimulatedNetwork
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess, install_pausable_run_queue
-from leveret.broker import passwords
-from leveret.broker.queues.leader import key_indexer, order, stream_leader
 from leveret.consensus import NEWEST_FORMAT
 from leveret.node.configuration.sections import (
     AmqpSection,
@@ -576,7 +575,7 @@ def run_simulated_cluster(
     with (
         tempfile.TemporaryDirectory(prefix="leveret-sim-") as folder,
         _deterministic(seed),
-        changed_constants(REDUCED_CONSTANTS),
+        with_constants(REDUCED_CONSTANTS),
         _capture_logs(print_trace, crashes),
         instrumented(),
     ):
@@ -638,27 +637,14 @@ def _deterministic(seed: int) -> Iterator[None]:
             gc.enable()
 
 
-REDUCED_CONSTANTS: Final[tuple[tuple[object, str, int], ...]] = (
+REDUCED_CONSTANTS: Final = {
     # Hashing passwords takes real time, which would only slow the simulation down.
-    (passwords, "_SLOW_COST", 2),
-    (passwords, "_QUICK_COST", 2),
+    "passwords._SLOW_COST": 2,
+    "passwords._QUICK_COST": 2,
     # A run has only hundreds of messages, so shrink these step sizes to make it take several steps.
-    (order, "WATERMARK_STEP", 12),
-    (order, "WATERMARK_MARGIN", 6),
-    (stream_leader, "STEP_ROWS_MAX", 8),
-    (key_indexer, "BATCH_MESSAGES_MAX", 4),
-)
+    "order.WATERMARK_STEP": 12,
+    "order.WATERMARK_MARGIN": 6,
+    "stream_leader.STEP_ROWS_MAX": 8,
+    "key_indexer.BATCH_MESSAGES_MAX": 4,
+}
 """The constants of Leveret that the simulation lowers, so that short runs reach rare code paths."""
-
-
-@contextmanager
-def changed_constants(constants: Sequence[tuple[object, str, int]]) -> Iterator[None]:
-    """Set constants, each given by module, name and value, for the duration of the block."""
-    before = [getattr(module, name) for module, name, _ in constants]
-    for module, name, value in constants:
-        setattr(module, name, value)
-    try:
-        yield
-    finally:
-        for (module, name, _), value in zip(constants, before, strict=True):
-            setattr(module, name, value)

@@ -21,6 +21,7 @@ import trio
 from trio._core import _run as trio_run
 from trio.testing import MockClock, wait_all_tasks_blocked
 
+from chaos.simulation.constants import with_constants
 from leveret.client import connect
 from leveret.storage import reclaim
 from tests.size.kinds import KINDS, Kind, Site
@@ -31,7 +32,6 @@ from tests.size.meters import (
     LineMeter,
     Work,
     memory_by_owner,
-    with_constants,
 )
 from tests.support.http_api import managed
 

@@ -6,20 +6,17 @@ import gc
 import sys
 from array import array
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from logging import Logger
 from types import CodeType, FrameType, ModuleType
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-import msgspec
 import trio
 from trio.testing import MockClock
 
-from leveret.consensus.messages import EntriesChunk
-from leveret.consensus.repair.protocol import RepairRequest
 from leveret.testing.node import NodeUnderTest
 
 LINE_S = 1e-7
@@ -79,22 +76,6 @@ class Work(NamedTuple):
 
     in_all: Counter[str]
     in_one_turn: Counter[str]
-
-
-@contextmanager
-def with_constants(values: Mapping[str, object]) -> Iterator[None]:
-    # msgspec evaluates a struct's bounds on first use, and would keep the small ones for good.
-    for struct in EntriesChunk, RepairRequest:
-        msgspec.msgpack.Decoder(struct)
-    with ExitStack() as stack:
-        for module in _our_modules():
-            for name in values.keys() & vars(module).keys():
-                stack.enter_context(patch.object(module, name, values[name]))
-        yield
-
-
-def _our_modules() -> list[ModuleType]:
-    return [module for name, module in sys.modules.items() if name.startswith("leveret.")]
 
 
 class LineMeter(trio.abc.Instrument):

@@ -3,12 +3,12 @@
 import pytest
 import trio
 
+from chaos.simulation.constants import with_constants
 from chaos.simulation.network import NetworkConditions
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import ContentReceived, spec
 from leveret.broker.queues.leader import consumer
 from leveret.transport import TransportConfig
-from tests.size.meters import with_constants
 from tests.support.message_costs import open_at
 
 COUNT, WINDOW, ROUND_TRIP_S = 2_000, 24, 0.08
