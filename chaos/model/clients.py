@@ -70,6 +70,7 @@ def headers_of(message: Message, group_header: str) -> dict[str, Any]:
         "x-group-first": message.is_retry,
         "x-group-limit": message.group_limit,
         "x-stream-delete": message.is_tombstone,
+        "colour": message.colour,
     }
     return {name: value for name, value in headers.items() if value}
 
@@ -187,7 +188,7 @@ class Client(ABC):
 
     @abstractmethod
     async def subscribe(self, prefetch: int, arguments: Table, *, no_ack: bool = False) -> None:
-        """Start a consumer. The arguments are those of AMQP 0-9-1."""
+        """Start a consumer. The arguments are those of AMQP 0-9-1, and a filter's colour."""
 
     @abstractmethod
     def encode_answer(self, tag: Any, outcome: str) -> bytes:  # noqa: ANN401
@@ -393,7 +394,7 @@ class MqttClient(Client):
 
     async def subscribe(self, prefetch: int, arguments: Table, *, no_ack: bool = False) -> None:
         assert not arguments, "MQTT has no consumer arguments"
-        await self._connect(prefetch)
+        await self._connect(prefetch or MQTT_PREFETCH_MAX)
         options = b"\0" if no_ack else b"\1"
         await self.write(
             b"\x82" + self._sized(b"\0\1\0" + self._string(f"$share/g/{TOPIC}") + options)
@@ -492,6 +493,9 @@ class Amqp10Client(Client):
         if (start := arguments.get("x-stream-offset")) is not None:
             name = Symbol("rabbitmq:stream-offset-spec")
             source.filter = {name: Described(name, start)}
+        if colour := arguments.get("colour"):
+            name = Symbol("amqp:sql-filter")
+            source.filter = {name: Described(name, f"colour = '{colour}'")}
         await self._attach("", properties, source)
         await self.write(self.encode_credit(UNLIMITED if no_ack else prefetch or UNLIMITED))
 

@@ -184,6 +184,11 @@ class _Generator:
         priorities = [0, *self._some((1, -1), 0.2)]
         # Without acks, a limited group's next message waits for the log, for an unknown time.
         no_ack_chance = 0 if "group-limit" in used else rng.choice((0, 0.3))
+        colours = [""]
+        if rng.random() < 0.15:
+            # While a filter searches a backlog, consumers of a lower priority don't wait for it.
+            colours, priorities = ["", "red", "red", "blue"], [0]
+            self._fields["colour"] = colours
         outcomes: Any = ["ack", *self._some(("reject", "requeue", "requeue"), 0.6)]
 
         def consume() -> Step:
@@ -191,10 +196,12 @@ class _Generator:
             no_ack, via = rng.random() < no_ack_chance, via if via in CLIENTS else "amqp"
             name, priority = rng.choice(names), rng.choice(priorities)
             answers = ("ack", *rng.choices(outcomes, k=rng.choice((0, 1, 4))))
-            if via == "mqtt":
+            if colour := rng.choice(colours):
+                via = "amqp10"
+            elif via == "mqtt":
                 prefetch, priority, answers = prefetch or MQTT_PREFETCH_MAX, 0, ("ack",)
                 no_ack &= is_race  # With QoS 0, the node frees the prefetch at an unknown time.
-            step = Consume(name, prefetch, priority, no_ack, via, self._node())
+            step = Consume(name, prefetch, priority, no_ack, via, self._node(), colour=colour)
             think_ms = rng.choice((0, 0, 3, 30, 700))
             return replace(step, answers=answers[::-1], think_ms=think_ms) if is_race else step
 

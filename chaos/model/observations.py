@@ -37,6 +37,8 @@ class Message(NamedTuple):
     """The header `x-group-limit`, which is the same in all messages of a script."""
     key: str = ""
     is_tombstone: bool = False
+    colour: str = ""
+    """A header for consumers' filters."""
 
 
 class Delivery(NamedTuple):

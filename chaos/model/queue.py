@@ -56,6 +56,8 @@ class Consumer:
     prefetch: int = 0
     priority: int = 0
     no_ack: bool = False
+    colour: str = ""
+    """If set, its filter takes only messages of this colour."""
     credit: float = math.inf
     """How many more messages a consumer of AMQP 1.0 has asked for."""
     rest_on_timeout: str = ""
@@ -94,7 +96,7 @@ class QueueModel:
         self.step_max: float = math.inf
         """The broker takes more messages than this back in several steps."""
         self._next_start_ms: dict[str, int] = {}
-        self._false_flags_left = 0
+        self._false_flags_left: float = 0
         self._positions = itertools.count()
 
     # Publishing
@@ -111,7 +113,7 @@ class QueueModel:
             self._has_seen_group_header |= any(
                 one.group and self._seen.confirms.get(one.id) for one in messages
             )
-        may_reorder &= self._reorders
+        may_reorder &= self._reorders or self._has_idle_filter
         if may_reorder and len(messages) > 1:
             self._require_known_drops(messages)
         accepted: list[Message] = []
@@ -166,13 +168,17 @@ class QueueModel:
 
     def _serve(self, *, is_more_coming: bool = False) -> None:
         """Deliver what can be delivered. Only then do messages expire or overflow."""
-        while (consumers := self._consumers_with_room()) and (allowed := self._next_messages()):
-            if not any(self._try_delivery(consumer, allowed) for consumer in consumers):
+        while offers := {
+            one: allowed
+            for one in self._consumers_with_room()
+            if (allowed := self._next_messages(one.colour))
+        }:
+            if not any(itertools.starmap(self._try_delivery, offers.items())):
                 if is_more_coming and self._reorders:
                     return
-                names = " or ".join(consumer.name for consumer in consumers)
-                got = {one.name: self._next_seen(one) for one in consumers}
-                require(False, f"{names} should get one of {[*allowed]}, but got {got}")
+                wanted = {one.name: [*allowed] for one, allowed in offers.items()}
+                got = {one.name: self._next_seen(one) for one in offers}
+                require(False, f"consumers should get one of {wanted}, but got {got}")
         self._expire()
         while self._drops_head and self._exceeds_limit(self._counted()):
             head = next(one for one in self.ready() if not self._is_retry(one.message))
@@ -204,6 +210,8 @@ class QueueModel:
         return len(messages) > count_max or sum(one.size for one in messages) > bytes_max
 
     def _remove(self, entry: Entry, reason: str) -> None:
+        if self._group(entry.message) and self._has_idle_filter:
+            raise Undecidable  # The filter may see the group's next message before that one dies.
         self.waiting.remove(entry)
         self._dead_letter(entry.message, reason)
         if entry.has_outlived_leader:
@@ -250,16 +258,30 @@ class QueueModel:
         free = [one for one in subscribed if one.has_room and not self.is_paused]
         return [one for one in free if one.priority == max(other.priority for other in free)]
 
-    def _next_messages(self) -> dict[int, Entry]:
-        """Return the messages that may be delivered next, by ID."""
+    @property
+    def _has_idle_filter(self) -> bool:
+        return any(
+            one.colour and one.is_subscribed and one.has_room for one in self.consumers.values()
+        )
+
+    def _next_messages(self, colour: str = "") -> dict[int, Entry]:
+        """Return the messages that may be delivered next, by ID.
+
+        A filter can skip only messages without a group.
+        """
+        ready = [
+            one
+            for one in self.ready()
+            if colour in {"", one.message.colour} or self._group(one.message)
+        ]
         if not self.has_groups:
-            return {entry.message.id: entry for entry in self.ready()[:1]}
+            return {entry.message.id: entry for entry in ready[:1]}
         limit, heads = self.group_limit, dict[str, Entry]()
-        in_order = sorted(self.ready(), key=lambda entry: entry.position)
+        in_order = sorted(ready, key=lambda entry: entry.position)
         for entry in (
             *(one for one in in_order if self._is_retry(one.message)),
             *(one for one in in_order if limit == 1 and self._group(one.message)),
-            *self.ready(),
+            *ready,
         ):
             heads.setdefault(self._group(entry.message), entry)
         busy = Counter(
@@ -280,6 +302,7 @@ class QueueModel:
             entry
             for group, entry in heads.items()
             if group not in self.paused_groups
+            and colour in {"", entry.message.colour}
             and not (group and busy[group] >= limit)
             and group not in self._next_start_ms
         ]
@@ -343,6 +366,8 @@ class QueueModel:
 
     def subscribe(self, consumer: Consumer) -> None:
         self.consumers[consumer.name] = consumer
+        if consumer.colour:
+            self._false_flags_left = math.inf  # A new leader may flag what a filter has skipped.
         self._serve()
 
     def grant_credit(self, consumer: Consumer) -> None:

@@ -142,9 +142,8 @@ class RaceModel:
             if reason == "expired":
                 earliest_ms = life.sent_ms + life.message.delay_ms + self._ttl_ms(life)
                 require(at_ms >= earliest_ms - CLOCK_TOLERANCE_MS, f"{name} expired too early")
-        # A dead letter may arrive twice if its queue's leader changes.
-        is_excused = bool(self.crashes_ms or (life.deaths and self.leader_moves_ms))
-        is_excused = is_excused or any(
+        # A dead letter may arrive twice if a node fails.
+        is_excused = bool(self.crashes_ms) or any(
             self._is_disturbed(one.ended_ms, one.ended_ms) for one in life.attempts
         )
         require(life.ending_count <= 1 or is_excused, f"{name} ended twice: {life}")
@@ -173,8 +172,7 @@ class RaceModel:
             require(
                 is_returned
                 or self._is_disturbed(since_ms, again.at_ms)
-                or self._may_be_copied(life)
-                or (earlier.answer == "reject" and self.leader_moves_ms),
+                or self._may_be_copied(life),
                 f"{name} came again for no reason: {life}",
             )
         if "delivery-limit" in self.arguments and not (self._is_cyclic or self.crashes_ms):
@@ -184,7 +182,7 @@ class RaceModel:
     def _may_be_copied(self, life: Life) -> bool:
         """Return whether the queue may have got the message twice, as a dead letter."""
         is_dead_letter = self._is_cyclic or life.publisher.startswith("dead-letter")
-        return is_dead_letter and bool(self.crashes_ms or self.leader_moves_ms)
+        return is_dead_letter and bool(self.crashes_ms)
 
     def _check_losses(self) -> None:
         """Check that only operators have made confirmed messages vanish."""

@@ -59,9 +59,11 @@ class QueueRun(Run):
                 await self._consume(step)
             case Get() if self._allows_get:
                 client = await self._client(AmqpClient, GETTER, step.node)
-                await client.call(spec.BasicGet(queue=QUEUE, no_ack=step.no_ack), Method)
+                got = await client.call(spec.BasicGet(queue=QUEUE, no_ack=step.no_ack), Method)
                 await self._wait_until_quiet()
                 model.get(GETTER, no_ack=step.no_ack)
+                if isinstance(got, spec.BasicGetOk) and self._is_alone(model.consumers[GETTER]):
+                    model.count(got.message_count)
             case Settle() if step.name in model.consumers and model.consumers[step.name].held:
                 await self._settle(step, model.consumers[step.name])
             case Leave() if step.name in model.consumers:
@@ -109,6 +111,9 @@ class QueueRun(Run):
 
     async def _drain(self) -> None:
         model = self._model
+        if model.waiting or model.stuck:
+            client = await self._client(AmqpClient, "deleter")
+            await client.call(spec.QueueDelete(queue=QUEUE, if_empty=True), spec.ChannelClose)
         steps: list[Step] = [SetTarget("open"), *(Leave(name) for name in model.consumers)]
         steps += (Pause(group, is_paused=False) for group in (None, *sorted(model.paused_groups)))
         for step in (*steps, Consume("last", no_ack=model.group_limit == math.inf)):
@@ -146,10 +151,11 @@ class QueueRun(Run):
 
     async def _consume(self, step: Consume) -> None:
         client = await self._client(CLIENTS.get(step.via, AmqpClient), step.name, step.node)
-        arguments = {"x-priority": step.priority} if step.priority else {}
-        await client.subscribe(step.prefetch, arguments, no_ack=step.no_ack)
+        await client.subscribe(step.prefetch, step.arguments, no_ack=step.no_ack)
         await self._wait_until_quiet()
-        consumer = Consumer(step.name, step.prefetch, step.priority, step.no_ack)
+        consumer = Consumer(
+            step.name, step.prefetch, step.priority, step.no_ack, step.wanted_colour
+        )
         if step.via == "amqp10" and step.prefetch and not step.no_ack:
             consumer.credit = step.prefetch
         consumer.rest_on_timeout = {"amqp10": "returned", "mqtt": "failed"}.get(step.via, "")

@@ -157,8 +157,7 @@ class RaceRun(Run):
         client = await self._client(CLIENTS.get(step.via, AmqpClient), name, step.node)
         self._consumers[step.name] = client
         self._world.nursery.start_soon(self._work, client, step)
-        arguments = {"x-priority": step.priority} if step.priority else {}
-        await client.subscribe(step.prefetch, arguments, no_ack=step.no_ack)
+        await client.subscribe(step.prefetch, step.arguments, no_ack=step.no_ack)
 
     async def _work(self, client: Client, step: Consume) -> None:
         """Write down a consumer's deliveries, and answer each in time."""
@@ -181,7 +180,10 @@ class RaceRun(Run):
                 attempts += (new := [Attempt(one, client.name) for one in arrived])
                 arrived.clear()
                 for one in new:
-                    self._model.lives[one.delivery.id or 0].attempts.append(one)
+                    life = self._model.lives[one.delivery.id or 0]
+                    life.attempts.append(one)
+                    if step.wanted_colour not in {"", life.message.colour}:
+                        self._problems.append(Violation(f"{step} got {life.message}"))
                     if step.no_ack:
                         one.answer, one.ended_ms = "none", one.delivery.at_ms
                 if not step.no_ack:
@@ -256,6 +258,9 @@ class RaceRun(Run):
             await self._act_as_operator(step)
         for queue in (DEAD_LETTER_QUEUE, MOVED_QUEUE):
             await self._collect(queue)
+        for consume in self._steps_of(Consume):
+            if consume.wanted_colour:
+                await self._leave(Leave(consume.name))
         if all(name == "get" or one.is_closed for name, one in self._consumers.items()):
             await self._consume(Consume("last", prefetch=50))
         await self._wait_until_empty()

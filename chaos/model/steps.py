@@ -50,6 +50,7 @@ class Consume(Step, frozen=True):
     """Subscribe to a queue on a new connection.
 
     answers, think_ms: in a race, the consumer gives these answers in turn, each after this time.
+    colour: if set, a filter of AMQP 1.0 asks only for messages of this colour.
     """
 
     name: str
@@ -60,6 +61,16 @@ class Consume(Step, frozen=True):
     node: int = 0
     answers: tuple[str, ...] = ("ack",)
     think_ms: int = 0
+    colour: str = ""
+
+    @property
+    def wanted_colour(self) -> str:
+        return self.colour if self.via == "amqp10" else ""
+
+    @property
+    def arguments(self) -> Settings:
+        options = {"x-priority": self.priority, "colour": self.wanted_colour}
+        return {name: value for name, value in options.items() if value}
 
 
 class Get(Step, frozen=True):

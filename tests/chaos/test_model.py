@@ -16,6 +16,7 @@ from chaos.model.steps import (
     Consume,
     Fault,
     Get,
+    KeepWriting,
     Leave,
     LookUpWhileWriting,
     Publish,
@@ -101,6 +102,7 @@ def keyed(*keys: str, first: int = 1, via: str = "amqp") -> Publish:
     return Publish(tuple(messages), via)
 
 
+RED_CONSUMER = Consume("c", via="amqp10", colour="red")
 MANY_KEYS = tuple(f"k{number}" for number in range(40))
 FAULTS_OF_THE_PAST = {
     **{
@@ -276,6 +278,30 @@ FAULTS_OF_THE_PAST = {
         burst(4, 18),
         Settle("c", "requeue"),
         has_small_steps=True,
+    ),
+    "a filter skips ungrouped messages in a queue with groups": script(
+        {}, burst(1, group="a"), burst(1, 2), burst(1, 3, colour="red"), RED_CONSUMER
+    ),
+    "a filter finds its waiting matches when a policy turns groups off": script(
+        {},
+        SetPolicy({"group-by": "customer", "group-limit": 1}),
+        burst(2, group="a", colour="red"),
+        RED_CONSUMER,
+        SetPolicy({}),
+        group_header="customer",
+    ),
+    "a queue with a delayed message isn't deleted as empty": script({}, burst(1, delay_ms=2290)),
+    "a get counts the rest of a transient queue with groups": script(
+        {}, burst(3, group="a"), Get(no_ack=True), is_durable=False
+    ),
+    "a planned change of leader repeats no expired message": script(
+        {"message-ttl": 0, **DEAD_LETTERS},
+        KeepWriting(Message(1)),
+        Wait(100),
+        Fault("move-leader"),
+        Wait(100),
+        nodes=3,
+        is_race=True,
     ),
     "STOMP declares groups": script(
         {"group-by": "customer", "group-limit": 1, "group-rate": 0.6}, declared_via="stomp"

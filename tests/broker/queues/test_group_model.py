@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from leveret.amqp.delivery import encode_record, encode_route
+from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.amqp.properties import Properties
 from leveret.broker.queues import protocol
 from leveret.broker.queues.actions.message_groups import PurgeGroup
@@ -225,6 +225,18 @@ def test_a_group_gets_as_many_messages_per_turn_as_its_weight():
     lab.put("bbb")
 
     assert "zzaaabaaabb" == lab.drain()
+
+
+def test_groups_take_turns_by_weight_for_a_consumer_with_a_selector():
+    lab = GroupLab()
+    lab.compile_selector = lambda _: lambda record: bytes(Record(record).body) != b"1"
+    fields = lab.requests, CONSUMER, True, 1, False, False, 0, 0, None, 0, [], b"not the first"
+    lab.lead.handle_message(NODE, protocol.AttachWithSelector(*fields))
+    lab.put("xz")
+    lab.put("a" * 6, group_weight=2)
+    lab.put("bbb")
+
+    assert "zaabaabaab" == lab.drain()
 
 
 def test_a_steady_stream_of_new_groups_does_not_starve_an_old_one():

@@ -33,6 +33,7 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
         protocol.AttachWithSelector(1, 4, True, 10, False, False, -1, 0, None, 30, [5], b"s"),
         ("select", 1, 4, True, 10, False, False, -1, 0, None, 30, (5,), b"s"),
     ),
+    (protocol.CountWaiting(1), ("waiting", 1)),
     (protocol.CountMatches(1, 4), ("matches", 1, 4)),
     (protocol.Annotate(4, [5], b"t", -1), ("annotate", 4, (5,), b"t", -1)),
     (protocol.EnableReadAhead(4), ("ahead", 4)),

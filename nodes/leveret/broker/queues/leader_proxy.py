@@ -127,6 +127,10 @@ class LeaderProxy:
             if not (isinstance(request, Attach) and request.is_reattach):
                 self._request_by_consumer[consumer.number] = number
             self._consumers[consumer.number] = consumer
+        elif isinstance(request, GetCounts) and request.includes_waiting:
+            request.includes_waiting = (
+                self._context.cluster_format() >= protocol.COUNT_WAITING_FORMAT
+            )
         if isinstance(request, Cancel):
             request.consumer.is_subscribed = False
         for leader_message in _encode_request(request, number):
@@ -445,6 +449,8 @@ def _encode_request(request: LeaderRequest, request_id: int) -> Iterator[protoco
             yield protocol.Get(request_id, request.consumer.number, request.consumer.no_ack)
         case GetCounts() if request.matching is not None and request.matching.selector is not None:
             yield protocol.CountMatches(request_id, request.matching.number)
+        case GetCounts(includes_waiting=True):
+            yield protocol.CountWaiting(request_id)
         case GetCounts():
             yield protocol.GetCounts(request_id)
         case Purge():

@@ -361,10 +361,14 @@ class GetCounts(QueueRequest[QueueCounts]):
     """Asks a queue for its message and consumer counts.
 
     If `matching` is given, only messages that match that consumer's selector count as ready.
+    With `includes_waiting`, delayed messages and waiting dead letters count as ready, too.
     """
 
-    def __init__(self, matching: LocalConsumer | None = None) -> None:
+    def __init__(
+        self, matching: LocalConsumer | None = None, *, includes_waiting: bool = False
+    ) -> None:
         super().__init__()
+        self.includes_waiting = includes_waiting
         self.matching = matching
 
 

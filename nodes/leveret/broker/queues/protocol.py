@@ -245,6 +245,13 @@ class CountMatches(GetCounts, frozen=True, tag="matches"):
     consumer: int
 
 
+class CountWaiting(GetCounts, frozen=True, tag="waiting"):
+    """Requests the queue's counts, with delayed messages and waiting dead letters as ready."""
+
+
+COUNT_WAITING_FORMAT: Final = 7
+
+
 class Purge(_WireMessage, frozen=True, tag="purge"):
     """Remove all ready messages. The reply is `Purged`."""
 
@@ -260,6 +267,7 @@ LeaderRequest = (
     | Get
     | GetCounts
     | CountMatches
+    | CountWaiting
     | Purge
 )
 """The messages to which the leader sends a reply."""

@@ -206,14 +206,15 @@ class QueueActor(Actor[QueueMessage]):
                         break
                     for low, high in effect.ranges if type(effect) is machine.Settled else ():
                         self._settled_in_batch += high - low + 1
+                if later:  # One log entry can hold many steps of a purge or an acknowledgement.
+                    self.ref.push_front(CommandsApplied(later))
                 if self._leader is not None:
                     self._leader.on_applied(effects)
                 if _ONLY_SETTLED.issuperset(map(type, effects)):
                     self._on_room_freed()
                 else:
                     self._needs_leader_flush = True
-                if later:  # One log entry can hold many steps of a purge or an acknowledgement.
-                    self.ref.push_front(CommandsApplied(later))
+                if later:
                     raise EndBatch
             case PeerMessage():
                 self._on_peer_message(message.node, message.body)
@@ -554,7 +555,14 @@ class QueueActor(Actor[QueueMessage]):
             state.first_sequence < min(state.delivery_watermark, state.next_sequence)
             or bool(state.cleared)
         )
-        if not (has_delivered or self._actor_state.had_consumer):
+        # The previous leader may still be forwarding messages that expired or overflowed.
+        may_be_forwarding = (
+            self._features.dead_letter_exchange is not None
+            and state is not None
+            and state.live_count > 0
+            and (self._features.drops_head or "deadline" in state.attribute_names)
+        )
+        if not (has_delivered or may_be_forwarding or self._actor_state.had_consumer):
             return []
         return [
             *self._context.peers(),

@@ -206,7 +206,8 @@ async def handle_queue_delete(
     if queue is not None:
         check_queue_owner(channel, queue)
         try:
-            counts = await request_unless_deleted(channel, queue, GetCounts())
+            request = GetCounts(includes_waiting=if_empty)
+            counts = await request_unless_deleted(channel, queue, request)
         except QueueFailed:  # a quarantined queue can still be deleted
             counts = None
         if counts is not None:

@@ -54,7 +54,7 @@ class ObserveQueue(LeaderAction[QueueObservation]):
                 arrived=state.next_sequence - 1,
                 left=state.next_sequence - 1 - state.live_count,
                 is_paused=state.is_paused,
-                ready=messages.ready_count,
+                ready=leader.ready_count,
                 delayed=len(messages.timers.delayed),
                 held=leader.unacked,
                 consumers=dispatcher.subscribed_count,

@@ -109,6 +109,11 @@ class DeadLetterer:
         self._is_resumed = False
 
     @property
+    def waiting_count(self) -> int:
+        """The number of dead letters that no queue has accepted at the first attempt."""
+        return len(self._awaiting_retry) + len(self._retrying)
+
+    @property
     def retained_size(self) -> tuple[int, int]:
         """The count and size of the at-least-once dead letters that wait for a retry.
 
@@ -117,8 +122,7 @@ class DeadLetterer:
         if not self._features.dead_letters_at_least_once:
             return 0, 0
         retrying_bytes = sum(self._state.attribute("body", one) for one in self._retrying)
-        count = len(self._awaiting_retry) + len(self._retrying)
-        return count, self._awaiting_retry_bytes + retrying_bytes
+        return self.waiting_count, self._awaiting_retry_bytes + retrying_bytes
 
     def set_state(self, state: QueueState) -> None:
         """Switch to the queue state that the log has created."""
@@ -237,7 +241,7 @@ class DeadLetterer:
                 self._retrying.discard(sequence)
                 self._stored_in_queues.pop(sequence, None)
                 continue
-            if exchange is None and features.dead_letters_at_least_once:
+            if exchange is None and name is not None and features.dead_letters_at_least_once:
                 self._retrying.discard(sequence)
                 self._schedule_retry(sequence, reason)
                 continue

@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from heapq import heappop, heappush
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
@@ -34,7 +34,7 @@ from .header_reader import read_heads
 from .heaps import RANK_SHIFT, SEQUENCE_MASK, prune
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Container, Iterable
 
     from leveret.broker.queues.features import GroupSettings, QueueFeatures
     from leveret.broker.queues.interfaces import QueueLog
@@ -51,6 +51,8 @@ TIMER_SLACK_MS: Final = 20
 """Timers fire late. A group whose starts are closer than this may make up for that much delay."""
 SKIPPED_GROUPS_MAX: Final = 500
 """How many groups may step out of line because their next message isn't cleared for delivery."""
+MATCHED_GROUPS_MAX: Final = 100
+"""How many groups of each line a selector looks at, before it takes its oldest match instead."""
 UPCOMING_ROUNDS: Final = 4
 """A limited group's upcoming messages are this many times its limit, or its rate per second."""
 
@@ -295,12 +297,30 @@ class GroupScheduler:
                 heappush(heap, key)
         return sequences
 
-    def is_next_in_group(self, sequence: int) -> bool:
-        """Return whether a message is its group's next one, and the group may be served now."""
+    def is_selectable(self, sequence: int) -> bool:
+        """Return whether a selector may take a message now. It can't skip any within a group."""
         group = self._group_of.get(sequence)
         if group is None or group.line is None:
             return False
-        return group.heap[0] & SEQUENCE_MASK == sequence and self._messages.is_ready(sequence)
+        is_next = not group.name or group.heap[0] & SEQUENCE_MASK == sequence
+        return is_next and self._messages.is_ready(sequence)
+
+    def match_in_turn(self, matches: Container[int], oldest: int) -> int:
+        """Return the match whose turn it is. `oldest` is the first one that `is_selectable`."""
+        turns = self._turns_by_priority.get(self._priority_of(oldest))
+        if turns is None or (turns.is_ungrouped_due and not self._group_of[oldest].name):
+            return oldest
+        lines = (turns.old, turns.new) if turns.new_turns_left == 0 else (turns.new, turns.old)
+        for group in chain.from_iterable(islice(line, MATCHED_GROUPS_MAX) for line in lines):
+            sequence = group.heap[0] & SEQUENCE_MASK
+            if (
+                sequence in matches
+                and (group.name or turns.is_ungrouped_due)
+                and self._is_waiting(sequence)
+                and self._messages.state.is_live(sequence)
+            ):
+                return sequence
+        return oldest
 
     def _schedule(self, group: MessageGroup) -> None:
         """Put a group into the right line, or take it out if it may not be served now."""
@@ -373,14 +393,18 @@ class GroupScheduler:
     def on_assigned(self, sequence: int) -> None:
         """Count the delivery of a group's next message toward its turn, limit and rate."""
         group = self._group_of[sequence]
-        heappop(group.heap)
         self._occupy(group, sequence)
+        priority = self._messages.features.max_priority and self._priority_of(sequence)
+        if group.heap[0] & SEQUENCE_MASK != sequence:  # A selector has skipped ungrouped messages.
+            if priority in self._turns_by_priority:
+                self._turns_by_priority[priority].is_ungrouped_due = False
+            return
+        heappop(group.heap)
         if interval_ms := group.interval_ms:
             slack_ms = TIMER_SLACK_MS if interval_ms < TIMER_SLACK_MS else 0
             now_ms = self._messages.now_ms
             start_ms = min(max(group.next_start_ms, now_ms - slack_ms), now_ms)
             group.next_start_ms = start_ms + interval_ms
-        priority = self._messages.features.max_priority and self._priority_of(sequence)
         turns = self._turns_by_priority[priority]
         turns.is_ungrouped_due = bool(group.name)
         if group.name or group.line is self._skipped or group is turns.next_group():
@@ -420,6 +444,9 @@ class GroupScheduler:
             if sequence in self._first_in_group:
                 self._ready_retries.add(sequence)
             heappush(group.heap, self._heap_key(group, sequence))
+            if self._messages.selections and len(group.heap) > 4 * group.count:
+                # A match from the middle of the heap leaves an entry there with each requeue.
+                group.heap = sorted({*group.heap})
             self._schedule(group)
 
     def on_delayed(self, sequence: int) -> None:
@@ -453,6 +480,8 @@ class GroupScheduler:
 
     def on_pause_changed(self, name: bytes) -> None:
         """Stop or resume serving a group."""
+        for selection in () if name else self._messages.selections.values():
+            selection.restart()
         if (group := self.by_name.get(name)) is not None:
             self._schedule(group)
 

@@ -108,6 +108,11 @@ class PendingRequeues:
         self._waiting: list[tuple[int, Callable[[], None]]] = []
         """Callbacks, each with the number of commands that must be applied first."""
 
+    @property
+    def is_any_pending(self) -> bool:
+        """Whether the log has yet to apply a requeue."""
+        return self._applied < self._submitted
+
     def on_submitted(self) -> None:
         """Record that another requeue was submitted to the log."""
         self._submitted += 1

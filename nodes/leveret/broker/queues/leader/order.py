@@ -79,7 +79,9 @@ class ArrivalOrder:
 
     def next_match(self, selection: SelectorMatches) -> Delivery | None:
         """Return the next message that matches a selector, if it may be delivered now."""
-        return self._next_match(selection, self._ready.is_ready)
+        ready = self._ready
+        sequence = selection.next_match(ready.state, ready.is_ready, is_ranked=ready.has_priorities)
+        return self._out_of_order_delivery(sequence)
 
     def take_fresh_batch(self, count_max: int, bytes_max: int) -> list[Delivery]:
         """Take the next messages, as long as they were never delivered.
@@ -102,13 +104,6 @@ class ArrivalOrder:
         ready.cursor += len(locations)
         return list(map(new_delivery, zip(range(first, stop), locations, repeat(False))))
 
-    def _next_match(
-        self, selection: SelectorMatches, is_next: Callable[[int], bool]
-    ) -> Delivery | None:
-        ready = self._ready
-        sequence = selection.next_match(ready.state, is_next, has_priorities=ready.has_priorities)
-        return self._out_of_order_delivery(sequence)
-
     def _out_of_order_delivery(self, sequence: int | None) -> Delivery | None:
         """Return the delivery of a ready message, or None if it must wait for the watermark."""
         ready = self._ready
@@ -126,10 +121,6 @@ class ArrivalOrder:
         """Return whether a later leader would know that this message may have been delivered."""
         state = self._ready.state
         return sequence < state.delivery_watermark or sequence in state.cleared
-
-    def has_next(self) -> bool:
-        """Return whether there is a next message, although it may wait for the watermark."""
-        return self._ready.count > 0
 
     def should_advance_watermark(self, *, soon: bool = False) -> bool:
         """Return whether deliveries are about to reach the delivery watermark."""
@@ -226,8 +217,12 @@ class GroupOrder(PriorityOrder):
         return self._out_of_order_delivery(self._groups.next_sequence())
 
     def next_match(self, selection: SelectorMatches) -> Delivery | None:
-        """Return the first match of a selector that is also the next message of its group."""
-        return self._next_match(selection, self._groups.is_next_in_group)
+        """Return a selector's next match. The groups whose next messages match take turns."""
+        groups = self._groups
+        oldest = selection.next_match(self._ready.state, groups.is_selectable, is_ranked=True)
+        return self._out_of_order_delivery(
+            oldest and groups.match_in_turn(selection.matches, oldest)
+        )
 
     def take_fresh_batch(self, count_max: int, bytes_max: int) -> list[Delivery]:
         """Take the groups' next messages, as long as they were never delivered."""
@@ -253,10 +248,6 @@ class GroupOrder(PriorityOrder):
         if batch:
             ready.taken_until = max(ready.taken_until, max(batch).sequence + 1)
         return batch
-
-    def has_next(self) -> bool:
-        """Return whether a group may be served, although it may wait for the watermark."""
-        return self._groups.has_skipped or self._groups.next_sequence() is not None
 
     def should_advance_watermark(self, *, soon: bool = False) -> bool:
         """Return whether deliveries are about to reach the watermark or an uncleared message."""

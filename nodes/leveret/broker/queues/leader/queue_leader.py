@@ -23,7 +23,7 @@ from leveret.broker.publishing.lag import BACKLOG_MAX, ConsumerLag
 from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.leases import LapseBarrier
-from leveret.broker.queues.messages import ResumeWork
+from leveret.broker.queues.messages import CommandsApplied, ResumeWork
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.labels import LabelMaker
 from leveret.broker.queues.replicated.ranges import split_for_peer_message, to_ranges
@@ -202,6 +202,22 @@ class QueueLeader(Leader):
             or self.incremental_work.pending_jobs
             or self._deliverer.deferred_requests
         )
+
+    @property
+    def ready_count(self) -> int:
+        """The exact number of ready messages.
+
+        The tracker subtracts a message twice while the effect of its removal is in the mailbox.
+        """
+        ready = self.messages.ready
+        if not ready.taken_after_cursor:
+            return ready.count
+        count = self._state.live_count_from(ready.cursor) - len(ready.taken_after_cursor)
+        for message in self._ref.queued_messages():
+            for effect in message.effects if isinstance(message, CommandsApplied) else ():
+                for low, high in effect.ranges if isinstance(effect, machine.Settled) else ():
+                    count += len(ready.taken_after_cursor.intersection(range(low, high + 1)))
+        return max(count, 0) + len(ready.returned)
 
     @property
     def unacked(self) -> int:
@@ -577,7 +593,11 @@ class QueueLeader(Leader):
                 self.messages.ready.lower_watermark(message.first_undelivered)
             case protocol.GetCounts():
                 self.auto_deleter.last_used_ms = self._log.now_ms()
-                self._pending_requeues.when_applied(partial(self._handle_count, node, message))
+                count = partial(self._handle_count, node, message)
+                if self._pending_requeues.is_any_pending:
+                    # The log replies before it sends its effects, which `ready_count` needs.
+                    count = partial(self.defer_while_busy, count)
+                self._pending_requeues.when_applied(count)
             case protocol.Purge():
                 self.auto_deleter.last_used_ms = self._log.now_ms()
                 purge = partial(self._purge, node, message.request)
@@ -644,8 +664,10 @@ class QueueLeader(Leader):
         if is_in_doubt or self.messages.is_count_too_high:
             self._deliverer.deferred_requests.append(partial(self._handle_count, node, message))
             return
-        ready = self.messages.ready.count + self._read_ahead.buffered_count
-        if isinstance(message, protocol.CountMatches):
+        ready = self.ready_count + self._read_ahead.buffered_count
+        if isinstance(message, protocol.CountWaiting):
+            ready += len(self.messages.timers.delayed) + self.dead_letterer.waiting_count
+        elif isinstance(message, protocol.CountMatches):
             consumer = self.dispatcher.consumers.get((node, message.consumer))
             if consumer is not None and consumer.selection is not None:
                 if not self._state.is_paused and (
@@ -685,7 +707,7 @@ class QueueLeader(Leader):
             # Drop the message only after reading it, because a log may discard it at once.
             if no_ack:
                 self.settler.drop((delivery.sequence,))
-            ready = self.messages.ready.count
+            ready = self.ready_count
             got = protocol.GetOk(delivery.sequence, delivery.redelivered, record, ready)
             self._sender.send_reply(key[0], request, got)
         elif self.messages.ready.is_skipping and not self._state.is_paused:
@@ -703,7 +725,11 @@ class QueueLeader(Leader):
 
     def _waits_for_watermark(self) -> bool:
         """Return whether only the watermark kept basic.get from finding a message."""
-        return not self._state.is_paused and self.messages.order.has_next()
+        if self._state.is_paused:
+            return False
+        if (groups := self.messages.groups) is None:
+            return self.ready_count > 0
+        return groups.has_skipped or groups.next_sequence() is not None
 
     def _resume_gets(self) -> None:
         waiting, self._gets_awaiting_acks = self._gets_awaiting_acks, []

@@ -52,8 +52,7 @@ class SelectorMatches:
         self._position = position
         """The first message that wasn't tested yet."""
         self._search_until = 0
-        """In a priority queue, the sequence number that the search must reach to know the best
-        match."""
+        """With priorities or groups, how far the search must get to know the best match."""
         self.matches: dict[int, bool] = {}
         """The sequence numbers of the matching messages, each with whether it is in the heap."""
         self._match_heap: list[tuple[int, int]] = []
@@ -71,6 +70,11 @@ class SelectorMatches:
         """The sequence number at which a new search can start. No earlier message matches."""
         return next(iter(self.matches), self._position)
 
+    def restart(self) -> None:
+        """Search again, because matches that had to wait may be deliverable now."""
+        self._position, self._search_until = self.bookmark, 0
+        self.matches, self._match_heap = {}, []
+
     def on_ready(self, sequence: int, rank: int) -> None:
         """Make a matching message deliverable again, because it has become ready."""
         if self.matches.get(sequence) is False:
@@ -78,13 +82,16 @@ class SelectorMatches:
             heappush(self._match_heap, (rank, sequence))
 
     def next_match(
-        self, state: QueueState, is_ready: Callable[[int], bool], *, has_priorities: bool
+        self, state: QueueState, is_ready: Callable[[int], bool], *, is_ranked: bool
     ) -> int | None:
-        """Return the next ready match to deliver, or None if none is known yet."""
-        if has_priorities and self.budget_bytes > 0:
+        """Return the next ready match to deliver, or None if none is known yet.
+
+        is_ranked: a newer message may go first, so the whole queue has to be searched.
+        """
+        if is_ranked and self.budget_bytes > 0:
             if self._position >= self._search_until:
                 self._search_until = state.next_sequence
-            self._search(state, has_priorities=True)
+            self._search(state, is_ranked=True)
         while self._position >= self._search_until:
             while self._match_heap:
                 sequence = self._match_heap[0][1]
@@ -95,11 +102,11 @@ class SelectorMatches:
                     self.matches[sequence] = False
             if self.budget_bytes <= 0 or self._position >= state.next_sequence:
                 break
-            self._search(state, has_priorities=has_priorities)
+            self._search(state, is_ranked=is_ranked)
         self.is_searching = self._position < state.next_sequence
         return None
 
-    def _search(self, state: QueueState, *, has_priorities: bool) -> None:
+    def _search(self, state: QueueState, *, is_ranked: bool) -> None:
         """Test messages until the budget is used up."""
         weight = 1 + len(self.source) // SELECTOR_BYTES_PER_COST
         entry: EntryView
@@ -114,9 +121,7 @@ class SelectorMatches:
                 last, entry = index, self._read(index)
             if self._predicate(entry[offset : offset + size]):
                 self.matches[sequence] = False
-                self.on_ready(
-                    sequence, -state.attribute("priority", sequence) if has_priorities else 0
-                )
+                self.on_ready(sequence, -state.attribute("priority", sequence) if is_ranked else 0)
         self._position = state.next_sequence
 
 

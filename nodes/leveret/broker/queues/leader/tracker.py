@@ -110,6 +110,8 @@ class MessageTracker:
         """Apply new features. Existing messages and consumers keep their priorities."""
         if features.groups != self.features.groups:
             self.groups = None  # the next scan starts over
+            for selection in self.selections.values():
+                selection.restart()
         self._limited_until, self.has_more_excess = self.state.next_sequence, False
         self.features, self.ready.has_priorities = features, features.max_priority > 0
         self.order = self._choose_order()

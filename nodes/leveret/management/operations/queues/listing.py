@@ -520,7 +520,7 @@ async def delete_queue(
     """
     found = await find_queue(context, vhost, queue)
     if if_empty or if_unused:
-        counts = await ask_queue_actor(context, found, GetCounts())
+        counts = await ask_queue_actor(context, found, GetCounts(includes_waiting=True))
         if if_empty and counts.ready + counts.unacked:
             raise OperationError(
                 "refused",
@@ -550,20 +550,19 @@ def _delete_command(target: CommandTarget, vhost: str, queue: str, **conditions:
 async def remove_queue(call: ApiCall, vhost: str, queue: str) -> None:
     """Delete a queue.
 
-    With `if-empty=true`, the call fails if the queue has ready messages. With `if-unused=true`, the
-    call fails if the queue has consumers.
+    With `if-empty=true`, the call fails if the queue has ready or delayed messages. With
+    `if-unused=true`, the call fails if the queue has consumers.
     """
     info = await get_queue_info(call, vhost, queue)
     is_empty, is_unused = (call.query.get(name) == "true" for name in ("if-empty", "if-unused"))
     # As in AMQP, unacknowledged messages don't count.
     if is_unused and info.consumers:
         raise bad_request(f"queue '{queue}' in vhost '{vhost}' in use")
-    if is_empty and info.messages_ready:
-        raise bad_request(f"queue '{queue}' in vhost '{vhost}' not empty")
-    # If the leader didn't report a count, the operation has to check it.
-    is_asked = is_empty and info.messages is None
-    key = {"vhost": vhost, "queue": queue}
-    await call.invoke(delete_queue, **key, if_empty=is_asked, if_unused=is_unused)
+    if is_empty:
+        found = await find_queue(call.context, vhost, queue)
+        if (await ask_queue_actor(call.context, found, GetCounts(includes_waiting=True))).ready:
+            raise bad_request(f"queue '{queue}' in vhost '{vhost}' not empty")
+    await call.invoke(delete_queue, vhost=vhost, queue=queue, if_unused=is_unused)
 
 
 class _SortedQueues(Rows[QueueKey | Queue]):
