@@ -5,6 +5,7 @@
 
 starts both brokers, with one node and then with three, and runs each load on both in turn. It
 prints the table, and saves it with its plot in `docs/reference/figures.md`. It needs a C compiler.
+If Debian's `nats-server` is installed, some loads also run on NATS JetStream.
 
     python tests/benchmarks/bench_brokers.py --broker leveret --nodes 1 --load "50 publishers" \\
         --seconds 3 --profile
@@ -31,7 +32,14 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    closing,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from functools import partial
 from pathlib import Path
 
@@ -44,8 +52,19 @@ from chaos.machine.hosts import LoopbackHosts
 from chaos.process_cluster import ProcessCluster
 from chaos.rabbitmq import PROGRAM, RabbitCluster
 from leveret.amqp import spec
-from tests.benchmarks import profiled_node
-from tests.benchmarks.comparison import LEVERET, LOADS, RABBITMQ, Load, Row, save, table_of
+from tests.benchmarks import jetstream, profiled_node
+from tests.benchmarks.comparison import (
+    LEVERET,
+    LOADS,
+    NATS,
+    RABBITMQ,
+    Load,
+    Measured,
+    Row,
+    save,
+    table_of,
+)
+from tests.benchmarks.single_requests import measure_requests
 from tests.benchmarks.traffic import SILENCE_S, Client, cpu_seconds, measure
 
 DECLARERS = 20
@@ -122,8 +141,12 @@ def running(count: int, options: argparse.Namespace) -> Iterator[dict[str, Proce
                 )
                 if options.profile:
                     profiled_node.install(cluster)
-            else:
+            elif name == RABBITMQ:
                 cluster = RabbitCluster(folder, count=count, program=options.program)
+            elif count > 1 and not options.declares:
+                cluster = jetstream.NatsCluster(folder, count=count)
+            else:
+                continue
             clusters[name] = stack.enter_context(closing(cluster))
             cluster.launch()
         for name, cluster in clusters.items():
@@ -132,6 +155,24 @@ def running(count: int, options: argparse.Namespace) -> Iterator[dict[str, Proce
                 sys.exit(f"{name} didn't start: {problem}")
         time.sleep(options.settle if count > 1 else 1)
         yield clusters
+
+
+def measure_load(
+    name: str,
+    urls: list[str],
+    pids: list[int],
+    load: Load,
+    options: argparse.Namespace,
+    observer: AbstractContextManager[object],
+) -> Measured:
+    """Run a load on the broker `name`, with the client that fits both."""
+    common = {"seconds": options.seconds, "pids": pids, "observer": observer}
+    if load.request:
+        return measure_requests(urls, load, **common)
+    if name == NATS:
+        return jetstream.measure_jetstream(urls, load, writes_singly=options.write_singly, **common)
+    quorum = name != LEVERET and load.uses_quorum_queues
+    return measure(urls, load, quorum=quorum, writes_singly=options.write_singly, **common)
 
 
 def compare(loads: Sequence[Load], options: argparse.Namespace) -> list[Row]:
@@ -143,15 +184,12 @@ def compare(loads: Sequence[Load], options: argparse.Namespace) -> list[Row]:
             for load in (load for load in loads if load.nodes == count):
                 rows.append(Row(load, {}))
                 for name, cluster in clusters.items():
+                    if name == NATS and not load.runs_on_nats:
+                        continue
                     is_profiled = options.profile and name == LEVERET
-                    figures = rows[-1].figures[name] = measure(
-                        cluster.urls,
-                        load,
-                        seconds=options.seconds,
-                        pids=processes_of(cluster),
-                        quorum=name == RABBITMQ and load.uses_quorum_queues,
-                        writes_singly=options.write_singly,
-                        observer=profiled_node.profiling(cluster) if is_profiled else nullcontext(),
+                    observer = profiled_node.profiling(cluster) if is_profiled else nullcontext()
+                    figures = rows[-1].figures[name] = measure_load(
+                        name, cluster.urls, processes_of(cluster), load, options, observer
                     )
                     print(
                         f"{len(rows) / len(loads):4.0%} {time.monotonic() - began:4.0f} s  "
@@ -169,7 +207,11 @@ def parse_options() -> argparse.Namespace:
     add("--pids", type=lambda text: [int(pid) for pid in text.split(",")], default=[])
     add("--load", action="append", help="run only the loads whose name contains this text")
     add("--nodes", type=int, choices=(1, 3), help="run only the loads with so many nodes")
-    add("--broker", choices=(LEVERET.lower(), RABBITMQ.lower()), help="run only this broker")
+    add(
+        "--broker",
+        choices=(LEVERET.lower(), RABBITMQ.lower(), NATS.lower()),
+        help="run only this broker",
+    )
     add("--seconds", type=float, default=5, help="the duration of each load")
     add("--settle", type=float, default=SETTLE_S, help="seconds to wait after a cluster's start")
     add("--set", action="append", default=[], help="a setting for Leveret's nodes")
@@ -180,9 +222,10 @@ def parse_options() -> argparse.Namespace:
     add("--rabbitmq", type=Path, default=PROGRAM.parent, help="the folder of its rabbitmq-server")
     options = parser.parse_args()
     options.program = options.rabbitmq / PROGRAM.name
-    options.brokers = [
-        name for name in (LEVERET, RABBITMQ) if options.broker in {None, name.lower()}
-    ]
+    installed = (LEVERET, RABBITMQ, NATS) if jetstream.PROGRAM else (LEVERET, RABBITMQ)
+    options.brokers = [name for name in installed if options.broker in {None, name.lower()}]
+    if not options.brokers:
+        parser.error("there is no nats-server. Install it: apt-get install nats-server")
     if RABBITMQ in options.brokers and not options.urls:
         if not options.program.exists():
             parser.error(f"there is no {options.program}. Pass --rabbitmq or --broker leveret.")
@@ -209,15 +252,8 @@ def main() -> None:
                 result = declare_many(cluster.urls, options.declares, processes_of(cluster))
                 print(f"{name}: {result}", flush=True)
     elif options.urls:
-        run = partial(
-            measure,
-            options.urls,
-            seconds=options.seconds,
-            pids=options.pids,
-            writes_singly=options.write_singly,
-            observer=nullcontext(),
-        )
-        rows = [Row(load, {"broker": run(load, quorum=load.uses_quorum_queues)}) for load in loads]
+        run = partial(measure_load, "broker", options.urls, options.pids)
+        rows = [Row(load, {"broker": run(load, options, nullcontext())}) for load in loads]
         print(table_of(rows))
     else:
         sync_ms = measure_sync_ms()

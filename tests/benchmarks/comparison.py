@@ -1,17 +1,18 @@
-"""Two brokers side by side: what is measured, as a table and a plot for the page of figures."""
+"""Brokers side by side: what is measured, as a table and a plot for the page of figures."""
 
 from __future__ import annotations
 
 import os
 import re
 from collections.abc import Callable, Sequence
+from itertools import accumulate
 from pathlib import Path
 from typing import NamedTuple
 
 from leveret.perf.svg import SvgCanvas, log_axis
 
-LEVERET, RABBITMQ = "Leveret", "RabbitMQ"
-COLORS = {LEVERET: "#0072b2", RABBITMQ: "#e69f00"}
+LEVERET, RABBITMQ, NATS = "Leveret", "RabbitMQ", "NATS"
+COLORS = {LEVERET: "#0072b2", RABBITMQ: "#e69f00", NATS: "#009e73"}
 BAR = 11
 """Height of a bar."""
 HEADING = "## Messages a second"
@@ -30,6 +31,11 @@ LEGEND = """\
 | fanout | A message counts once, but goes to 5 queues with a consumer each. The window is 100. |
 | bulk | Messages have no headers, and the consumer acknowledges many at once. |
 | transient | There are no confirms and no acknowledgements. |
+| single requests | One pika client waits for each answer, for an equal time at each node. \
+"Consumed" and "Delivery" stand for whole requests. |
+| declare and publish | It declares an existing quorum queue, and publishes with a confirm. |
+| empty get | It sends `basic.get` to an empty queue. |
+| request and reply | It answers itself, through an exclusive queue and direct reply-to. |
 """
 
 
@@ -57,6 +63,12 @@ class Load(NamedTuple):
     """Whether each message has a few headers and a unique ID."""
     is_bulk: bool = False
     """Whether a consumer acknowledges all that it has read at once."""
+    request: str = ""
+    """The request that one pika client repeats instead; see `single_requests.py`."""
+
+    @property
+    def runs_on_nats(self) -> bool:
+        return self.nodes > 1 and not (self.has_headers or self.request or self.rate)
 
     @property
     def uses_quorum_queues(self) -> bool:
@@ -80,6 +92,14 @@ _COMMON_LOADS = (
     _bulk("window 1, x-durability: written", is_synced=False),
     _bulk("window 100", window=100),
     _bulk("window 1,000", window=1_000),
+    *(
+        Load(f"single requests, {name}", window=0, has_headers=False, request=request)
+        for request, name in (
+            ("declare", "declare and publish"),
+            ("get", "empty get"),
+            ("reply", "request and reply"),
+        )
+    ),
 )
 LOADS = tuple(
     load._replace(name=f"{prefix}, {load.name}", nodes=nodes)
@@ -113,7 +133,7 @@ class Row(NamedTuple):
 
 
 def table_of(rows: Sequence[Row]) -> str:
-    """Return the table, in Markdown; the third line of a load is Leveret's part of RabbitMQ's."""
+    """Return the table, in Markdown. Each peer's line is followed by Leveret's ratio to it."""
     head = ["Load", "Broker", "Confirmed a second", "Consumed a second"]
     head += ["Broker's CPU µs a message", "Client's CPU µs a message"]
     head += ["Confirm ms: p50 / p99", "Delivery ms: p50 / p99"]
@@ -131,8 +151,9 @@ def table_of(rows: Sequence[Row]) -> str:
             ]
             lines.append(f"|{name} | {broker} | {' | '.join(cells)} |")
             name = ""
-        if figures.keys() == {LEVERET, RABBITMQ}:
-            ours, theirs = figures[LEVERET], figures[RABBITMQ]
+            if broker == LEVERET or LEVERET not in figures:
+                continue
+            ours, theirs = figures[LEVERET], one
             cells = [
                 _part(ours.rate, theirs.rate) if load.window else "",
                 _part(ours.consumed, theirs.consumed),
@@ -173,7 +194,8 @@ def plot_of(rows: Sequence[Row]) -> str:
     picture = SvgCanvas(960)
     left, gap, top, bar = 340, 40, 70, 13
     width = (picture.width - left - gap - 24) / 2
-    height = top + len(rows) * (2 * bar + 14) + 30
+    tops = list(accumulate((len(row.figures) * bar + 14 for row in rows), initial=top))
+    height = tops[-1] + 30
     for place, (broker, color) in enumerate(COLORS.items()):
         picture.draw_rectangle(24 + 100 * place, 20, 14, BAR, color)
         picture.draw_text(44 + 100 * place, 31, broker)
@@ -185,8 +207,7 @@ def plot_of(rows: Sequence[Row]) -> str:
             x = begin + axis.position(tick) * width
             picture.draw_line((x, top - 8), (x, height - 24))
             picture.draw_text(x, height - 8, f"{tick:,g}", anchor="middle", size=10)
-        for number, row in enumerate(rows):
-            y = top + number * (2 * bar + 14)
+        for y, row in zip(tops, rows, strict=False):
             if not place:
                 picture.draw_text(left - 10, y + bar + 4, row.load.name, anchor="end")
             for line, (broker, one) in enumerate(row.figures.items()):
@@ -199,24 +220,32 @@ def save(page: Path, rows: Sequence[Row], *, seconds: float, sync_ms: float) -> 
     """Put table and plot in the place of the page's section, and leave its other ones."""
     processor = re.search(r"^model name\s*: (.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     machine = "unknown processor" if processor is None else processor[1].strip()
-    other = rows[0].figures.get(RABBITMQ)
-    against = f" against {RABBITMQ} {other.version}" if other and other.version else ""
+    peers = {
+        f"{name} {one.version}": None
+        for row in rows
+        for name, one in row.figures.items()
+        if name != LEVERET and one.version
+    }
+    against = f" against {' and '.join(peers)}" if peers else ""
     about = (
         f"Measured with `make bench`{against}, on an {machine} with "
         f"{os.cpu_count()} cores, whose disk takes {sync_ms:.2f} ms for a sync. "
-        "Both brokers were running during the whole measurement. Each "
-        f"load ran for {seconds:g} s on each broker, first on Leveret and then on RabbitMQ.\n"
+        "All brokers were running during the whole measurement. Each "
+        f"load ran for {seconds:g} s on each broker, in the order of the table.\n"
         "The client is one thread, written in C. Unless a load says otherwise, it has one queue, "
         "one publisher, and one consumer with a prefetch of 200. Messages are persistent, have "
         "1 KiB, three headers and a unique ID, and each is confirmed and acknowledged by itself. "
         "With three nodes, the clients are spread over all of them, and consumers aren't on their "
         "publisher's node.\n\n"
         f"{LEGEND}\n"
-        "Both brokers waited for the disk, and RabbitMQ used quorum queues, with two exceptions. "
+        "Leveret and RabbitMQ waited for the disk, and RabbitMQ used quorum queues, with two "
+        "exceptions. "
         "On one node and without headers, RabbitMQ used a classic queue, which confirms messages "
         "before they are on disk. Leveret did the same in the rows marked "
         "[`x-durability: written`](amqp.md#durability).\n"
-        "The rows with ÷ show Leveret's figure divided by RabbitMQ's."
+        "NATS used JetStream with three replicas. It confirms without waiting for the disk, and by "
+        "default syncs only every two minutes.\n"
+        "The rows with ÷ show Leveret's figure divided by that of the row above."
     )
     alternative = "Bars for each load: messages a second, and the median time to a delivery"
     section = f"{HEADING}\n\n{about}\n\n![{alternative}]({PLOT})\n\n{table_of(rows)}\n\n"

@@ -1,10 +1,12 @@
 /* The benchmark's publishers and consumers, in one thread. `traffic.py` opens their connections,
  * and calls `run`. The client is in C so that its own CPU time doesn't hide the broker's. */
 
+#define _GNU_SOURCE
 #include <endian.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <stdint.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/epoll.h>
@@ -16,7 +18,7 @@
 enum { METHOD = 1, HEADER = 2, BODY = 3, FRAME_OVERHEAD = 8, FRAME_END = 0xCE };
 enum { DELIVER = 60 << 16 | 60, ACK = 60 << 16 | 80, BLOCKED = 10 << 16 | 60, UNBLOCKED };
 enum { BUFFER_BYTES = 1 << 20, WRITE_BYTES = 1 << 18, MAX_WINDOW = 1 << 16, ID_DIGITS = 16 };
-enum { CLOSED = -1 };
+enum { CLOSED = -1, REFUSED = -2 };
 
 /* The frames of one message. The ID and the time are filled in for each copy. */
 typedef struct {
@@ -35,7 +37,7 @@ typedef struct {
     const int *sockets; /* the publishers first */
     int64_t template_count;
     const Template *templates;
-    int64_t window, rate, acks, acks_multiple, writes_singly;
+    int64_t window, rate, acks, acks_multiple, writes_singly, is_nats;
     double seconds;
     int64_t sent;
     Latencies confirms, deliveries;
@@ -70,6 +72,12 @@ static uint64_t read64(const char *at) { return (uint64_t)read32(at) << 32 | rea
 
 static void record(Latencies *latencies, double seconds) {
     latencies->milliseconds[latencies->count++ % latencies->capacity] = seconds * 1e3;
+}
+
+static void record_delivery(Plan *plan, const char *body, double time) {
+    double sent_at;
+    memcpy(&sent_at, body, sizeof sent_at);
+    record(&plan->deliveries, time - sent_at);
 }
 
 static void flush(Client *client) {
@@ -146,11 +154,7 @@ static int handle_frame(Plan *plan, Client *client, const char *frame, double ti
         client->body_size = read64(payload + 4);
         client->body_received = 0;
     } else if (frame[0] == BODY) {
-        if (!client->body_received) {
-            double sent_at;
-            memcpy(&sent_at, payload, sizeof sent_at);
-            record(&plan->deliveries, time - sent_at);
-        }
+        if (!client->body_received) record_delivery(plan, payload, time);
         client->body_received += read32(frame + 3);
         if (client->body_received == client->body_size && plan->acks) {
             client->unacked_tag = client->tag;
@@ -160,13 +164,45 @@ static int handle_frame(Plan *plan, Client *client, const char *frame, double ti
     return 0;
 }
 
+static void acknowledge_nats(const Plan *plan, Client *client, const char *subject) {
+    client->output_size +=
+        sprintf(client->output + client->output_size, "PUB %s 0\r\n\r\n", subject);
+    if (plan->writes_singly) flush(client);
+}
+
+/* Return the start of the first incomplete line or message, or NULL after an error. A delivery
+ * begins with "MSG subject id reply-subject size". Confirms come in order, without a reply subject. */
+static char *handle_nats(Plan *plan, Client *client, char *line, char *end, double time) {
+    const char *unacked = NULL;
+    for (char *next; (next = memchr(line, '\n', end - line)); line = next + 1) {
+        if (line[0] == '-') return NULL;
+        if (line[0] == 'P')
+            client->output_size += sprintf(client->output + client->output_size, "PONG\r\n");
+        if (line[0] != 'M') continue;
+        char *body = next + 1, *size = memrchr(line, ' ', next - line);
+        char *reply_subject = memchr(line, '$', next - line);
+        if ((next = body + atoi(size) + 1) >= end) break;
+        if (reply_subject) {
+            record_delivery(plan, body, time);
+            *size = 0;
+            if (plan->acks_multiple) unacked = reply_subject;
+            else acknowledge_nats(plan, client, reply_subject);
+        } else if (memmem(body, next - body, "error", 5)) return NULL;
+        else confirm(plan, client, client->oldest, 0, time);
+    }
+    if (unacked) acknowledge_nats(plan, client, unacked);
+    return line;
+}
+
 static int receive(Plan *plan, Client *client) {
     ssize_t size = recv(
         client->socket, client->input + client->input_size, BUFFER_BYTES - client->input_size, 0);
     if (size <= 0) return size && errno == EAGAIN ? 0 : CLOSED;
     double time = now();
     char *frame = client->input, *end = frame + client->input_size + size;
-    while (end - frame >= FRAME_OVERHEAD && end - frame >= FRAME_OVERHEAD + read32(frame + 3)) {
+    if (plan->is_nats && !(frame = handle_nats(plan, client, frame, end, time))) return REFUSED;
+    while (!plan->is_nats && end - frame >= FRAME_OVERHEAD &&
+           end - frame >= FRAME_OVERHEAD + read32(frame + 3)) {
         int problem = handle_frame(plan, client, frame, time);
         if (problem) return problem;
         frame += FRAME_OVERHEAD + read32(frame + 3);
@@ -177,7 +213,7 @@ static int receive(Plan *plan, Client *client) {
     return 0;
 }
 
-/* Run the plan. Return 0, CLOSED, or the class and method ID of an unexpected method. */
+/* Run the plan. Return 0, CLOSED, REFUSED, or the class and method ID of an unexpected method. */
 int run(Plan *plan) {
     int64_t count = plan->publisher_count + plan->consumer_count;
     Client *clients = calloc(count, sizeof *clients);

@@ -31,6 +31,7 @@ ID_PLACEHOLDER = "#" * 16
 HEADERS = {"tenant": "example", "attempt": 1, "source": "orders.checkout"}
 LATENCY_SAMPLES = 1 << 20
 """The quantiles are those of the last so many messages."""
+PROBLEMS = {-1: "closed a connection", -2: "sent an error"}
 PAUSE_S = 0.5
 """Lets a broker finish its work on declarations and deletions."""
 
@@ -50,9 +51,13 @@ class Latencies(ctypes.Structure):
     _fields_ = (("count", c_int64), ("capacity", c_int64), ("milliseconds", POINTER(c_float)))
 
     def quantiles(self) -> tuple[float, float]:
-        """Return p50 and p99."""
-        values = sorted(self.milliseconds[: min(self.count, self.capacity)]) or [0.0]
-        return values[len(values) // 2], values[len(values) * 99 // 100]
+        return quantiles(self.milliseconds[: min(self.count, self.capacity)])
+
+
+def quantiles(samples: Sequence[float]) -> tuple[float, float]:
+    """Return p50 and p99."""
+    values = sorted(samples) or [0.0]
+    return values[len(values) // 2], values[len(values) * 99 // 100]
 
 
 class Plan(ctypes.Structure):
@@ -64,6 +69,7 @@ class Plan(ctypes.Structure):
         ("template_count", c_int64),
         ("templates", POINTER(Template)),
         *((name, c_int64) for name in ("window", "rate", "acks", "acks_multiple", "writes_singly")),
+        ("is_nats", c_int64),
         ("seconds", c_double),
         ("sent", c_int64),
         *((name, Latencies) for name in ("confirms", "deliveries")),
@@ -230,16 +236,43 @@ def measure(
     writes_singly: make a system call for each message and acknowledgement, like most libraries.
     observer: is entered while the messages flow.
     """
-    traffic = compile_traffic()
     admins = [Client(url) for url in urls]
     keys = _declare(admins, load, quorum=quorum)
     clients = [_open_publisher(urls, load, number) for number in range(load.publishers)]
     clients += [_open_consumer(urls, load, number) for number in range(load.consumers)]
-    templates = [_make_template(clients[0], load, key) for key in keys]
+    measured = run_traffic(
+        [client.socket for client in clients],
+        [_make_template(clients[0], load, key) for key in keys],
+        load,
+        seconds=seconds,
+        pids=pids,
+        writes_singly=writes_singly,
+        observer=observer,
+    )
+    _delete(admins[0], load)
+    for admin in admins:
+        admin.socket.close()
+    time.sleep(PAUSE_S)
+    return measured._replace(version=admins[0].version)
+
+
+def run_traffic(
+    sockets: Sequence[socket.socket],
+    templates: Sequence[Template],
+    load: Load,
+    *,
+    seconds: float,
+    pids: Sequence[int],
+    writes_singly: bool,
+    observer: AbstractContextManager[object],
+    is_nats: bool = False,
+) -> Measured:
+    """Publish and consume on open connections, the publishers' first, and close them."""
+    traffic = compile_traffic()
     plan = Plan(
         publisher_count=load.publishers,
         consumer_count=load.consumers,
-        sockets=(c_int * len(clients))(*(client.socket.fileno() for client in clients)),
+        sockets=(c_int * len(sockets))(*(one.fileno() for one in sockets)),
         template_count=len(templates),
         templates=(Template * len(templates))(*templates),
         window=load.window,
@@ -247,6 +280,7 @@ def measure(
         acks=load.is_durable,
         acks_multiple=load.is_bulk,
         writes_singly=writes_singly,
+        is_nats=is_nats,
         seconds=seconds,
         confirms=Latencies(0, LATENCY_SAMPLES, (c_float * LATENCY_SAMPLES)()),
         deliveries=Latencies(0, LATENCY_SAMPLES, (c_float * LATENCY_SAMPLES)()),
@@ -256,15 +290,11 @@ def measure(
         broker_s, client_s = -cpu_seconds(pids), -time.process_time()
         problem = traffic.run(ctypes.byref(plan))
         broker_s, client_s = broker_s + cpu_seconds(pids), client_s + time.process_time()
-    for client in clients:
-        client.socket.close()
+    for one in sockets:
+        one.close()
     if problem:
-        cause = "closed a connection" if problem < 0 else f"sent method {divmod(problem, 1 << 16)}"
+        cause = PROBLEMS.get(problem, f"sent method {divmod(problem, 1 << 16)}")
         raise ConnectionError(f"{load.name}: the broker {cause}")
-    _delete(admins[0], load)
-    for admin in admins:
-        admin.socket.close()
-    time.sleep(PAUSE_S)
     consumed = plan.deliveries.count / (load.queues if load.exchange == "fanout" else 1)
     published = plan.confirms.count if load.window else consumed
     # A message that is still in its queue has had about half of its work done.
@@ -276,5 +306,4 @@ def measure(
         client_cpu_us=client_s / messages * 1e6,
         confirm_ms=plan.confirms.quantiles(),
         delivery_ms=plan.deliveries.quantiles(),
-        version=admins[0].version,
     )

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -49,10 +50,18 @@ def number(cell: str) -> float:
 
 def compare_brokers(figures: str) -> Iterator[Comparison]:
     rows = rows_of(figures, "Messages a second")
-    for (load, *_), ratios in zip(rows[::3], rows[2::3], strict=True):
-        yield Comparison(f"Messages per second: {load}", "RabbitMQ", number(ratios[3]))
-        if "window 1, no headers" in load:
-            yield Comparison(f"Speed of a delivery: {load}", "RabbitMQ", 1 / number(ratios[7]))
+    load = ""
+    for (name, peer, *_), ratios in pairwise(rows):
+        load = name or load
+        if ratios[1] != "÷":
+            continue
+        against = "NATS JetStream, which doesn't sync" if peer == "NATS" else peer
+        if "single requests" in load:
+            yield Comparison(f"Requests per CPU second: {load}", against, 1 / number(ratios[4]))
+        else:
+            yield Comparison(f"Messages per second: {load}", against, number(ratios[3]))
+        if "window 1, no headers" in load and peer == "RabbitMQ":
+            yield Comparison(f"Speed of a delivery: {load}", against, 1 / number(ratios[7]))
 
 
 def compare_tasks(figures: str) -> Iterator[Comparison]:
