@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 import trio
 import trio.testing
 
@@ -83,10 +84,12 @@ async def test_nodes_without_a_copy_of_an_idle_group_say_nothing_about_it(
         assert counts["node beats"] <= len(ways) * (ticks + 1)
 
 
+@pytest.mark.parametrize(("version", "messages"), [(6, 6), (7, 2)])
 async def test_a_barrier_costs_a_round_of_messages_and_no_entry(
-    autojump_clock: trio.testing.MockClock,
+    autojump_clock: trio.testing.MockClock, monkeypatch, version: int, messages: int
 ) -> None:
     async with world() as it:
+        monkeypatch.setattr(type(it), "format", version)
         leader = await it.leader()
         follower = next(it[node] for node in ALL if it[node] is not leader)
         await quiet(it)
@@ -98,8 +101,8 @@ async def test_a_barrier_costs_a_round_of_messages_and_no_entry(
             follower.group.barrier(lambda: passed.append(None))
         await until(lambda: len(passed) == 10)
 
-        # To the leader and back; from it to both followers and back.
-        assert counts["raft"] <= 6
+        # To the leader and back; before format 7, also from it to both followers and back.
+        assert counts["raft"] == messages
         assert entries == leader.group.status().last_index
 
 

@@ -231,3 +231,17 @@ def test_a_leader_alone_confirms_its_reads_itself() -> None:
 
     assert begun is not None
     assert is_confirmed(cluster, begun[0])
+
+
+@pytest.mark.parametrize("voters", [3, 4, 5])
+def test_a_read_needs_no_round_only_if_leader_and_reader_are_a_majority_of_one_term(voters) -> None:
+    cluster = Cluster(voters)
+    cluster.connect(*range(1, voters + 1))
+    cluster.elect(*range(1, voters + 1))
+    cluster.settle()
+    leader = cluster[1].engine
+
+    assert leader.is_ready
+    assert (leader.commit_index if voters == 3 else None) == leader.read_index_for(2, leader.term)
+    assert leader.read_index_for(2, leader.term + 1) is None
+    assert leader.read_index_for(voters + 1, leader.term) is None

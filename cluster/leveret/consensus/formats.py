@@ -28,7 +28,7 @@ acknowledgements; nodes report to new leaders; resumed and relayed links; key in
 7: admission by the consumers' credit; the watermark of delayed messages; kept tombstones;
 requeues that recall read-ahead messages; the audit trail, and the users of events;
 labels of messages, moves and joined messages; the plan of a move, and its shovels' keys;
-sparse entries; counts that include delayed messages;
+sparse entries; read requests with a term; counts that include delayed messages;
 paused replicas on full disks; announced pauses."""
 
 

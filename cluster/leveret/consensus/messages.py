@@ -188,6 +188,13 @@ class ReadIndexRequest(NamedTuple):
     request_id: NonNegativeInt
 
 
+class VoterReadIndexRequest(NamedTuple):
+    """A `ReadIndexRequest` that also confirms that its sender is still in `term`. Format 7."""
+
+    request_id: NonNegativeInt
+    term: NonNegativeInt
+
+
 class ReadIndexResponse(NamedTuple):
     """The leader's commit index at the time when it received the request `request_id`."""
 
@@ -296,6 +303,7 @@ Message = (
     | Heartbeat
     | HeartbeatResponse
     | ReadIndexRequest
+    | VoterReadIndexRequest
     | ReadIndexResponse
     | SubmitBatch
     | ResumeSubmissions
@@ -341,6 +349,7 @@ _TYPE_NUMBERS: dict[type[Message], int] = {
     MemoryAck: 28,
     ApplySpeculatively: 29,
     ReplicaPaused: 30,
+    VoterReadIndexRequest: 31,
 }
 
 _SUBMIT_WITH_FORMAT = 22

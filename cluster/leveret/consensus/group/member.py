@@ -46,6 +46,7 @@ from leveret.consensus.messages import (
     SnapshotOffer,
     StaleTerm,
     SubmitBatch,
+    VoterReadIndexRequest,
 )
 from leveret.consensus.raft.engine import RaftEngine, SnapshotPosition, check_log_matches_snapshot
 from leveret.consensus.raft.quiescence import CoalescedHeartbeats, Quiescence
@@ -174,7 +175,7 @@ class RaftMember:
             formats=self.formats,
         )
         self.outbox, self.non_members = submissions.outbox, submissions.non_members
-        self.reads = ReadIndexTracker(node, boot, send_to_member)
+        self.reads = ReadIndexTracker(node, boot, send_to_member, self.formats)
         self.retention = LogRetention(self.config)
         self.snapshot_sender = SnapshotSender(log, snapshots.newest)
         self.snapshot_installer = SnapshotInstaller(log, sync_progress, snapshots, send_to_member)
@@ -317,6 +318,9 @@ class RaftMember:
             case ReadIndexRequest(request_id):
                 if self.engine.is_ready:
                     self.reads.on_request(sender, request_id)
+            case VoterReadIndexRequest():
+                if self.engine.is_ready:
+                    self.reads.on_voter_request(self.engine, sender, message)
             case ReadIndexResponse(request_id, index):
                 self.reads.on_read_index_response(request_id, index)
             case LeadershipTransferRequest(term):

@@ -4,6 +4,9 @@ A reader asks the leader. The leader notes its commit index, confirms its leader
 heartbeats, and grants the read at that index. The reader proceeds once its own node has applied
 that index. No clock is trusted.
 
+A follower's request counts as its answer to that round, since it was sent after the read began. So
+with three voters, the leader grants it at once.
+
 Lost requests are retried. A late grant is still valid, even from an earlier leader, because it was
 requested after the reader arrived. This matters on slow links, where every grant arrives after a
 retry. Request IDs increase across restarts, so grants from an earlier boot are ignored.
@@ -16,11 +19,19 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count
 
-from leveret.consensus.messages import Message, ReadIndexRequest, ReadIndexResponse
+from leveret.consensus.formats import FormatVersions
+from leveret.consensus.messages import (
+    Message,
+    ReadIndexRequest,
+    ReadIndexResponse,
+    VoterReadIndexRequest,
+)
 from leveret.consensus.raft.engine import RaftEngine
 from leveret.transport import NodeId
 
 ReadCallback = Callable[[], None]
+
+VOTER_REQUEST_FORMAT = 7
 
 REQUEST_COUNTER_BITS = 20
 """The number of low bits in a read request's ID that hold a counter. The higher bits hold the
@@ -30,7 +41,14 @@ node's boot number."""
 class ReadIndexTracker:
     """Implements Raft's ReadIndex: sends this node's requests, and answers as the leader."""
 
-    def __init__(self, node: NodeId, boot: int, send: Callable[[NodeId, Message], object]) -> None:
+    def __init__(
+        self,
+        node: NodeId,
+        boot: int,
+        send: Callable[[NodeId, Message], object],
+        formats: FormatVersions,
+    ) -> None:
+        self._formats = formats
         self._node = node
         self._send = send
         self._readers = PendingReads(boot)
@@ -60,6 +78,20 @@ class ReadIndexTracker:
         """Queue another member's read request. Call this only on a ready leader."""
         self.has_work = True
         self._unconfirmed_requests.append((node, request_id))
+
+    def on_voter_request(
+        self, engine: RaftEngine, node: NodeId, request: VoterReadIndexRequest
+    ) -> None:
+        """Like `on_request`, but answer at once if the request confirms the leadership."""
+        index = engine.read_index_for(node, request.term)
+        if index is None:
+            self.on_request(node, request.request_id)
+        else:
+            self._grant(engine, node, request.request_id, index)
+
+    def _grant(self, engine: RaftEngine, node: NodeId, request_id: int, index: int) -> None:
+        engine.notify_on_commit(node, index)
+        self._send(node, ReadIndexResponse(request_id, index))
 
     def on_read_index_response(self, request_id: int, read_index: int) -> None:
         """Handle the leader's response to a read request."""
@@ -94,6 +126,8 @@ class ReadIndexTracker:
         if request_id is not None and leader is not None:
             if leader == self._node:
                 self._unconfirmed_requests.append((leader, request_id))
+            elif engine.is_voter and self._formats.agreed() >= VOTER_REQUEST_FORMAT:
+                self._send(leader, VoterReadIndexRequest(request_id, engine.term))
             else:
                 self._send(leader, ReadIndexRequest(request_id))
         if self._unconfirmed_requests and (new_round := engine.start_read_round()) is not None:
@@ -107,8 +141,7 @@ class ReadIndexTracker:
                 if node == self._node:
                     self._readers.on_read_index_response(granted_id, index)
                 else:
-                    engine.notify_on_commit(node, index)
-                    self._send(node, ReadIndexResponse(granted_id, index))
+                    self._grant(engine, node, granted_id, index)
                     has_granted = True
         return has_granted
 

@@ -414,6 +414,21 @@ class RaftEngine:
             self._core.commit_index, self.applied_index
         )
 
+    def read_index_for(self, voter: NodeId, term: int) -> int | None:
+        """Return the read index for a node that was in `term` after its read had begun.
+
+        Return None if a round of heartbeats is needed, as the two nodes aren't a majority.
+        """
+        links = self._links
+        if (
+            term == self._core.term
+            and links.has_vote
+            and links.is_connected_voter(voter)
+            and links.configuration.is_majority(2)
+        ):
+            return max(self._core.commit_index, self.applied_index)
+        return None
+
     @property
     def confirmed_read_round(self) -> int:
         """The last round from `start_read_round` that a majority has confirmed in this term."""
