@@ -6,6 +6,7 @@ other part of Leveret.
 """
 
 from leveret.actors.actor import Actor, ActorObserver, EndBatch, EndSlice
+from leveret.actors.eager import EagerTask, Latch, require_task
 from leveret.actors.mailbox import Mailbox
 from leveret.actors.pacing import Pacer, burst_gate, is_time_slice_used_up, paced
 from leveret.actors.ref import (
@@ -26,8 +27,10 @@ __all__ = [
     "ActorError",
     "ActorObserver",
     "ActorStopped",
+    "EagerTask",
     "EndBatch",
     "EndSlice",
+    "Latch",
     "Mailbox",
     "MailboxFull",
     "Pacer",
@@ -43,6 +46,7 @@ __all__ = [
     "current_turn",
     "is_time_slice_used_up",
     "paced",
+    "require_task",
     "run_unsupervised",
     "supervise",
     "tell",

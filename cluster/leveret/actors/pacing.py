@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final, Generic, Self, TypeAlias, TypeVar
 
 import trio
 
+from leveret.actors.eager import Latch
 from leveret.actors.ref import ActorStopped
 from leveret.actors.turn import current_turn
 
@@ -183,8 +184,8 @@ class Pacer:
 
     async def wait(self, size_bytes: int) -> None:
         """Wait until the next slice may run."""
-        allowed = trio.Event()
-        self.defer(size_bytes, allowed.set)
+        allowed = Latch()
+        self.defer(size_bytes, allowed.open)
         await allowed.wait()
 
     async def admit(self, size_bytes: int) -> Self:
@@ -254,8 +255,8 @@ class BurstGate:
     async def wait(self) -> None:
         """Wait until the caller's next step may run. This is a checkpoint only if it waits."""
         if not self.try_pass():
-            passed = trio.Event()
-            self.defer(passed.set)
+            passed = Latch()
+            self.defer(passed.open)
             await passed.wait()
 
     async def _run(self) -> None:
@@ -307,8 +308,8 @@ class _PacedIterator:
     async def __anext__(self) -> object:
         took_s = trio.current_time() - self._started_s
         if took_s > SLICE_S:
-            allowed = trio.Event()
-            _scheduler().add(trio.current_time(), SLICE_S, allowed.set)
+            allowed = Latch()
+            _scheduler().add(trio.current_time(), SLICE_S, allowed.open)
             await allowed.wait()
             self._started_s = trio.current_time()
         for item in self._items:

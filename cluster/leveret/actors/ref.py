@@ -11,6 +11,7 @@ which is cheaper than a `DeadLetterParking`. Senders rarely wait for room, so th
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -21,6 +22,7 @@ import outcome
 import trio
 from trio.lowlevel import ParkingLot, Task
 
+from leveret.actors.eager import Latch
 from leveret.actors.turn import WAKING_ACTORS_MAX, current_turn
 
 M = TypeVar("M")
@@ -76,14 +78,14 @@ class Request(Generic[R]):
     __slots__ = ("_replied", "_result")
 
     def __init__(self) -> None:
-        self._replied = trio.Event()
+        self._replied = Latch()
         self._result: outcome.Outcome[R] | None = None
 
     def set_outcome(self, result: outcome.Outcome[R]) -> None:
         """Complete the request with a value or an error."""
         if self._result is None:
             self._result = result
-            self._replied.set()
+            self._replied.open()
 
     def reply(self, value: R) -> None:
         """Complete the request with `value`."""
@@ -103,9 +105,10 @@ class Request(Generic[R]):
         assert self._result is not None
         return self._result.unwrap()
 
-    async def wait_for_reply(self) -> R:
-        """Wait for the reply and return its value. This is a trio checkpoint."""
-        await self._replied.wait()
+    async def wait_for_reply(self, within_s: float = math.inf) -> R:
+        """Wait for the reply and return its value, or raise `trio.TooSlowError`."""
+        if not await self._replied.wait(within_s):
+            raise trio.TooSlowError
         return self.unwrap()
 
 
@@ -252,12 +255,11 @@ class Ref(Generic[M_contra]):
         """
         self._pending_requests[request] = None
         try:
-            with self._turn if is_eager else nullcontext():
+            with self._turn.join() if is_eager else nullcontext():
                 self.tell(cast("M_contra", request))
             if is_eager and request.is_answered:
                 return request.unwrap()
-            with trio.fail_after(within_s):
-                return await request.wait_for_reply()
+            return await request.wait_for_reply(within_s)
         finally:
             self._pending_requests.pop(request, None)
 

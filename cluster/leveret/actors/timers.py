@@ -11,12 +11,12 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Callable
-from typing import Final, TypeVar, cast
+from typing import Final, Protocol, TypeVar, cast
 
 import trio
 
 from leveret.actors.pacing import SLICE_S
-from leveret.actors.ref import ActorStopped, MailboxFull, Ref
+from leveret.actors.ref import ActorStopped, MailboxFull
 
 SLOT_S: Final = 0.01  # A timer fires at most this late, and never early.
 
@@ -24,6 +24,13 @@ SLOT_S: Final = 0.01  # A timer fires at most this late, and never early.
 EMPTY_SLOTS_MAX: Final = 64
 
 M = TypeVar("M")
+M_contra = TypeVar("M_contra", contravariant=True)
+
+
+class Receiver(Protocol[M_contra]):
+    """An actor's address, or an eager task."""
+
+    def tell(self, message: M_contra, /) -> None: ...
 
 
 class Timer:
@@ -31,7 +38,7 @@ class Timer:
 
     __slots__ = ("_message", "_ref", "_slot", "_wheel")
 
-    def __init__(self, wheel: TimerWheel, ref: Ref[object], message: object) -> None:
+    def __init__(self, wheel: TimerWheel, ref: Receiver[object], message: object) -> None:
         self._wheel = wheel
         self._ref = ref
         self._message = message
@@ -52,6 +59,8 @@ class Timer:
 
     def fire(self) -> bool:
         """Send the message. Return False if the mailbox is full and the wheel must retry."""
+        if self._slot is None:  # An earlier timer of its slot has cancelled it.
+            return True
         self._slot = None
         try:
             self._ref.tell(self._message)
@@ -106,14 +115,14 @@ class TimerWheel:
         self._empty_slot_count = 0
         self._sleep_scope = trio.CancelScope()  # `run` sleeps until this scope's deadline.
 
-    def send_after(self, delay_s: float, ref: Ref[M], message: M) -> Timer:
+    def send_after(self, delay_s: float, ref: Receiver[M], message: M) -> Timer:
         """Send `message` to `ref` after `delay_s` seconds, or up to 10 ms later.
 
         The message is dropped if the actor has stopped. If the mailbox is full, the timer retries
         every 20 ms or sooner.
         """
         assert delay_s >= 0
-        timer = Timer(self, cast("Ref[object]", ref), message)
+        timer = Timer(self, cast("Receiver[object]", ref), message)
         self.schedule(timer, math.ceil((trio.current_time() + delay_s) / SLOT_S))
         return timer
 
@@ -132,7 +141,9 @@ class TimerWheel:
 
     def discard(self, timer: Timer | RepeatingTimer, slot: int) -> None:
         """Remove a cancelled timer from its slot."""
-        timers = self._slots[slot]
+        timers = self._slots.get(slot)
+        if timers is None or timer not in timers:  # The slot is firing.
+            return
         del timers[timer]
         if not timers:
             self._empty_slot_count += 1
@@ -163,6 +174,9 @@ class TimerWheel:
         timer.set_slot(slot)
 
     def _next_due_s(self) -> float:
+        while self._heap and not self._slots[self._heap[0]]:  # Cancelled timers need no wake-up.
+            del self._slots[heapq.heappop(self._heap)]
+            self._empty_slot_count -= 1
         return self._heap[0] * SLOT_S if self._heap else math.inf
 
     def _fire_due(self) -> None:

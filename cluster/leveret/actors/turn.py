@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from types import TracebackType
 from typing import Final, Protocol
 
@@ -25,6 +26,8 @@ how long sockets and timers wait: about 2 ms."""
 
 WAKING_ACTORS_MAX: Final = 64
 """The maximum number of actors' tasks that are woken for one iteration of the event loop."""
+
+_INSIDE_TURN: Final = nullcontext()
 
 
 class RunnableActor(Protocol):
@@ -91,6 +94,10 @@ class Turn:
             self.is_running = False
             while ready:
                 ready.popleft().wake()
+
+    def join(self) -> AbstractContextManager[None]:
+        """Return a block that runs the actors at its end, unless a turn is running already."""
+        return _INSIDE_TURN if self.is_running else self
 
     def wake_deferred(self) -> None:
         """Wake up the oldest deferred actors, as far as the limit allows."""

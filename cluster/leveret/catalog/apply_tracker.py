@@ -12,8 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
-import trio
-
+from leveret.actors import Latch
 from leveret.transport import NodeId, Peers
 
 CHANNEL: Final = "catalog-reached"
@@ -40,7 +39,7 @@ class _Waiter:
     def __init__(self, index: int, lagging_nodes: set[int]) -> None:
         self.index = index
         self.lagging_nodes = lagging_nodes
-        self.finished = trio.Event()
+        self.finished = Latch()
 
 
 class ApplyTracker:
@@ -53,7 +52,7 @@ class ApplyTracker:
         """The highest applied index that each node has reported."""
         self._unresponsive_nodes: set[int] = set()
         """Nodes that timed out and haven't responded since."""
-        self._waiters: set[_Waiter] = set()
+        self._waiters: dict[_Waiter, None] = {}
         self._indexes_awaited_by_peer: dict[NodeId, list[int]] = {}
         """For each peer, the log indexes that it has asked about and that this node hasn't applied
         yet."""
@@ -76,14 +75,12 @@ class ApplyTracker:
         if not lagging_nodes:
             return
         waiter = _Waiter(index, lagging_nodes)
-        self._waiters.add(waiter)
+        self._waiters[waiter] = None
         try:
-            with trio.move_on_after(APPLY_TIMEOUT_S) as timeout:
-                await waiter.finished.wait()
-            if timeout.cancelled_caught:
+            if not await waiter.finished.wait(APPLY_TIMEOUT_S):
                 self._unresponsive_nodes |= waiter.lagging_nodes
         finally:
-            self._waiters.discard(waiter)
+            del self._waiters[waiter]
 
     def _on_peer_message(self, node: NodeId, payload: object) -> None:
         match payload:
@@ -125,4 +122,4 @@ class ApplyTracker:
             if is_satisfied(waiter):
                 waiter.lagging_nodes.discard(node)
                 if not waiter.lagging_nodes:
-                    waiter.finished.set()
+                    waiter.finished.open()

@@ -8,6 +8,7 @@ from typing import Final, Protocol, TypeVar, cast
 
 import trio
 
+from leveret.actors import Latch, require_task
 from leveret.catalog.apply_tracker import ApplyProgress, ApplyTracker
 from leveret.catalog.commands import (
     AUDIT_FORMAT,
@@ -76,9 +77,9 @@ class Catalog:
         self._listeners: list[Callable[[Event], None]] = []
         self._binding_listeners: list[Callable[[Event], None]] = []
         self._is_barrier_in_flight = False
-        self._next_barrier: trio.Event | None = None
-        """The event for the next read barrier. All callers that arrive while a barrier is in flight
-        wait for this event."""
+        self._next_barrier: Latch | None = None
+        """The latch for the next read barrier. All callers that arrive while a barrier is in flight
+        wait for it."""
         self._may_wait_for_format = True
         self.needs_users: Callable[[], bool] = lambda: False
         """Whether anybody reads the users of events. Only then does the log store them."""
@@ -154,17 +155,15 @@ class Catalog:
             CatalogTimeout: no answer within `within_s` seconds.
         """
         replies: list[CommandResult[E] | Refusal] = []
-        answered = trio.Event()
+        answered = Latch()
 
         def on_done(reply: CommandResult[E] | Refusal) -> None:
             replies.append(reply)
-            answered.set()
+            answered.open()
 
         await self.wait_for_format(command)
         self.submit(command, on_done, user)
-        with trio.move_on_after(within_s):
-            await answered.wait()
-        if not replies:
+        if not await answered.wait(within_s):
             raise CatalogTimeout(
                 f"the cluster did not answer within {within_s} s. Check with `leveret ctl cluster "
                 "status` that a majority of its nodes is running"
@@ -181,6 +180,7 @@ class Catalog:
         """
         needed = adapt_to_format(command, NEWEST_FORMAT).required_format
         if self._may_wait_for_format and needed > command.required_format:
+            await require_task()
             with trio.move_on_after(FORMAT_UPGRADE_TIMEOUT_S):
                 while self.model.format < needed:  # noqa: ASYNC110 - there is no event for it
                     await trio.sleep(FORMAT_POLL_INTERVAL_S)
@@ -197,14 +197,12 @@ class Catalog:
         if self._is_barrier_in_flight:
             # The barrier in flight may predate a change that this caller must see.
             if self._next_barrier is None:
-                self._next_barrier = trio.Event()
+                self._next_barrier = Latch()
             barrier_done = self._next_barrier
         else:
-            barrier_done = trio.Event()
+            barrier_done = Latch()
             self._send_barrier(barrier_done)
-        with trio.move_on_after(within_s):
-            await barrier_done.wait()
-        if not barrier_done.is_set():
+        if not await barrier_done.wait(within_s):
             raise CatalogTimeout(
                 f"no majority of the cluster's nodes answered within {within_s} s; start the "
                 "nodes that are down"
@@ -217,12 +215,12 @@ class Catalog:
         """
         await self._apply_tracker.wait()
 
-    def _send_barrier(self, barrier_done: trio.Event) -> None:
+    def _send_barrier(self, barrier_done: Latch) -> None:
         self._is_barrier_in_flight = True
 
         def on_done() -> None:
             self._is_barrier_in_flight = False
-            barrier_done.set()
+            barrier_done.open()
             next_barrier, self._next_barrier = self._next_barrier, None
             if next_barrier is not None:
                 self._send_barrier(next_barrier)

@@ -14,6 +14,8 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 
 import trio
 
+from leveret.actors import require_task
+
 T = TypeVar("T")
 
 HELD_ANSWERS_MAX: Final = 1024
@@ -160,6 +162,7 @@ class OutsideUser:
     async def fetch_answer(self, question: Question) -> None:
         """Ask the back end, and hold its answer for the request that needs it."""
         assert self.rules is not None, "otherwise the catalog answers"
+        await require_task()
         self._running_fetches += 1
         try:
             answer = await self.rules.ask(question)
@@ -191,6 +194,7 @@ class OutsideUser:
             finally:
                 self._held_answers, self._unanswered = held, None
             assert self.rules is not None, "only a back end leaves questions unanswered"
+            await require_task()
             for question in unanswered:
                 answers[question] = _HeldAnswer(await self.rules.ask(question), math.inf)
 

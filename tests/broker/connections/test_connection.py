@@ -224,15 +224,15 @@ async def test_an_operation_ends_with_its_connection() -> None:
     async with lab() as node:
         client = await node.connect()
         node.catalog_group.hold()
-        before = len(node.nursery.child_tasks)
         client.says(1, spec.QueueDeclare(queue="q", passive=True))
         await client.hears()
-        assert len(node.nursery.child_tasks) == before + 1
+        operation = client.ref._actor.open_channels[1]._operation._coroutine
+        assert operation.cr_suspended
 
         client.ref.tell(ClientDisconnected())
         await trio.testing.wait_all_tasks_blocked()
 
-        assert len(node.nursery.child_tasks) == before
+        assert operation.cr_frame is None
 
 
 async def test_a_change_of_leader_does_not_bring_a_closed_channels_consumer_back() -> None:

@@ -360,7 +360,7 @@ async def test_a_local_queue_answers_a_get_without_waking_any_actor() -> None:
         trio.lowlevel.remove_instrument(recorder)
 
         assert [spec.BasicGetEmpty()] == heard
-        assert len(stepped) == 3, stepped  # the reader, the operation and this test
+        assert len(stepped) == 2, stepped  # the reader and this test
 
 
 async def test_a_deleted_queue_cancels_its_consumer() -> None:

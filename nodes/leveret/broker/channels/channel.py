@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeAlias
 
 import trio
 
-from leveret.actors import current_turn, tell
+from leveret.actors import EagerTask, current_turn, require_task, tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.amqp import errors
 from leveret.amqp.events import split_route
@@ -72,7 +72,7 @@ class Channel(ChannelState):
         bytes."""
         self._unfinished_settlement: tuple[Sequence[AckedTag], AckOutcome] | None = None
         self._is_operation_running = False
-        self._operation_scope: trio.CancelScope | None = None
+        self._operation: EagerTask | None = None
         self._operations_done: trio.Event | None = None
         self._deferred_cancels: list[str] = []
         """The tags of cancelled consumers that are reported after the running operation's reply."""
@@ -167,18 +167,24 @@ class Channel(ChannelState):
 
     def _start_operation(self, operation: Awaitable[ReplyWriter | None]) -> None:
         """Run an operation in the background. Its outcome arrives as `OperationDone`."""
-        self._is_operation_running, self._operation_scope = True, trio.CancelScope()
-        self.connection.start_background(self._run_operation(self._operation_scope, operation))
+        self._is_operation_running = True
+        self._operation = EagerTask(
+            self._run_operation(operation), self.connection.start_background, self.services.timers
+        )
 
-    async def _run_operation(
-        self, scope: trio.CancelScope, operation: Awaitable[ReplyWriter | None]
-    ) -> None:
-        outcome: ReplyWriter | errors.AmqpError | None = None
-        with scope:
-            outcome = await self._capture_outcome(operation)
-            if outcome is not None:
-                await self.publish_handler.wait_for_responses()
-        with current_turn():  # The reply is written in this event loop iteration.
+    def cancel_operation(self) -> None:
+        """End the running operation, if any, without a reply."""
+        if self._operation is not None:
+            self._operation.cancel()
+            self._operation = None
+
+    async def _run_operation(self, operation: Awaitable[ReplyWriter | None]) -> None:
+        outcome = await self._capture_outcome(operation)
+        if outcome is not None:
+            await self.publish_handler.wait_for_responses()
+        if self._backlog:  # Let other clients have a turn between this one's requests.
+            await require_task()
+        with current_turn().join():
             tell(self.connection.ref, OperationDone(self, outcome))
 
     async def _capture_outcome(
@@ -200,7 +206,7 @@ class Channel(ChannelState):
 
     def on_operation_done(self, outcome: ReplyWriter | errors.AmqpError | None) -> None:
         """Report the outcome of the operation, and continue with the backlog."""
-        self._is_operation_running, self._operation_scope = False, None
+        self._is_operation_running, self._operation = False, None
         if outcome is not None:
             self.publish_handler.flush_responses()
             if isinstance(outcome, errors.AmqpError):
@@ -272,8 +278,7 @@ class Channel(ChannelState):
         has_crashed: whether the connection crashed. If so, the client may hold unrecorded messages.
         """
         self.is_closed = True
-        if self._operation_scope is not None:
-            self._operation_scope.cancel()
+        self.cancel_operation()
         if self._unfinished_settlement is not None:
             with suppress(errors.AmqpError):
                 self.ack_handler.settle(*self._unfinished_settlement)
@@ -287,6 +292,7 @@ class Channel(ChannelState):
 
 
 async def _pause_operation() -> None:
+    await require_task()
     await trio.lowlevel.checkpoint()
 
 

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import trio
-
-from leveret.actors import tell
+from leveret.actors import Latch, tell
 from leveret.amqp import errors
 from leveret.amqp.codec import summarize_records
 from leveret.amqp.delivery import Record
@@ -156,7 +155,7 @@ class PublishHandler:
         self._route_cache: dict[bytes, _AuthorizedRoute] = {}
         self._route_cache_version = 0
         """The directory's `publish_cache_version` for which the route cache is valid."""
-        self._all_stored: trio.Event | None = None
+        self._all_stored: Latch | None = None
         self._is_closed = False
         self._has_published = False
 
@@ -360,7 +359,7 @@ class PublishHandler:
             # The last batch may have been split, so the identity check above can miss it.
             self._last_batch = None
             if self._all_stored is not None:
-                self._all_stored.set()
+                self._all_stored.open()
                 self._all_stored = None
         if self.confirms is not None and batch.first_confirm_tag:
             count = len(batch.records)
@@ -383,19 +382,21 @@ class PublishHandler:
         """Wait until the exchanges have routed all earlier publishes of this channel."""
         last = self._last_batch
         if last is not None and not last.is_routed:
-            routed = trio.Event()
-            last.on_routed = routed.set
+            routed = Latch()
+            last.on_routed = routed.open
             await routed.wait()
 
-    async def wait_stored(self) -> None:
+    async def wait_stored(self, within_s: float = math.inf) -> bool:
         """Wait until the queues have stored all earlier publishes of this channel.
 
-        The client's next request to a queue must see these messages.
+        The client's next request to a queue must see these messages. Return False on a timeout.
         """
         while self.in_flight and not self._is_closed:
             if self._all_stored is None:
-                self._all_stored = trio.Event()
-            await self._all_stored.wait()
+                self._all_stored = Latch()
+            if not await self._all_stored.wait(within_s):
+                return False
+        return True
 
     @property
     def has_pending_responses(self) -> bool:
@@ -405,8 +406,7 @@ class PublishHandler:
     async def wait_for_responses(self) -> None:
         """Wait until all pending confirms and returns are known, or a timeout passes."""
         if self.has_pending_responses:
-            with trio.move_on_after(CONFIRM_ORDER_TIMEOUT_S):
-                await self.wait_stored()
+            await self.wait_stored(CONFIRM_ORDER_TIMEOUT_S)
 
     def close(self) -> None:
         """Wake all waiters, because the channel is closed."""
@@ -414,7 +414,7 @@ class PublishHandler:
         self._counters.publishers -= self._has_published
         self._has_published = False
         if self._all_stored is not None:
-            self._all_stored.set()
+            self._all_stored.open()
 
     def on_returned(self, batch: PublishBatch) -> None:
         """Mark the mandatory messages of `batch` to be returned when it completes."""

@@ -118,6 +118,8 @@ async def serve_connection(
                     await actor.clean_up_after_crash()
             finally:
                 reader.stop()
+                for channel in actor.open_channels.values():
+                    channel.cancel_operation()
             nursery.cancel_scope.cancel()
     finally:
         if actor is not None:

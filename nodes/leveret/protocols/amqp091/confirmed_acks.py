@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from leveret.actors import tell
+from leveret.actors import Latch, require_task, tell
 from leveret.amqp import errors, spec
 from leveret.broker.channels.unacked import REVOKED_UID
 from leveret.broker.queues.messages import ConfirmedSettle
@@ -36,6 +36,7 @@ async def confirm_acks(channel: ChannelState, method: spec.QueueDeclare) -> Meth
     if channel.transaction.is_selected:
         raise errors.precondition_failed(f"'{ACK_QUEUE}' cannot be used in a transaction")
     if not directory.accepts_confirmed_acks:
+        await require_task()
         await trio.sleep_forever()  # the connection is about to close, which returns the messages
     if channel.is_closed:
         return None
@@ -45,12 +46,12 @@ async def confirm_acks(channel: ChannelState, method: spec.QueueDeclare) -> Meth
     for unacked in acked:
         if unacked.consumer.stream is None and unacked.uid != REVOKED_UID:
             by_queue.setdefault(unacked.uid, []).append(unacked.sequence)
-    all_settled = trio.Event()
+    all_settled = Latch()
 
     def on_settled(uid: int, sequences: Collection[int]) -> None:
         removed[uid] = sequences
         if len(removed) > len(by_queue):
-            all_settled.set()
+            all_settled.open()
 
     for uid, sequences in by_queue.items():
         ref = directory.queue(uid)

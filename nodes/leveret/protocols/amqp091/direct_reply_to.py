@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import trio
-
+from leveret.actors import Latch
 from leveret.amqp import errors, spec
 from leveret.broker.channels.operations.names import make_consumer_tag, no_queue_error
 from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
@@ -60,13 +59,12 @@ async def declare(channel: ChannelState, method: spec.QueueDeclare) -> Method:
 async def _requester_exists(channel: ChannelState, name: str) -> bool:
     """Return whether the reply address `name` belongs to a requester on any node."""
     results: list[bool] = []
-    has_result = trio.Event()
+    has_result = Latch()
 
     def on_result(is_found: bool) -> None:  # noqa: FBT001 - the answer itself
         results.append(is_found)
-        has_result.set()
+        has_result.open()
 
     channel.services.directory.reply_router.check_requester_exists(channel.vhost, name, on_result)
-    with trio.move_on_after(REQUEST_TIMEOUT_S):
-        await has_result.wait()
+    await has_result.wait(REQUEST_TIMEOUT_S)
     return results == [True]

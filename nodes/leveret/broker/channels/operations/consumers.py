@@ -8,6 +8,7 @@ from weakref import WeakMethod
 
 import trio
 
+from leveret.actors import require_task
 from leveret.amqp import errors
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.channels.consumer_entry import ConsumerEntry
@@ -199,6 +200,7 @@ async def _reattach_exclusive_consumer(
     for wait_s in RECONNECT_WAITS_S:
         with suppress(ExclusiveUseConflict):
             return await _attach_consumer(channel, queue, consumer, is_reconnecting=True)
+        await require_task()
         await trio.sleep(wait_s)
     return await _attach_consumer(channel, queue, consumer, is_reconnecting=True)
 
@@ -277,6 +279,7 @@ async def _wait_for_key_support(channel: ChannelState, queue: Queue) -> None:
                 f"cannot read stream '{queue.name}' in vhost '{queue.vhost}' by key until all "
                 "nodes of the cluster are upgraded and running"
             )
+        await require_task()
         await trio.sleep(FORMAT_POLL_INTERVAL_S)
 
 

@@ -8,12 +8,11 @@ their outcome is decided by the queue's own log.
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 import trio
 
-from leveret.actors import ActorStopped, current_turn
+from leveret.actors import ActorStopped, Latch, current_turn, require_task
 from leveret.amqp import errors
 from leveret.broker.announcements.event_exchange import (
     DECLARE_EVENT_EXCHANGE,
@@ -159,10 +158,12 @@ async def submit_queue_declaration(
     await channel.publish_handler.wait_routed()
     await channel.services.catalog.wait_for_format(command)
     answers: list[CommandResult[Queue] | Refusal] = []
-    answered = trio.Event()
+    answered = Latch()
     # A workflow's start message follows the declaration of its history. On a single node, one disk
     # sync stores the queue and both copies of that message, if the queue's actor runs by then.
     starts_run = is_history_queue(command.name)
+    if starts_run:
+        await require_task()
 
     def on_result(answer: CommandResult[Queue] | Refusal) -> None:
         # If the command was submitted twice, the result may be `exists` even though this command
@@ -174,10 +175,10 @@ async def submit_queue_declaration(
         if isinstance(answer, CommandResult) and starts_run:
             channel.services.directory.queue(cast("Queue", answer.entity).uid)
         answers.append(answer)
-        answered.set()
+        answered.open()
 
     catalog = channel.services.catalog
-    with current_turn():  # A single-node cluster replies within this event loop iteration.
+    with current_turn().join():  # A single-node cluster replies within this event loop iteration.
         channel.services.sync_barrier.expects_second_write = starts_run
         catalog.submit(command, on_result, channel.connection.session.user)
     if answers and starts_run:
@@ -185,8 +186,7 @@ async def submit_queue_declaration(
         await trio.lowlevel.cancel_shielded_checkpoint()
         await trio.lowlevel.cancel_shielded_checkpoint()
     elif not answers:
-        with trio.move_on_after(REQUEST_TIMEOUT_S):
-            await answered.wait()
+        await answered.wait(REQUEST_TIMEOUT_S)
     if not answers:
         raise no_majority_error()
     if isinstance(answers[0], Refusal):
@@ -210,13 +210,16 @@ async def request_from_leader(
     """
     has_published = channel.publish_handler.in_flight > 0
     try:
-        with trio.fail_after(within_s) if has_published else nullcontext():
-            await channel.publish_handler.wait_stored()
-            ref = channel.services.directory.queue(queue.uid)
-            if ref is None or channel.is_closed:
-                raise QueueGone
-            asked = cast("Ref[QueueRequest[_Reply]]", ref)
-            return await asked.ask(request, within_s=within_s, is_eager=True)
+        if has_published:
+            deadline_s = trio.current_time() + within_s
+            if not await channel.publish_handler.wait_stored(within_s):
+                raise trio.TooSlowError  # noqa: TRY301 - both waits end in the same error
+            within_s = max(deadline_s - trio.current_time(), 0)
+        ref = channel.services.directory.queue(queue.uid)
+        if ref is None or channel.is_closed:
+            raise QueueGone
+        asked = cast("Ref[QueueRequest[_Reply]]", ref)
+        return await asked.ask(request, within_s=within_s, is_eager=True)
     except ActorStopped:
         raise QueueGone from None
     except trio.TooSlowError:
