@@ -38,15 +38,17 @@ def summary_lines(verdict: Verdict) -> list[str]:
 
 
 def _wait_rows(waits: Sequence[Wait]) -> list[tuple[str, str]]:
-    """Return a row for each kind of application, and one for the other clients."""
-    rows: dict[str, list[str]] = {}
-    for wait in sorted(waits, key=lambda one: not one.is_application):
+    """Return a row for each kind of application, and then those of the other clients."""
+    cells: dict[str, list[str]] = {}
+    for wait in waits:
         role = wait.client.partition("-")[0] if wait.is_application else ""
-        rows.setdefault(role, []).append(f"{wait.client} {wait.duration_s:.1f} s")
-    return [
-        ("" if at else "waits", "  ".join(cells) + ("" if role else ", not judged"))
-        for at, (role, cells) in enumerate(rows.items())
-    ]
+        cells.setdefault(role, []).append(f"{wait.client} {wait.duration_s:.1f} s")
+    others = cells.pop("", [])
+    rows = [("" if at else "waits", "  ".join(row)) for at, row in enumerate(cells.values())]
+    if others:
+        why = "test clients that keep to one node, use pika or share a queue:"
+        rows += [("not judged", why), ("", "  ".join(others))]
+    return rows
 
 
 def _format_gaps(gaps: Sequence[ConfirmGap]) -> str:
