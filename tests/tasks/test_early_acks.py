@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 import trio
 
+from leveret.actors import Latch
 from leveret.protocols.amqp091 import confirmed_acks, handshake
 from leveret.tasks import App
 from leveret.tasks.config.settings import DEFAULTS
@@ -32,20 +33,46 @@ async def call(app, count):
         await app.call_async(app.tasks["charge"].s(number))
 
 
+def act_as_prefork(monkeypatch):
+    monkeypatch.setitem(DEFAULTS, "task_acks_late", value=False)
+    monkeypatch.setattr(ExecutionPools, "runs_in_child", lambda *_: True)
+    run_here = TaskExecutor._run_in_pool  # a real child can't follow the simulated clock
+    monkeypatch.setattr(
+        TaskExecutor,
+        "_run_in_pool",
+        lambda *args, **options: run_here(*args, **options | {"in_child": False}),
+    )
+
+
+async def test_a_prefork_task_s_caller_does_not_wait_for_the_acknowledgement(
+    autojump_clock, monkeypatch
+):
+    act_as_prefork(monkeypatch)
+    may_confirm, confirm = Latch(), confirmed_acks.confirm_acks
+
+    async def confirm_late(*arguments):
+        await may_confirm.wait()
+        return await confirm(*arguments)
+
+    monkeypatch.setattr(confirmed_acks, "confirm_acks", confirm_late)
+    app = farm(starts := Counter(), seconds=0.1, acks_late=None)
+    app.conf.result_backend = "rpc://"
+    async with broker() as node, worker(app, node.url):
+        with trio.fail_after(5):
+            await (await app.call_async(app.tasks["charge"].s(0)))
+        may_confirm.open()
+        await trio.sleep(5)
+
+    assert {0: 1} == starts
+
+
 @pytest.mark.parametrize("is_celery_default", [False, True])
 @pytest.mark.parametrize("node", [1, 2, 3])
 async def test_not_even_if_its_node_fails_as_it_starts(
     autojump_clock, monkeypatch, node, is_celery_default
 ):
     if is_celery_default:  # the task starts before the broker has the acknowledgement
-        monkeypatch.setitem(DEFAULTS, "task_acks_late", value=False)
-        monkeypatch.setattr(ExecutionPools, "runs_in_child", lambda *_: True)
-        run_here = TaskExecutor._run_in_pool  # a real child can't follow the simulated clock
-        monkeypatch.setattr(
-            TaskExecutor,
-            "_run_in_pool",
-            lambda *args, **options: run_here(*args, **options | {"in_child": False}),
-        )
+        act_as_prefork(monkeypatch)
     acks_late = None if is_celery_default else False
     starts = Counter()
     async with cluster(3) as group:

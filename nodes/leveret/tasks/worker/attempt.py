@@ -12,6 +12,8 @@ import trio
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from leveret.client import Message
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
@@ -64,6 +66,8 @@ class Attempt:
         self.request = request
         self.delivery = delivery
         self.facts = facts
+        self.early_ack: Callable[[], Awaitable[bool | None]] | None = None
+        """Waits for the acknowledgement that was sent as the task started."""
         self.cancel_scope = trio.CancelScope()
         self.waits_for = [Resource.ITS_TURN]
         """At most one item. Whoever removes it, in any thread, either starts or withdraws the

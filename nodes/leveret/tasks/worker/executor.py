@@ -45,7 +45,7 @@ from .delays import overflow_delay_s, postpone
 from .duplicates import REMEMBERED_TASKS_MAX, DuplicateFilter, attempt_key, is_generated_id
 from .events import REASON_EXPIRED, REASON_TERMINATED
 from .failed_calls import FailedCallKeeper
-from .finalizer import TaskFinalizer
+from .finalizer import TaskFinalizer, is_plain_success
 from .held_messages import HeldMessages, RequeueMessage
 from .permits import WAITING_TASKS_MAX, ClusterLimiter
 from .poison_tasks import SuspectReporter
@@ -336,9 +336,19 @@ class TaskExecutor:
             if not isinstance(error, ConnectionClosed):
                 await self._held_messages.hold_for(REQUEUE_DELAY_S)
             raise RequeueMessage from error
+        finally:
+            if attempt.early_ack is not None:
+                await self._finish_early_ack(attempt)
         if not delivery.is_settled:
             await self._settle(request, delivery, settlement)
         attempt.has_finished = settlement is Settlement.ACK and outcome.state != states.REJECTED
+
+    async def _finish_early_ack(self, attempt: Attempt) -> None:
+        """Wait for the acknowledgement of a task that has run without waiting for it."""
+        early_ack, attempt.early_ack = attempt.early_ack, None
+        if early_ack is not None and not await early_ack():
+            self._leases.acquire(attempt.request)
+            await self._leases.announce_finished(attempt.request)
 
     async def _settle(self, request: Request, delivery: Message, settlement: Settlement) -> None:
         with suppress(AlreadySettled):
@@ -543,7 +553,7 @@ class TaskExecutor:
                 work, lambda: self._direct_replies.may_defer_wakeup(request)
             )
         else:
-            slots, wait_for_confirm = self._pools.slot_limiter(), None
+            slots = self._pools.slot_limiter()
             if not has_slot:
                 if slots.available_tokens:
                     slots.acquire_nowait()  # saves a pass through the event loop
@@ -558,7 +568,7 @@ class TaskExecutor:
                 if not facts.acks_late:
                     # A task in our own process could crash it before the acknowledgement is sent.
                     if in_child and not facts.starts_after_confirm:
-                        wait_for_confirm = self._early_acks.ack(attempt.delivery, is_urgent=False)
+                        attempt.early_ack = self._early_acks.ack(attempt.delivery, is_urgent=False)
                     else:
                         await self._ack_early(request, attempt.delivery)
                 outcome = await self._run_in_pool(
@@ -567,9 +577,8 @@ class TaskExecutor:
             finally:
                 if not has_slot:
                     slots.release()
-            if wait_for_confirm is not None and not await wait_for_confirm():
-                self._leases.acquire(request)
-                await self._leases.announce_finished(request)
+            if not is_plain_success(request, outcome):  # A mere result needn't wait for the disk.
+                await self._finish_early_ack(attempt)
         if is_isolated:
             error = outcome.value.reason if isinstance(outcome.value, Reject) else outcome.value
             if isinstance(error, WorkerLostError):

@@ -137,7 +137,7 @@ class TaskFinalizer:
         This runs in the task's thread, which saves a trip through the event loop.
         """
         # A task with a `unique_key` must release the key before its caller sees the result.
-        if _is_plain_success(request, outcome) and KEY_HEADER not in request.headers:
+        if is_plain_success(request, outcome) and KEY_HEADER not in request.headers:
             batch = OutgoingBatch()
             details = outcome.state, outcome.value
             self._add_result(
@@ -202,7 +202,7 @@ class TaskFinalizer:
         self, request: Request, task: Task[..., Any, Any], outcome: TaskOutcome
     ) -> bool:
         return (
-            _is_plain_success(request, outcome)
+            is_plain_success(request, outcome)
             and (
                 self._app.result_destination(request.reply_to) is None
                 or task.is_ignored(self._app.conf, request, outcome.state)
@@ -628,7 +628,7 @@ class TaskFinalizer:
         batch.messages += convert_result_for_destination(outgoing, request.id, meta.status)
 
 
-def _is_plain_success(request: Request, outcome: TaskOutcome) -> bool:
+def is_plain_success(request: Request, outcome: TaskOutcome) -> bool:
     """Return whether a task has succeeded, and has no follow-ups."""
     return outcome.state == states.SUCCESS and not (
         request.callbacks or request.chain or request.chord or request.added_to_chord
