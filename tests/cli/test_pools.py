@@ -235,11 +235,20 @@ from mill import *
 pid = os.getpid()
 signals.worker_ready.connect(lambda **_: os.kill(pid, signal.SIGTERM), weak=False)
 multiprocessing.Process(target=time.sleep, args=[600], daemon=True).start()
-app.worker_main(["worker", "-c", "1"])
+log = open("log", "a")
+log.write("before ")
+signals.worker_shutdown.connect(lambda **_: log.write("worker "), weak=False)
+try:
+    app.worker_main(["worker", "-c", "1"])
+    assert (pid, signal.SIG_DFL) == (os.getpid(), signal.getsignal(signal.SIGTERM))
+    log.write("after ")
+finally:
+    log.write("finally")
+    log.close()
 """
 
 
-def test_a_program_with_its_own_processes_ends_its_worker_without_a_traceback(mill):
+def test_a_program_with_its_own_processes_goes_on_once_after_its_worker(mill):
     output = subprocess.check_output(
         [sys.executable, "-c", STARTS_A_PROCESS],
         env={**os.environ, "CELERY_BROKER_URL": mill.url},
@@ -248,6 +257,7 @@ def test_a_program_with_its_own_processes_ends_its_worker_without_a_traceback(mi
     )
 
     assert b"Traceback" not in output
+    assert "before worker after finally" == Path("log").read_text()
 
 
 def test_tasks_in_a_forked_child_can_do_what_they_do_in_celery(mill):

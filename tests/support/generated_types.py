@@ -51,6 +51,7 @@ _KEYS = [
     _constants(UUID, UUID(int=1)),
     *_ENUMS,
 ]
+_Ratio = Enum("Ratio", {"HALF": 0.5, "WIDE": (16, 9)})
 _SCALARS = [
     *_KEYS,
     _constants(float, 0.5, 1.0),
@@ -170,7 +171,8 @@ def _extend(inner):
 
 
 _PARTS = st.recursive(st.sampled_from(_SCALARS), _extend, max_leaves=4)
-_ROOTS = st.lists(_classes(_PARTS) | st.sampled_from(_ENUMS), min_size=1, max_size=3).map(_union)
+_ROOT_ENUMS = st.sampled_from([*_ENUMS, _constants(_Ratio, *_Ratio)])
+_ROOTS = st.lists(_classes(_PARTS) | _ROOT_ENUMS, min_size=1, max_size=3).map(_union)
 
 
 @st.composite

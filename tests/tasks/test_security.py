@@ -27,6 +27,7 @@ from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
 from leveret.tasks.protocol import serialization
 from leveret.tasks.schedules import as_schedule, to_wire
 from tests.tasks.clocks import at_real_speed
+from tests.tasks.test_values_arrive_equal import Event, Refund
 
 
 @cache
@@ -208,3 +209,15 @@ def test_what_is_missing_for_signing_is_named(farm, monkeypatch, settings, text)
 
     with pytest.raises(ImproperlyConfigured, match=text):
         signed_app(farm, "ann", **settings)
+
+
+async def test_signed_values_keep_their_types(tmp_path, leveret_worker):
+    write_signer(tmp_path, "farm")
+    app = signed_app(tmp_path, "farm")
+
+    @app.task
+    async def book(event: Event) -> Event:
+        return event
+
+    async with leveret_worker(app):
+        assert Refund(1) == await (await book.send(Refund(1)))

@@ -7,11 +7,13 @@ import pickle
 import sys
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from enum import Enum
 from types import SimpleNamespace
 from typing import Any, Generic, TypeVar
 
 import pydantic
 import pytest
+import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -19,10 +21,11 @@ from leveret.client import JSON, MSGPACK, Consumer, Properties
 from leveret.client.payloads import encode_payload
 from leveret.client.type_tags import TYPES_HEADER, Tag, ValueChanged, write_header
 from leveret.task_protocol.results import TaskMeta
-from leveret.tasks import App, chord
+from leveret.tasks import App, chord, group, signature
 from leveret.tasks.calls.outbox import deserialize_call, serialize_call
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.protocol import message, serialization
+from leveret.tasks.worker.direct_reply import _reply_properties
 from tests.support.generated_types import annotated_values, snapshot
 
 T = TypeVar("T")
@@ -56,10 +59,25 @@ def after_retry_in_a_process(annotation, value, serializer):
     return task._convert_arguments(receive_call(task, *args).args, {})[0][0]
 
 
-def as_result(annotation, value, serializer):
+def through_builtin_task(annotation, value, serializer):
+    accumulate = echo_task(Any, serializer).app.tasks["celery.accumulate"]
+    passed_on = accumulate._bind(*receive_call(accumulate, value).args, index=0)()
+    return as_argument(annotation, passed_on, serializer)
+
+
+def in_signature_argument(annotation, value, serializer):
+    callback = as_argument(Any, echo_task(annotation).s(value), serializer)
+    return as_argument(annotation, signature(callback).clone().args[0], serializer)
+
+
+def as_direct_reply(annotation, value, serializer):
+    return as_result(annotation, value, serializer, _reply_properties)
+
+
+def as_result(annotation, value, serializer, select=lambda properties: properties):
     task = echo_task(annotation, serializer)
     sent = state_message(TaskMeta("1", "SUCCESS", value), "results", "1", serializer)
-    task.app.take_reply(delivery(sent.properties, sent.body))
+    task.app.take_reply(delivery(select(sent.properties), sent.body))
     return task.AsyncResult("1").get()
 
 
@@ -92,6 +110,7 @@ def check(way, case, serializer):
 
 
 WAYS = [as_argument, after_retry_in_a_process, as_result, as_message]
+WAYS += [through_builtin_task, in_signature_argument, as_direct_reply]
 SERIALIZERS = st.sampled_from(["json", "msgpack"])
 
 
@@ -169,8 +188,25 @@ class WithTax:
         self.cents += 19
 
 
+class Paper(Enum):
+    A4 = (210, 297)
+    ROLL = 0.5
+    UNKNOWN = None
+
+
 Event = Charge | Refund
 NOON = datetime(2030, 1, 2, 12, tzinfo=UTC)
+
+
+class Cart(pydantic.BaseModel):
+    items: list[str] = []
+    coupons: list[str] = pydantic.Field([], min_length=1)  # pydantic doesn't check a default
+
+
+def filled_cart():
+    cart = Cart()
+    cart.items.append("hay")
+    return cart
 
 
 def noted():
@@ -187,6 +223,8 @@ def noted():
         (Event, LateRefund(500, 3)),
         (User, User(name="Ann")),
         (dict[int, Event], {1: Refund(1)}),
+        (list[Paper], list(Paper)),
+        (Cart, filled_cart()),
         (Login, Revealed(password="hay")),
         (Tags, Tags(names="a,b")),
         (Envelope[Event], Envelope(Refund(1), {"at": NOON, "pair": (1, 2)})),
@@ -298,3 +336,68 @@ async def test_types_pass_through_chains_chords_and_workflows(app, leveret_worke
             await run.signal_async("paid", Login(password="hay"))
         await run.signal_async("paid", LateRefund(2, 3))
         assert [Refund(1), LateRefund(2, 3), Refund(4)] == await run
+
+
+async def test_types_reach_mapped_tasks_and_error_callbacks(app, leveret_worker):
+    seen = []
+
+    @app.task
+    def note(event: Event):
+        seen.append(event)
+        return event
+
+    @app.task
+    def collect(events: list[Event]) -> list[Event]:
+        return events
+
+    @app.task(bind=True)
+    def fan_out(self):
+        return self.replace(group(note.s(Refund(1)), note.s(Refund(1))))
+
+    @app.task
+    def undo(request, error, traceback, event: Event):
+        seen.append(event)
+
+    @app.task
+    async def undo_async(request, error, traceback, event: Event):
+        await trio.lowlevel.checkpoint()
+        seen.append(event)
+
+    @app.task
+    def fail():
+        raise KeyError
+
+    both = [Refund(1)] * 2
+    async with leveret_worker(app):
+        for first in (note.map(both), note.starmap(zip(both)), fan_out.s()):
+            assert both == await (await app.call_async(first | collect.s()))
+        failing = fail.s().on_error(undo.s(Refund(1))).on_error(undo_async.s(event=Refund(1)))
+        with pytest.raises(KeyError):
+            await (await app.call_async(failing))
+
+    assert both * 4 == seen
+
+
+def test_a_model_arrives_equal_with_the_option_pydantic(app):
+    @app.task(pydantic=True)
+    def patch(user: User, login: Login | None = None):
+        return user.model_dump(exclude_unset=True)
+
+    assert {"name": "Ann"} == patch._bind(*receive_call(patch, User(name="Ann")).args)()
+    with pytest.raises(ValueChanged, match="secret"):
+        receive_call(patch, User(), Login(password="hay"))
+
+
+async def test_only_equal_values_make_a_unique_call_a_duplicate(app, leveret_worker):
+    @app.task(unique=True, queue="unread")
+    async def book(value: list[Event | User]): ...
+
+    calls = [
+        book.s([one]).set(countdown=9999)
+        for one in (Charge(1), Refund(1), User(), User(email=None))
+    ]
+    stored = [deserialize_call(serialize_call(app, one.clone())[1], app) for one in calls]
+    async with leveret_worker(app):
+        ids = [(await app.call_async(one)).id for one in calls + stored]
+
+    assert (4, ids[:4]) == (len(set(ids)), ids[4:])

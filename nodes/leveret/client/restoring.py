@@ -192,7 +192,7 @@ class Restorer:
         if is_pydantic_class(kind) and not is_root:
             written = {one.written_as for one in fields.values()}
             for name in tag.unset:
-                if name in fields and fields[name].has_constant_default:
+                if name in fields and fields[name].is_default(values.get(name)):
                     values.pop(name, None)  # the default needn't be valid
             data = {key: item for key, item in data.items() if key not in written}
             extra, data = data, data | {fields[name].read_as: item for name, item in values.items()}

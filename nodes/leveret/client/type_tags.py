@@ -12,7 +12,7 @@ import dataclasses
 import json
 import zlib
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -205,6 +205,12 @@ class _Field(NamedTuple):
     written_as: str
     read_as: str
     has_constant_default: bool = False
+    default: object = None
+
+    def is_default(self, data: object) -> bool:
+        """Return whether an unset field still has its default. A list, for example, may grow."""
+        is_unchanged = isinstance(self.default, Hashable) or data == self.default
+        return self.has_constant_default and is_unchanged
 
 
 @lru_cache(maxsize=1024)
@@ -218,6 +224,7 @@ def fields_of(kind: type) -> dict[str, _Field] | None:
                 info.serialization_alias or name,
                 _validation_key(name, info) if config.get("validate_by_alias", True) else name,
                 not info.is_required() and info.default_factory is None,
+                info.default,
             )
             for name, info in infos.items()
         }

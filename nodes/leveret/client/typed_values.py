@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import json
 import sys
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -299,6 +300,11 @@ def _convert_parts(annotation: object, data: object) -> object:
         raise ValidationError(f"Invalid value {data!r}")
     if not isinstance(origin, type):
         return data
+    if issubclass(origin, Enum):  # its values aren't only strings, or only integers
+        found = (one for one in origin if one is data or _as_json(one) == _as_json(data))
+        if (member := next(found, None)) is None:
+            raise ValidationError(f"Invalid enum value {data!r}")
+        return member
     if dataclasses.is_dataclass(origin) or hasattr(origin, "__struct_fields__"):
         return data if isinstance(data, origin) else _convert_fields(origin, data)
     if issubclass(origin, Mapping) and len(parts) == 2:
@@ -313,6 +319,14 @@ def _convert_parts(annotation: object, data: object) -> object:
         values = [_convert_part(f"[{i}]", value, parts[i]) for i, value in enumerate(values)]
         return origin(values) if origin in (tuple, set, frozenset) else values
     return data
+
+
+def _as_json(value: object) -> object:
+    """Return a value as it arrives in JSON, with lists for tuples, or itself if it can't travel."""
+    try:
+        return json.loads(json.dumps(to_plain(value)))
+    except TypeError:
+        return value
 
 
 def _convert_union(members: Iterable[object], data: object) -> object:

@@ -158,7 +158,12 @@ def register_auth_serializer(
     )
     serialization.register(
         serialization.Serializer(
-            SERIALIZER_NAME, "application/data", "utf-8", signing.encode, signing.decode
+            SERIALIZER_NAME,
+            "application/data",
+            "utf-8",
+            signing.encode,
+            signing.decode,
+            needs_tags=serialization.get_serializer(serializer).needs_tags,
         )
     )
     if not conf.is_set("result_serializer"):

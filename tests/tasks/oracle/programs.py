@@ -18,6 +18,7 @@ VALUES = ("none", "text", "tuple", "int_keys", "nested_defaultdict", "attr_dict"
 VALUES += ("datetime", "decimal", "bytes", "large", "lock", "object", "generator", "exception")
 ERRORS = ("plain", "no_args", "odd_args", "own_class", "holds_lock", "ignore", "reject", "requeue")
 RETRIES = ("raised", "swallowed", "finally_fails", "not_thrown", "new_args", "always", "ignored")
+RETRIES += ("args_cleared",)
 HOOKS = ("before_start", "on_success", "on_failure", "after_return", "task_failure", "task_postrun")
 PROGRESS = ("once", "often", "changed_later", "nested_defaultdict", "lock", "failure")
 TIMED = ("soft_limit", "hard_limit", "terminate", "crash")

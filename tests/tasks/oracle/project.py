@@ -189,6 +189,12 @@ def retry(task, kind):
             raise Ignore
     elif kind == "new_args":
         raise task.retry(args=[nested_defaultdict()], countdown=0)
+    elif kind == "args_cleared":
+        batch = ["unsent"]
+        try:
+            raise task.retry(args=[batch], countdown=0)
+        finally:
+            batch.clear()
     else:
         try:
             raise task.retry(exc=error, countdown=0)

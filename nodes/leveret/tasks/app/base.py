@@ -215,7 +215,7 @@ class App(Producer):
             if os.environ.get(variable):  # the environment overrides the arguments
                 self.conf.pin(name, os.environ[variable])
         for name, function in BUILTIN_TASKS.items():
-            self.task(name=name, bind=True)(function)
+            self.task(name=name, bind=True)(function)._keeps_tags = True
         if set_as_current:
             self.set_current()
         self.on_init()
@@ -245,13 +245,17 @@ class App(Producer):
         self.on_after_configure.send(self)
 
     def start(self, argv: Sequence[str] | None = None) -> None:
-        """Run the command line for this app: `python tasks.py worker -l info`; never returns."""
+        """Run the command line for this app: `python tasks.py worker -l info`.
+
+        Raises:
+            SystemExit: the command has failed.
+        """
         discovery.alias_main_module()
-        command = importlib.import_module("leveret.cli.main").cli
-        command.main(args=[str(one) for one in (sys.argv[1:] if argv is None else argv)], obj=self)
+        run_command = import_by_name("leveret.cli.tasks.embedded:run_command")
+        run_command([str(one) for one in (sys.argv[1:] if argv is None else argv)], self)
 
     def worker_main(self, argv: Sequence[str] = ("worker",)) -> None:
-        """Run a worker of this app, with options as on the command line; never returns."""
+        """Run a worker of this app until it stops, with options as on the command line."""
         self.start(argv)
 
     def Worker(self, **options: object) -> Any:  # noqa: N802 - Celery's name

@@ -12,6 +12,9 @@ from . import as_flags
 class Worker(WorkController):
     """A worker whose options are those of `leveret worker`."""
 
+    exitcode = 0
+    """Programs pass this to `sys.exit` after `start`, which raises if the worker fails."""
+
     def start(self) -> None:
         """Run the worker.
 

@@ -8,12 +8,14 @@ starts, so that two such tasks never run together, even after a crash.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from leveret.client import ClientError, ConnectionClosed, TimedOut
+from leveret.client.type_tags import fields_of
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.tasks.endpoint.unique_keys import (
     KEY_HEADER,
@@ -28,6 +30,7 @@ from leveret.tasks.endpoint.unique_keys import (
     release_key,
 )
 from leveret.tasks.exceptions import DuplicateTaskError, ImproperlyConfigured, OperationalError
+from leveret.tasks.protocol.tagged import untag
 from leveret.tasks.runtime.current import current_call
 from leveret.tasks.runtime.runnable import RunnableTask
 
@@ -209,9 +212,14 @@ def attach_key(app: SignatureApp, batch: OutgoingBatch, task: Signature) -> Uniq
         check_key_option(
             "unique", registered_task.unique, registered_task.run, registered_task.name
         )
-        value = key_value(registered_task.unique, registered_task.run, task.args, task.kwargs)
+        call: Any = task.args, task.kwargs
+        if untag(call)[1] is not None:  # it comes from an outbox or from a message
+            call = registered_task._convert_arguments(*call)
+        value = key_value(registered_task.unique, registered_task.run, *call)
         if value is None and callable(registered_task.unique):
             return None
+    if types := sorted(_types_in(value)):
+        value = [value, types]
     unique_for = task.options.get("unique_for")
     ttl_ms = _ttl_to_ms(
         unique_for or (DEFAULT_TTL_S if registered_task is None else registered_task.unique_for)
@@ -248,3 +256,23 @@ def _ttl_to_ms(seconds: object) -> int:
             f"unique_for must be a number of seconds, at most {KEY_TTL_MAX_S:.0f}, not {seconds!r}"
         )
     return max(int(ttl_s * 1000), 1)
+
+
+def _types_in(value: Any, path: str = "") -> Iterator[str]:
+    """Yield what tells typed values with the same data apart: classes, and which fields are set.
+
+    Unlike a type tag, this depends neither on modules nor on the order of dictionaries and sets.
+    """
+    kind: type = type(value)
+    parts: Iterable[tuple[object, object]] = ()
+    if (fields := fields_of(kind)) is not None:
+        yield f"{path} {kind.__name__} {sorted(getattr(value, '__pydantic_fields_set__', ()))}"
+        parts = ((name, getattr(value, name, None)) for name in fields)
+    elif isinstance(value, dict):
+        parts = value.items()
+    elif isinstance(value, list | tuple):
+        parts = enumerate(value)
+    elif isinstance(value, set | frozenset):
+        parts = (("", item) for item in value)
+    for key, part in parts:
+        yield from _types_in(part, f"{path}.{key}")

@@ -16,10 +16,9 @@ if TYPE_CHECKING:
 
 def call_blocking(task: RunnableTask[..., Any, Any], *args: Any, **kwargs: Any) -> Any:
     """Call a task from a worker thread. An `async def` task runs on its event loop."""
-    values, keywords = task._convert_arguments(args, kwargs)
     if not task.is_async:
-        return task(*values, **keywords)
-    return trio.from_thread.run(partial(call_async_task, task, *values, **keywords))
+        return task._bind(*args, **kwargs)()
+    return trio.from_thread.run(partial(call_async_task, task, *args, **kwargs))
 
 
 def _map(self: Any, task: Any, it: Iterable[Any]) -> list[Any]:

@@ -249,7 +249,7 @@ async def run_with_time_limits(
 
 async def call_async_task(task: AnyTask, /, *args: Any, **kwargs: Any) -> Any:
     """Call an `async def` task directly, without its hooks, on its library."""
-    return await run_on(task._choose_async_library(task.app.conf), partial(task, *args, **kwargs))
+    return await run_on(task._choose_async_library(task.app.conf), task._bind(*args, **kwargs))
 
 
 def _should_propagate(request: Request, error: BaseException) -> bool:

@@ -33,8 +33,6 @@ from leveret.tasks.exceptions import ContentDisallowed, ImproperlyConfigured, In
 
 from . import tagged
 
-_TAGGED_CONTENT_TYPES: Final = frozenset({"application/json", "application/x-msgpack"})
-
 
 class EncodedBody(NamedTuple):
     """A serialized body with its content type and encoding."""
@@ -61,6 +59,8 @@ class Serializer:
     content_encoding: str
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes], Any]
+    needs_tags: bool = False
+    """Whether it writes typed values as plain data, so that their types travel in a header."""
 
 
 _CUSTOM_ENCODERS: Final[dict[type, tuple[str | None, Callable[[Any], object]]]] = {}
@@ -240,6 +240,7 @@ def _raw_encode(value: object) -> bytes:
 
 _SERIALIZERS: Final[dict[str, Serializer]] = {}
 _SERIALIZERS_BY_CONTENT_TYPE: Final[dict[str, Serializer]] = {}
+_TAGGED_CONTENT_TYPES: Final[set[str]] = set()
 
 
 def register(serializer: Serializer) -> None:
@@ -253,11 +254,20 @@ def register(serializer: Serializer) -> None:
     """
     _SERIALIZERS[serializer.name] = serializer
     _SERIALIZERS_BY_CONTENT_TYPE[serializer.content_type] = serializer
+    if serializer.needs_tags:
+        _TAGGED_CONTENT_TYPES.add(serializer.content_type)
 
 
 for _known in (
-    Serializer("json", "application/json", "utf-8", _json_encode, from_json),
-    Serializer("msgpack", "application/x-msgpack", "binary", _msgpack_encode, _msgpack_decode),
+    Serializer("json", "application/json", "utf-8", _json_encode, from_json, needs_tags=True),
+    Serializer(
+        "msgpack",
+        "application/x-msgpack",
+        "binary",
+        _msgpack_encode,
+        _msgpack_decode,
+        needs_tags=True,
+    ),
     Serializer(
         "yaml",
         "application/x-yaml",

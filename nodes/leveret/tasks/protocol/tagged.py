@@ -39,6 +39,7 @@ class _Float(_Tagged, float): ...
 
 
 _TAGGED_CLASSES: Final = {dict: _Dict, list: _List, str: _Str, int: _Int, float: _Float}
+_SIGNATURE_KEYS: Final = {"task", "args", "kwargs", "options"}
 _PLAIN_CLASSES: Final = {tagged: plain for plain, tagged in _TAGGED_CLASSES.items()}
 
 
@@ -103,6 +104,8 @@ def _received_tag(value: object) -> Tag | None:
 def _without_tags(value: Any) -> Any:
     kind = _PLAIN_CLASSES.get(type(value), type(value))
     if kind is dict:
+        if value.keys() >= _SIGNATURE_KEYS:  # its arguments are for another task
+            return dict(value)
         return {key: _without_tags(item) for key, item in value.items()}
     if kind is list or kind is tuple:
         return kind(map(_without_tags, value))

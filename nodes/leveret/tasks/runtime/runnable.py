@@ -8,12 +8,15 @@ from __future__ import annotations
 import inspect
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
+from copy import deepcopy
 from datetime import datetime, timedelta
 from functools import cached_property, lru_cache, partial
 from random import Random
 from typing import Any, ClassVar, Final, Generic, ParamSpec, Protocol, TypeVar, cast
 
+from leveret.client.type_tags import ValueChanged
 from leveret.client.typed_values import ValidationError
 from leveret.task_protocol import clock
 from leveret.tasks import signals, states
@@ -160,6 +163,8 @@ class RunnableTask(Generic[P, R, T]):
     __qualname__: str
     __wrapped__: Callable[..., Any]
 
+    _keeps_tags = False
+    """Whether the arguments keep their type tags, because the task only passes them on."""
     _run_signature: inspect.Signature | None = None
     _last_valid_call_shape: tuple[object, ...] = ()
     """The argument count and keyword names of the last call that passed `check`."""
@@ -189,8 +194,11 @@ class RunnableTask(Generic[P, R, T]):
     @cached_property
     def _type_converter(self) -> TypeConverter | None:
         """The converter, created on first use, when the annotations' names are defined."""
-        if self.pydantic or self.convert_values is False or not hasattr(self, "run"):
+        if self.convert_values is False or not hasattr(self, "run"):
             return None
+        if self.pydantic:  # validators see a context only if they get plain data
+            has_context = getattr(self, "pydantic_context", None)
+            return None if has_context else TypeConverter(self.run, only_sent_types=True)
         return TypeConverter(self.run, strict=bool(self.convert_values))
 
     def _convert_arguments(
@@ -201,18 +209,27 @@ class RunnableTask(Generic[P, R, T]):
         Raises:
             ValidationError: an argument doesn't fit.
         """
+        if self._keeps_tags:
+            return args, kwargs
         converter = self._type_converter
         if converter is None or not converter.converts_arguments:
             plain: tuple[Sequence[Any], Mapping[str, Any]] = untag((args, kwargs))[0]
             return plain
         try:
             return converter.arguments(args, kwargs)
+        except ValueChanged:
+            raise
         except ValidationError:
             is_decorated = hasattr(getattr(self, "__wrapped__", None), "__wrapped__")
             if is_decorated and not self.convert_values:
                 # The decorator may turn an ID into the object, for example.
                 return untag(args)[0], untag(kwargs)[0]
             raise
+
+    def _bind(self, /, *args: Any, **kwargs: Any) -> Callable[[], Any]:
+        """Return a direct call of the task, with arguments that have arrived in a message."""
+        values, keywords = self._convert_arguments(args, kwargs)
+        return partial(self, *values, **keywords)
 
     def _check_arrival(self, sent: Sequence[Any], arrived: Sequence[Any]) -> None:
         """Raise ValueChanged if the task wouldn't get the typed values in the arguments `sent`."""
@@ -391,6 +408,11 @@ class RunnableTask(Generic[P, R, T]):
             report_state=None,  # the callback can't be sent to another process
             next_attempt=None,
         )
+        if not request.is_eager:  # the task may still change them, for example in `finally`
+            retry_request.args = tuple(map(_snapshot, retry_request.args))
+            retry_request.kwargs = {
+                key: _snapshot(one) for key, one in retry_request.kwargs.items()
+            }
         hard, soft = retry_request.timelimit
         retry_request.timelimit = (
             options.get("time_limit", hard),
@@ -500,6 +522,12 @@ class RunnableTask(Generic[P, R, T]):
         self, status: str, retval: Any, task_id: str, args: Any, kwargs: Any, einfo: Any
     ) -> None:
         """Called when the task has ended, whatever its outcome."""
+
+
+def _snapshot(value: object) -> object:
+    with suppress(Exception):  # only the serializer decides whether a value is acceptable
+        return deepcopy(value)
+    return value
 
 
 _REQUEST_ATTRIBUTE_BY_OPTION: Final = {

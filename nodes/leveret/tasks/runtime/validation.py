@@ -29,16 +29,21 @@ class TypeConverter:
     """Converts plain data for one function's parameters and return value.
 
     strict: check every annotation, even `int`.
+    only_sent_types: restore the arguments that were sent as typed values, and convert nothing else.
     """
 
-    def __init__(self, function: Callable[..., Any], *, strict: bool = False) -> None:
+    def __init__(
+        self, function: Callable[..., Any], *, strict: bool = False, only_sent_types: bool = False
+    ) -> None:
+        self._only_sent_types = only_sent_types
         self._is_strict = strict
         self._converters: dict[str, Callable[[object, Tag | None], Any]] = {}
         for name, annotation in typed_values.annotations_of(function).items():
             with suppress(Exception):  # an annotation may be any object
                 if strict or _needs_conversion(annotation):
                     self._converters[name] = _converter(annotation, strict=strict)
-        self._result_converter = self._converters.pop("return", None)
+        result_converter = self._converters.pop("return", None)
+        self._result_converter = None if only_sent_types else result_converter
         self.converts_arguments = bool(self._converters)
         parameters = signature_of(function).parameters if self._converters else {}
         names = {one.kind: name for name, one in parameters.items()}
@@ -102,7 +107,7 @@ class TypeConverter:
 
     def _convert(self, name: str, value: object) -> object:
         convert, (value, tag) = self._converters.get(name), untag(value)
-        if convert is None:
+        if convert is None or (tag is None and self._only_sent_types):
             return value
         try:
             return convert(value, tag)

@@ -224,7 +224,7 @@ def _call_errbacks(app: App, request: Request, outcome: TaskOutcome) -> None:
             if task is None or task.is_async or not task.takes_failure(call):
                 remaining.append(errback)
             else:
-                task(request, outcome.value, outcome.traceback, *call.args, **call.kwargs)
+                task._bind(request, outcome.value, outcome.traceback, *call.args, **call.kwargs)()
         except (Exception, SystemExit):
             log.exception("an errback of task %s raised an exception", request.id)
     request.errbacks = remaining

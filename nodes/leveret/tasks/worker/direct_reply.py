@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from leveret.client import ClientError, Properties
+from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol.results import (
     RUNTIME_HEADER,
     TASK_NAME_HEADER,
@@ -206,9 +207,13 @@ class DirectReplySender:
 
 def _reply_properties(stored: Properties) -> Properties:
     """Return only those properties of a result that the caller needs."""
+    stored_headers = stored.headers or {}
+    headers = {TIMESTAMP_HEADER: stored_headers[TIMESTAMP_HEADER]}
+    if TYPES_HEADER in stored_headers:
+        headers[TYPES_HEADER] = stored_headers[TYPES_HEADER]
     return Properties(
         content_type=stored.content_type,
         content_encoding=stored.content_encoding,
         correlation_id=stored.correlation_id,
-        headers={TIMESTAMP_HEADER: (stored.headers or {})[TIMESTAMP_HEADER]},
+        headers=headers,
     )

@@ -562,7 +562,7 @@ class TaskFinalizer:
                         await call_async_task(registered_task, *details, **task.kwargs)
                     else:
                         await thread_pool.run_sync_in_thread(
-                            partial(registered_task, *details, **task.kwargs)
+                            registered_task._bind(*details, **task.kwargs)
                         )
                 else:
                     freeze(task, self._app, None)

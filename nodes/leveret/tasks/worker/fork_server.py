@@ -132,10 +132,10 @@ def _kill_all(pids: set[int]) -> None:
 def _fork_and_run(main: Callable[[], None]) -> int:
     """Run `main` in a new process, and return the ID of that process."""
     _flush_output()
-    return posix.fork() or _run_and_exit(main)
+    return posix.fork() or run_and_exit(main)
 
 
-def _run_and_exit(main: Callable[[], None]) -> NoReturn:
+def run_and_exit(main: Callable[[], None]) -> NoReturn:
     """Run `main`, then exit without the parent's `finally` blocks and `atexit` handlers."""
     code = 1
     try:
