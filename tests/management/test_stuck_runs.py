@@ -101,6 +101,36 @@ async def test_runs_that_lost_their_history_child_or_task_are_paused(autojump_cl
     assert 1 == reports["messages"]
 
 
+@pytest.mark.parametrize("interval_s", [0.7, 7, 45])
+async def test_a_run_is_paused_and_stays_so_while_a_caller_looks(
+    autojump_clock, interval_s
+) -> None:
+    async with office_on() as (office, api):
+        run = await office.reporting.start_async("1")
+        await trio.sleep(0.3)
+        await remove(api, "reports", "/contents")
+        for _ in range(int(45 / interval_s)):
+            await run.status_async()
+            await trio.sleep(interval_s)
+        with trio.move_on_after(1):
+            await office.reporting.run("1")
+
+        assert "PAUSED" == await run.status_async()
+        assert (await states(api))["reporting"].startswith("PAUSED Step 1 waits")
+
+
+async def test_a_forced_cancel_ends_a_run_whose_task_is_lost(autojump_clock) -> None:
+    async with office_on() as (office, api):
+        run = await office.reporting.start_async("1")
+        await trio.sleep(3)
+        await remove(api, "reports", "/contents")
+        await trio.sleep(45)
+        await run.cancel_async(force=True)
+        await trio.sleep(3)
+
+        assert (await states(api))["reporting"].startswith("CANCELLED")
+
+
 async def test_a_lost_timer_is_replaced(autojump_clock) -> None:
     async with office_on() as (office, api):
         await office.reminder.start_async("1", 30)

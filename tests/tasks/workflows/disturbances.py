@@ -143,6 +143,8 @@ class Scenario:
             await self.run.cancel_async(force=kind == "force")
             self.cancelled_s = self.cancelled_s or clock.now().timestamp()
             await trio.sleep(0.01)
+        elif kind == "lose tasks":
+            self.world.loses_tasks = True
         elif kind == "signal":
             await self.send_signals(1)
         elif kind == "query":
@@ -175,6 +177,8 @@ class Scenario:
                 state, self.last_seen = seen["state"], seen
                 if any(one["title"] == "wait for go" for one in seen["waits_for"]):
                     await api.call("POST", f"{RUN}/signal", {"name": "go"})
+                elif world.loses_tasks and await self.run.status_async() == "PAUSED":
+                    await api.call("POST", f"{RUN}/cancel", {"force": True})
                 elif state == "FAILURE" and "NameError" in seen["events"][-1]["error"]:
                     world.is_bug_fixed = True
                     await api.call("POST", f"{RUN}/resume")
@@ -245,7 +249,7 @@ class Scenario:
     def _effects(self, undisturbed: Scenario) -> Iterator[str]:
         """Compare with the undisturbed run, except where the disturbance may change the path."""
         case, program = self.case, self.case.program
-        if case.has("cancel", "force"):
+        if case.has("cancel", "force", "lose tasks"):
             return
         may_be_old = case.has(*DEPLOYMENTS, *LOSSES)
         failing = {"first"} | ({"version"} if may_be_old else set())
@@ -279,7 +283,8 @@ def play(case: Case) -> Scenario:
         stack.enter_context(patch("leveret.task_protocol.clock.now", now))
         stack.enter_context(patch("leveret.task_protocol.ids._counter", count()))
         # The node would replace lost wake-ups, and so hide the workers' mistakes.
-        stack.enter_context(patch.object(RunWatchdog, "run", AsyncMock()))
+        if not case.has("lose tasks"):
+            stack.enter_context(patch.object(RunWatchdog, "run", AsyncMock()))
         stack.enter_context(at_each_write(scenario.reach))
         trio.run(scenario.play, clock=virtual)
     return scenario
@@ -316,6 +321,7 @@ def failures(seed: int, *, tries: int = 4, every: bool = False) -> Iterator[tupl
     ]
     crash = "crash and deploy" if "version" in kinds else "crash"
     plans += [((point, crash),) for point in points if every]
+    plans += [((0, "lose tasks"),)] * ("task" in kinds)
     for plan in [(), *plans]:
         disturbed = replace(case, disturbances=plan)
         for problem in (play(disturbed) if plan else undisturbed).problems(undisturbed)[:1]:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import trio
 
 from leveret.tasks import App
+from leveret.tasks.exceptions import Ignore
 from leveret.tasks.workflows import current_step
 
 FUNCTIONS = ("call", "keyed", "flaky")
@@ -97,6 +98,7 @@ class World:
     calls: list[Call] = field(default_factory=list)
     problems: set[str] = field(default_factory=set)
     is_bug_fixed: bool = False
+    loses_tasks: bool = False
     retry_count: int = 0
 
 
@@ -105,6 +107,8 @@ def app_for(world: World, url: str, *, is_new: bool, **options: object) -> App:
     app = App("shop", broker=url, backend="rpc://", set_as_current=False)
 
     async def work(step, kind, opened_s, is_protected, key=None):
+        if kind == "task" and world.loses_tasks:
+            raise Ignore
         context = current_step()
         world.calls.append(
             Call(step, key or context.key, opened_s, is_protected, world.retry_count)

@@ -233,6 +233,7 @@ class History:
             case records.WARNING if record.place not in self.warnings:
                 self.warnings[record.place] = record
             case records.PAUSED:
+                record.position = self._event_count
                 self.pause_record, self.may_be_listed = record, True
                 self.recent_pauses.append(record)
             case records.RESUMED:

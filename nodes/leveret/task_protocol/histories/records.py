@@ -86,6 +86,8 @@ SUCCESS: Final = "SUCCESS"
 CANCELLED: Final = "CANCELLED"
 ENDED_STATES: Final = (FAILURE, SUCCESS, CANCELLED)
 LISTED_STATES: Final = (STATE_PAUSED, *ENDED_STATES)
+STUCK_PAUSE_NAME: Final = "Stuck"
+"""The name in a PAUSED record that a node writes, because nothing would wake the run."""
 
 RECORD_FORMAT: Final = 3
 """The `format` of the start records and the workers' records that this version writes."""

@@ -111,7 +111,7 @@ class WorkflowActivation:
         self._replay = Replay(
             self._history, workflow.app.conf, is_strict=workflow.pauses_on_changed_arguments
         )
-        self._is_timeout_sent = False
+        self._is_timeout_sent = self._was_queried = False
         self._forced_end_ms: int | None = None
         self._pause_error: BaseException | None = None
         """The error that prevents the code from continuing the run."""
@@ -194,6 +194,10 @@ class WorkflowActivation:
             )
         else:
             await self._replay_new_records()
+        if self._is_still_stuck():
+            handled = list(self._wakeups)
+            await self._answer_queries()
+            return handled
         if history.may_be_listed and (self._pause_error is None or history.forced_cancel):
             await self._set_listed_state(None)
             await self._writer.write(Record(records.RESUMED))
@@ -205,6 +209,16 @@ class WorkflowActivation:
             return await self._pause(self._pause_error)
         outcome = None if self._pause_error else self._replay.scheduler.outcome
         return await self._finish_run(outcome or Error(Cancelled(CANCELLED_MESSAGE)))
+
+    def _is_still_stuck(self) -> bool:
+        """Return whether a node has paused the run, and callers have only looked at it since."""
+        pause, events = self._history.pause_record, self._history.events
+        if pause is None or pause.name != records.STUCK_PAUSE_NAME:
+            return False
+        is_unchanged = bool(self._history.steps) and events[-1].position <= pause.position
+        # A start comes again while the run keeps its `ordered_by` key.
+        looks = {records.QUERY, records.WATCH, records.START}
+        return is_unchanged and all(wakeup.record.kind in looks for wakeup in self._wakeups)
 
     def _has_first_wakeup(self) -> bool:
         """Return whether this worker has the wake-up that the start of the run came with."""
@@ -379,12 +393,11 @@ class WorkflowActivation:
         """Return whether an idle run should stay in memory for a moment."""
         if self._worker.has_waiting_runs():
             return False
+        # Nodes check only released runs for lost work, so frequent queries must not hold a run.
+        steps = () if self._was_queried else self._replay.scheduler.open_steps.values()
         return (
             has_timer
-            or any(
-                step.kind in {"task", "workflow"}
-                for step in self._replay.scheduler.open_steps.values()
-            )
+            or any(step.kind in {"task", "workflow"} for step in steps)
             or any(one.id and not self._history.has_record(one.id) for one, _ in self._wakeups)
         )
 
@@ -416,14 +429,15 @@ class WorkflowActivation:
 
     async def _answer_queries(self) -> None:
         while self.reader.queries:
-            query = self.reader.queries.pop(0)
+            query, self._was_queried = self.reader.queries.pop(0), True
             await self._answer_query(query.record)
             await query.ack()
 
     async def _answer_query(self, query: Record) -> None:
         handlers, end = self._replay.query_handlers, self._history.end_record
         if not query.name:
-            state = records.STATE_RUNNING if self._pause_error is None else records.STATE_PAUSED
+            is_paused = self._pause_error is not None or self._is_still_stuck()
+            state = records.STATE_PAUSED if is_paused else records.STATE_RUNNING
             await self._writer.reply(query, state if end is None else end.name)
         elif self._pause_error is not None:
             await self._writer.refuse(query, f"can't be replayed: {self._pause_error}")

@@ -32,7 +32,6 @@ from leveret.task_protocol.histories.timeline import Event, failure_reason, time
 
 from .history import find_run, is_run, load_history, read_history_messages
 from .times import local_run_times
-from .waits import STUCK_PAUSE_NAME
 
 SUBJECT: Final = "Workflows"
 OPEN_STATE: Final = "open"
@@ -234,7 +233,7 @@ async def show_run(
         warnings=[one.body.decode(errors="replace") for one in history.warnings.values()][:count],
         workers=await _consumer_count(context, vhost, records.wakeup_queue_name(workflow)),
         is_in_worker=bool(await _consumer_count(context, vhost, queue.name)),
-        is_stuck=last is not None and last.name == STUCK_PAUSE_NAME,
+        is_stuck=last is not None and last.name == records.STUCK_PAUSE_NAME,
         restarts=history.restart_count,
         retries=history.retry_count,
         waits_for=[event for event in events if event.is_open][:count],

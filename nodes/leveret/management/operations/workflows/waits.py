@@ -8,8 +8,6 @@ from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
 
-STUCK_PAUSE_NAME: Final = "Stuck"
-"""The name in a PAUSED record that a node writes, because nothing would wake the run."""
 _KINDS_BEFORE_IDLE: Final = frozenset(
     {records.STEP_STARTED, records.STEP_SENT, records.ATTEMPT_FAILED, records.PAUSED}
 )

@@ -35,7 +35,7 @@ from .history import read_local_record
 from .publishing import publish_records
 from .runs import listed_run_state
 from .step_tasks import missing_tasks
-from .waits import NO_WAITS, STUCK_PAUSE_NAME, Waits, waits_of
+from .waits import NO_WAITS, Waits, waits_of
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +58,9 @@ CONCURRENT_PAUSES_MAX: Final = 200
 CHANGE_TIMEOUT_S: Final = 10.0
 
 _NO_ARGUMENTS: Final = encode_table({})
-_RETRY_OR_CANCEL: Final = "Retry the run from this step, or cancel the run."
+_RETRY_OR_CANCEL: Final = (
+    "Retry the run from this step, or cancel the run. Only a forced cancel ends this wait."
+)
 _PURGED: Final = (
     "The run's history was deleted, for example by a purge, so the run cannot continue.\n"
     "Cancel the run. If you start it again with the same ID, it repeats all its steps."
@@ -143,12 +145,16 @@ class RunWatchdog:
             if not directory.logs.is_leader_of(queue):
                 continue
             watch, version = self._watches.get(uid), self._version_of(queue)
-            if watch is None or (watch.next_sequence, watch.live_count) != version:
-                watches[uid] = _Watch(*version, None if watch is None else watch.wakeup)
-                continue
-            watches[uid] = watch
-            if directory.unacked_count(uid):
-                continue  # A worker has the run.
+            watches[uid] = watch or _Watch(*version, None)
+            if watch is None or directory.unacked_count(uid):
+                continue  # The run is new, or a worker has it.
+            if (watch.next_sequence, watch.live_count) != version:
+                old, watch = watch, _Watch(*version, watch.wakeup)
+                watches[uid] = watch
+                if watch.live_count != old.live_count:
+                    continue
+                # Queries leave no records. They must not keep a run from being checked.
+                watch.missing_since_ms = old.missing_since_ms
             if not watch.is_read and trio.current_time() < read_until_s:
                 await self._read(queue, watch)
             if watch.wake_at_ms <= now_ms or watch.waits.tasks or watch.waits.children:
@@ -259,7 +265,10 @@ class RunWatchdog:
         async def pause(queue: Queue, reason: str) -> None:
             watch = self._watches[queue.uid]
             record = Record(
-                records.PAUSED, name=STUCK_PAUSE_NAME, epoch=watch.epoch, body=reason.encode()
+                records.PAUSED,
+                name=records.STUCK_PAUSE_NAME,
+                epoch=watch.epoch,
+                body=reason.encode(),
             )
             if self._is_unchanged(queue, watch):
                 with trio.move_on_after(CHANGE_TIMEOUT_S), suppress(OperationError):
