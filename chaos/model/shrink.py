@@ -28,7 +28,8 @@ def shrink(script: Script, fails: Callable[[Script], bool], *, runs_max: int = 3
 
 
 def _simpler_scripts(script: Script) -> Iterator[Script]:
-    yield from _with_defaults(script)
+    # Only a race may have some steps and arguments, such as a cycle of dead letters.
+    yield from (one for one in _with_defaults(script) if one.is_race == script.is_race)
     for steps in _shorter(script.steps):
         yield replace(script, steps=steps)
     for name in script.arguments:

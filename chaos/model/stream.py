@@ -7,6 +7,7 @@ takes a moment, so a message is first *doomed*: readers may get it or not. Then 
 from __future__ import annotations
 
 import math
+from bisect import insort
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -120,6 +121,7 @@ class StreamModel:
         retention_ms = settings.get("stream-delete-retention", DELETE_RETENTION_MS)
         newer_keys, deleted_keys = set[str](), set[str]()
         fewest_bytes = most_bytes = 0
+        sizes_by_key: dict[str, list[int]] = {}
         for record in reversed(self.records):
             message, age_ms = record.message, self.now_ms - record.stored_ms
             age_max_ms = min(max_age_ms, retention_ms if message.is_tombstone else math.inf)
@@ -127,7 +129,11 @@ class StreamModel:
                 newer_keys if settings.get("stream-compact") else deleted_keys
             )
             if not record.is_gone:
-                most_bytes += message.size + PROPERTIES_BYTES_MAX
+                most_bytes += (size := message.size + PROPERTIES_BYTES_MAX)
+                if message.key and settings.get("stream-compact"):
+                    # Even in a burst, a key needs room only for its value, and one for a look-up.
+                    insort(sizes := sizes_by_key.setdefault(message.key, []), size)
+                    most_bytes -= sizes.pop(0) if len(sizes) > 2 else 0
             if not (record.is_doomed or is_obsolete):
                 fewest_bytes += message.size
             is_newest = record is self.records[-1]

@@ -207,6 +207,15 @@ FAULTS_OF_THE_PAST = {
         Wait(5000),
         Read("late"),
     ),
+    "a burst of updates doesn't push another key over the size limit": script(
+        {**COMPACTED, "max-length-bytes": 2000}, keyed("a"), keyed(*"b" * 150, first=2), Read("r")
+    ),
+    "a policy compacts a stream before it applies a size limit": script(
+        STREAM,
+        keyed("a", *"b" * 150),
+        SetPolicy({"stream-compact": True, "max-length-bytes": 2000}),
+        Read("r"),
+    ),
     "a look-up ends while others write": script(
         COMPACTED, keyed(*MANY_KEYS), LookUpWhileWriting(MANY_KEYS[::-1])
     ),

@@ -137,8 +137,8 @@ class KeyIndexer:
         self._removed: dict[int, list[int]] = {}
         """The sequence numbers for the next command that removes messages, by hash."""
         self._removed_count = 0
-        self._removing: set[int] = set()
-        """The messages whose removal the log hasn't applied yet. Look-ups skip them."""
+        self.removing: dict[int, int] = {}
+        """The size of each message whose removal isn't applied yet. Look-ups skip them."""
         self._pending: deque[_PendingCommand] = deque()
         self._submitted_count = 0
         self._last_entry = 0
@@ -186,7 +186,7 @@ class KeyIndexer:
     def read(self, sequence: int) -> KeyedMessage | None:
         """Return a message, or None if it has been removed."""
         location = self._state.locate(sequence)
-        if location is None or sequence in self._removing:
+        if location is None or sequence in self.removing:
             return None
         entry, offset, size = location
         if self._cached_entry[0] != entry:
@@ -240,6 +240,11 @@ class KeyIndexer:
         return [*(one.added for one in self._pending), self._added]
 
     # Indexing
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the next steps may find messages to remove."""
+        return not self._is_caught_up or self.next_sequence < self._state.next_sequence
 
     def advance(self, state: QueueState) -> set[int]:
         """Index new messages for one time slice, and return the hashes of their keys."""
@@ -398,7 +403,8 @@ class KeyIndexer:
                 at
             ] == sequence:
                 del sequences[at]
-        self._removing.add(sequence)
+        location = self._state.locate(sequence)
+        self.removing[sequence] = 0 if location is None else location.size
         self._removed.setdefault(key_hash, []).append(sequence)
         self._removed_count += 1
         if self._removed_count >= BATCH_MESSAGES_MAX:
@@ -439,5 +445,6 @@ class KeyIndexer:
 
     def _on_applied(self, _: object) -> None:
         self._submitted_count -= 1
-        self._removing.difference_update(self._pending.popleft().removed)
+        for sequence in self._pending.popleft().removed:
+            self.removing.pop(sequence, None)
         tell(self._ref, ResumeWork())

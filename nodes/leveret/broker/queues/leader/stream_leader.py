@@ -60,6 +60,8 @@ TIME_CHECK_BYTES_MIN: Final = 16 << 10
 
 FORMAT_POLL_INTERVAL_MS: Final = 1_000
 """How often a stream that is to be compacted checks whether the cluster's format allows that."""
+COMPACTION_WAIT_MS: Final = 60_000
+"""The longest time that the size limit waits for compaction, which may never catch up."""
 
 
 class UnpackingUnfinished(Exception):
@@ -131,6 +133,7 @@ class StreamLeader(Leader):
         self._next_to_expire: int | None = None
         """The oldest message, if the timer is set to fire by the time that it expires."""
         self._indexer: KeyIndexer | None = None
+        self._compaction_deadline_ms = 0
 
     @property
     def state(self) -> QueueState:
@@ -480,9 +483,10 @@ class StreamLeader(Leader):
 
     def _first_within_max_bytes(self, state: QueueState) -> int:
         """Return the oldest message to keep under the size limit. The newest is always kept."""
-        if self._retention.max_bytes is None:
+        if self._retention.max_bytes is None or self._waits_for_compaction():
             return 0
-        excess = state.size_bytes - self._retention.max_bytes
+        removing = {} if self._indexer is None else self._indexer.removing
+        excess = state.size_bytes - sum(removing.values()) - self._retention.max_bytes
         keep_from = state.first_sequence
         for count, (sequence, part) in enumerate(
             state.messages_and_chunks_from(keep_from) if excess > 0 else ()
@@ -490,8 +494,18 @@ class StreamLeader(Leader):
             keep_from = sequence
             if excess <= 0 or count == STEP_ROWS_MAX:
                 break
-            excess -= part.size
+            if sequence not in removing:
+                excess -= part.size
         return keep_from
+
+    def _waits_for_compaction(self) -> bool:
+        """Return whether replaced messages might still push other keys over the size limit."""
+        if self._indexer is None or not (self._indexer.compacts and self._indexer.is_behind):
+            self._compaction_deadline_ms = 0
+            return False
+        now_ms = self._log.now_ms()
+        self._compaction_deadline_ms = self._compaction_deadline_ms or now_ms + COMPACTION_WAIT_MS
+        return now_ms < self._compaction_deadline_ms
 
     def _purge(self, node: int, request: int) -> None:
         """Remove all messages. Only operators may purge a stream."""
