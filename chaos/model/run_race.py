@@ -272,19 +272,19 @@ class RaceRun(Run):
         model.check()
 
     async def _wait_until_empty(self) -> None:
-        fewest, progress_ms, pause_s = math.inf, now_ms(), 0.2
+        fewest, progress_ms, pause_s = (math.inf, math.inf), now_ms(), 0.2
         while True:
             await self._wait_until_quiet()
             left = await self._stored_counts()
-            if not left:
+            if not any(left):
                 return
-            if (count := sum(left)) < fewest:
-                fewest, progress_ms = count, now_ms()
+            if left < fewest:
+                fewest, progress_ms = left, now_ms()
             require(now_ms() < progress_ms + STALL_MS, f"messages stay forever: {left}")
             await trio.sleep(pause_s := min(pause_s * 2, 5))
 
-    async def _stored_counts(self) -> list[int]:
-        """Return the sizes of the queues that aren't empty."""
+    async def _stored_counts(self) -> tuple[int, int]:
+        """Return the messages in all replicas, and the bytes in a transient queue."""
         # The replicas also know the dead letters that wait, which no count includes.
         counts = [
             queue.live_count
@@ -295,5 +295,5 @@ class RaceRun(Run):
         ]
         if not self._script.is_durable:
             (row,) = (await self._operate(listing.list_queues, names=[QUEUE])).rows
-            counts.append(row.message_bytes)
-        return [count for count in counts if count]
+            return sum(counts), row.message_bytes or 0
+        return sum(counts), 0

@@ -189,6 +189,17 @@ FAULTS_OF_THE_PAST = {
     "a crash doesn't flag delayed messages": script(
         {}, burst(150, delay_ms=29_000), Consume("c"), burst(1, 151), Fault("kill-all")
     ),
+    **{
+        f"a crash doesn't flag a backlog that was delayed, with {arguments}": script(
+            arguments,
+            burst(150, delay_ms=770),
+            burst(1, 151),
+            Consume("c", prefetch=2),
+            Wait(1500),
+            Fault("kill-all"),
+        )
+        for arguments in ({}, {"max-priority": 3}, {"group-by": "customer"})
+    },
     "watchers and readers who were away learn of a deletion": script(
         COMPACTED,
         keyed("a"),
@@ -298,6 +309,12 @@ FAULTS_OF_THE_PAST = {
         RED_CONSUMER,
         SetPolicy({}),
         group_header="customer",
+    ),
+    "a filter gets the message that another consumer has uncovered": script(
+        {}, RED_CONSUMER, burst(1, group="a"), burst(1, 2, group="a", colour="red"), Consume("d", 1)
+    ),
+    "an expired message isn't delivered after its consumer's timeout": script(
+        {"consumer-timeout": 4450}, Consume("c"), burst(1, ttl_ms=0), Consume("d"), Wait(6000)
     ),
     "a queue with a delayed message isn't deleted as empty": script({}, burst(1, delay_ms=2290)),
     "a get counts the rest of a transient queue with groups": script(

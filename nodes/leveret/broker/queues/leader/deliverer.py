@@ -22,7 +22,6 @@ from leveret.broker.queues.replicated import machine
 
 from . import order
 from .delivery_sender import read_records
-from .timers import DUE_WATERMARK_STEP_MS
 from .windows import WatermarkScaler
 
 if TYPE_CHECKING:
@@ -66,7 +65,7 @@ class Deliverer:
         self.is_advancing_watermark = False
         """Whether a command that advances the delivery watermark is pending in the log."""
         self._watermark_scaler = WatermarkScaler()
-        self._is_advancing_due_watermark = False
+        self._has_set_due_watermark = False
         self._watermark_callbacks: list[Callable[[], None]] = []
         self.deferred_requests: list[Callable[[], None]] = []
         """The requests, such as basic.get, that wait until read-ahead messages have been
@@ -99,7 +98,9 @@ class Deliverer:
         ):
             notice = protocol.ActiveConsumerChanged(consumer.activation_stamp)
             self._sender.send_reply(consumer.key[0], consumer.attachment, notice)
-        if messages.order.should_advance_watermark() and dispatcher.subscribed_count:
+        if (
+            messages.order.should_advance_watermark() or messages.order.awaited
+        ) and dispatcher.subscribed_count:
             self.advance_watermark()
 
     def call_after_recall(self, callback: Callable[[], None]) -> None:
@@ -120,27 +121,22 @@ class Deliverer:
             messages.order.watermark_scale = self._watermark_scaler.on_submitted(
                 messages.ready.cursor / order.WATERMARK_STEP, self._log.now_ms()
             )
-            command = machine.advance_watermark(
-                messages.state.uid, *messages.order.next_watermark()
-            )
+            watermark, cleared = messages.order.next_watermark()
+            if messages.ready.uncleared:
+                cleared += messages.order.due_to_clear(messages.timers.due_soon(messages.now_ms))
+            command = machine.advance_watermark(messages.state.uid, watermark, cleared)
             self._log.submit(command, lambda _: None)
         if on_applied is not None:
             self._watermark_callbacks.append(on_applied)
 
-    def advance_due_watermark(self) -> None:
-        """Let the log know that the delayed messages of the next moments may be delivered."""
-
-        def on_applied(_: object) -> None:
-            self._is_advancing_due_watermark = False
-            self._messages.timers.on_due_watermark_applied()
-            tell(self._ref, ResumeWork())
-
-        if not self._is_advancing_due_watermark:
-            self._is_advancing_due_watermark = True
-            until_ms = self._log.now_ms() + DUE_WATERMARK_STEP_MS
-            self._log.submit(
-                machine.advance_due_watermark(self._messages.state.uid, until_ms), on_applied
+    def set_due_watermark(self) -> None:
+        """Let the log know that from now on, delayed messages are cleared before their delivery."""
+        if not self._has_set_due_watermark:
+            self._has_set_due_watermark = True
+            command = machine.advance_due_watermark(
+                self._messages.state.uid, self._log.now_ms() + 1
             )
+            self._log.submit(command, lambda _: None)
 
     def on_watermark_applied(self, *, is_leader: bool) -> None:
         """Resume the requests that waited for the watermark, which the log has now applied."""

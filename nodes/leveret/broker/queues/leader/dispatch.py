@@ -203,6 +203,8 @@ class Dispatcher:
             self.has_more_to_dispatch |= any(
                 one.is_searching for one in messages.selections.values()
             )
+            # A delivery uncovers its group's next message, which may match another selector.
+            self.has_more_to_dispatch |= bool(assigned) and messages.groups is not None
         return list(assigned.items())
 
     def _deal_batches(

@@ -8,13 +8,14 @@ Spec: docs/decisions/0007-redelivered-is-a-replicated-watermark.md.
 
 from __future__ import annotations
 
-from itertools import islice, repeat
+from itertools import chain, islice, repeat
 from typing import TYPE_CHECKING, Final
 
 from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.broker.queues.replicated import machine
 
 from .consumer import Delivery, new_delivery
+from .heaps import SEQUENCE_MASK, in_order
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
@@ -40,12 +41,14 @@ It is small, because workers pause before each redelivery, and a limited group's
 class ArrivalOrder:
     """Delivers the oldest ready message first."""
 
-    __slots__ = ("_ready", "watermark_scale")
+    __slots__ = ("_ready", "awaited", "watermark_scale")
 
     def __init__(self, ready: ReadyMessages) -> None:
         self._ready = ready
         self.watermark_scale = 1
         """The factor for the watermark's step and margin; see `windows`."""
+        self.awaited = 0
+        """The message among `ReadyMessages.uncleared` that a consumer waits for, or 0."""
 
     def iter_deliverable(self) -> Iterator[Delivery]:
         """Yield the next messages. Each stays ready until the tracker has assigned it."""
@@ -53,7 +56,7 @@ class ArrivalOrder:
         while ready.returned_heap and (sequence := ready.first_returned()) is not None:
             location = state.locate(sequence)
             if location is None or not self.may_deliver(sequence):
-                return  # This happens only in a priority queue, until the watermark has advanced.
+                return
             yield Delivery(sequence, location, ready.returned[sequence])
         skipped_count = 0
         for sequence, location in state.live_from(ready.cursor):
@@ -67,6 +70,9 @@ class ArrivalOrder:
                 # All earlier messages were delivered or removed, perhaps by another leader. Move
                 # the cursor up, or the watermark would seem far ahead and never advance.
                 ready.advance_cursor(sequence)
+                return
+            if sequence in ready.uncleared:
+                self.awaited = sequence
                 return
             yield Delivery(sequence, location, ready.is_redelivered(sequence))
         # Otherwise each round would walk over all delayed messages.
@@ -100,6 +106,8 @@ class ArrivalOrder:
         ):
             return []
         stop = min(first + count_max, state.next_sequence, state.delivery_watermark)
+        if ready.uncleared:
+            stop = min(ready.uncleared.intersection(range(first, stop)), default=stop)
         locations = state.consecutive_locations(first, stop, bytes_max)
         ready.cursor += len(locations)
         return list(map(new_delivery, zip(range(first, stop), locations, repeat(False))))
@@ -119,8 +127,26 @@ class ArrivalOrder:
 
     def may_deliver(self, sequence: int) -> bool:
         """Return whether a later leader would know that this message may have been delivered."""
+        if sequence in self._ready.uncleared:
+            self.awaited = sequence
+            return False
         state = self._ready.state
         return sequence < state.delivery_watermark or sequence in state.cleared
+
+    def due_to_clear(self, due_soon: Iterable[int]) -> list[int]:
+        """Return the delayed messages to clear: the awaited one, and those that may follow it."""
+        ready, step = self._ready, self.watermark_scale * WATERMARK_STEP // 2
+        upcoming = [self.awaited, *self._upcoming(step)]
+        if ready.selections:
+            upcoming += range(self.awaited, self.awaited + step)
+        soon = set(islice(due_soon, step)) - ready.state.cleared
+        return sorted(ready.uncleared.intersection(upcoming) | soon)
+
+    def _upcoming(self, count: int) -> Iterable[int]:
+        ready = self._ready
+        returned = (entry & SEQUENCE_MASK for entry in in_order(ready.returned_heap))
+        fresh = range(max(ready.cursor, self.awaited), ready.state.next_sequence)
+        return islice(chain(returned, fresh), count)
 
     def should_advance_watermark(self, *, soon: bool = False) -> bool:
         """Return whether deliveries are about to reach the delivery watermark."""
@@ -137,6 +163,9 @@ class ArrivalOrder:
 
     def on_watermark_applied(self) -> None:
         """Note that more messages may be delivered now."""
+        self.awaited = 0
+        if self._ready.uncleared:
+            self._ready.uncleared -= self._ready.state.cleared
 
 
 class PriorityOrder(ArrivalOrder):
@@ -269,4 +298,8 @@ class GroupOrder(PriorityOrder):
 
     def on_watermark_applied(self) -> None:
         """Serve the groups again that have waited for the watermark."""
+        super().on_watermark_applied()
         self._groups.resume_skipped()
+
+    def _upcoming(self, count: int) -> Iterable[int]:
+        return self._groups.upcoming(count)

@@ -258,10 +258,10 @@ class QueueLeader(Leader):
         has_attributes = messages.has_attributes
         now_ms = messages.now_ms = self._log.now_ms()
         self.incremental_work.step()
-        if has_attributes:
-            self._expire_and_scan(now_ms)
         if self._timeouts.deadline_ms <= now_ms:
             self._expire_consumers(now_ms)
+        if has_attributes:
+            self._expire_and_scan(now_ms)
         if self._may_read_ahead:
             self._read_ahead.update(
                 now_ms, is_allowed=not has_attributes and features.limit is None
@@ -309,7 +309,7 @@ class QueueLeader(Leader):
             if not self.is_busy:
                 settler.dead_letter_or_drop(messages.fire_timers(now_ms), "expired")
             if messages.timers.needs_due_watermark:
-                self._deliverer.advance_due_watermark()
+                self._deliverer.set_due_watermark()
         if features.limit is None or messages.is_catching_up:
             return
         if is_behind and messages.ready.count <= (features.max_length or 0) + BURST_MAX:
@@ -649,7 +649,8 @@ class QueueLeader(Leader):
                 partial(self.messages.requeue, known), list(known.held_messages)
             )
         done = partial(self._sender.send_reply, node, message.request, protocol.Done())
-        if self.messages.ready.count and self.messages.order.should_advance_watermark():
+        ready = self.messages.ready
+        if ready.count and (ready.uncleared or self.messages.order.should_advance_watermark()):
             # Reply after the watermark has moved: clients expect ready messages right after
             # consume-ok.
             self._deliverer.advance_watermark(done)

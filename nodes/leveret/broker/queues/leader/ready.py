@@ -44,6 +44,7 @@ class ReadyMessages:
         "state",
         "taken_after_cursor",
         "taken_until",
+        "uncleared",
         "unscanned_from",
     )
 
@@ -81,6 +82,8 @@ class ReadyMessages:
         excluded, even if they are below the watermark."""
         self.never_delivered: set[int] = set()
         """The messages that an earlier leader's watermark passed while they were delayed."""
+        self.uncleared: set[int] = set()
+        """The messages that have become due, but must be cleared before their delivery."""
         self.selections = SelectorRegistry()
 
     @property
@@ -247,6 +250,7 @@ class ReadyMessages:
             self.taken_after_cursor,
             self._taken_in_heap,
             self.never_delivered,
+            self.uncleared,
             self.returned_undelivered,
             self.redelivered_after_cursor,
         ):

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
     from leveret.broker.queues.replicated.state import QueueState
 
-DUE_WATERMARK_STEP_MS: Final = 1_000
-"""How far ahead of the clock the watermark of delayed messages is set."""
+DUE_SOON_MS: Final = 1_000
+"""Delayed messages may be cleared for delivery this long before they are due."""
 
 NEW_MESSAGE_GRACE_MS: Final = 1_000
 """The longest time that a new message outlives its TTL, while it is on its way to a consumer."""
@@ -33,7 +33,6 @@ class MessageTimers:
     __slots__ = (
         "_cluster_format",
         "_delays",
-        "_due_awaiting_log",
         "_expiries",
         "_new_expiries",
         "_new_since_ms",
@@ -57,8 +56,6 @@ class MessageTimers:
         """Whether `fire` has stopped at its limit."""
         self.without_expiry_timer: set[int] = set()
         """The held or settling messages that need an expiry timer if they come back."""
-        self._due_awaiting_log: list[int] = []
-        """The timers of messages that are due, but beyond the replicated `due_watermark_ms`."""
 
     @property
     def deadline_ms(self) -> float:
@@ -112,15 +109,9 @@ class MessageTimers:
                 self.delayed.discard(sequence)
             elif heap is expiries:
                 yield sequence, True
-            elif sequence in self.delayed:
-                due_ms = self.state.attribute("due", sequence)
-                if due_ms > now_ms:
-                    continue
-                if self.is_beyond_due_watermark(sequence, due_ms):
-                    self._due_awaiting_log.append(due_ms << RANK_SHIFT | sequence)
-                else:
-                    self.delayed.remove(sequence)
-                    yield sequence, False
+            elif sequence in self.delayed and self.state.attribute("due", sequence) <= now_ms:
+                self.delayed.remove(sequence)
+                yield sequence, False
         self.is_overdue = True
 
     def next_delayed(self, count: int) -> list[int]:
@@ -146,26 +137,28 @@ class MessageTimers:
 
     # The watermark of delayed messages
 
-    def is_beyond_due_watermark(self, sequence: int, due_ms: int) -> bool:
-        """Return whether a later leader would think that this message has never been due."""
+    def due_soon(self, now_ms: int) -> Iterator[int]:
+        """Yield the messages that are about to be due, in order. Some may have left."""
+        for timer in in_order(self._delays):
+            if timer >> RANK_SHIFT > now_ms + DUE_SOON_MS:
+                return
+            yield timer & SEQUENCE_MASK
+
+    def needs_clearing(self, sequence: int, due_ms: int) -> bool:
+        """Return whether a later leader would think that a due message was never delivered."""
         watermark_ms = self.state.due_watermark_ms
         return (
             due_ms >= watermark_ms
             and sequence not in self.state.requeue_counts
+            and sequence not in self.state.cleared
             and (watermark_ms > 0 or self._cluster_format() >= machine.DUE_WATERMARK_FORMAT)
         )
 
     @property
     def needs_due_watermark(self) -> bool:
-        """Whether the watermark of delayed messages must be advanced, or be set at all."""
-        return bool(self._due_awaiting_log) or (
+        """Whether the watermark of delayed messages has yet to be set."""
+        return (
             bool(self.delayed)
             and not self.state.due_watermark_ms
             and self._cluster_format() >= machine.DUE_WATERMARK_FORMAT
         )
-
-    def on_due_watermark_applied(self) -> None:
-        """Look again at the messages that have waited for the watermark."""
-        for timer in self._due_awaiting_log:
-            heappush(self._delays, timer)
-        self._due_awaiting_log = []

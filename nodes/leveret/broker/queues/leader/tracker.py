@@ -238,7 +238,9 @@ class MessageTracker:
             and not is_retry
         ):
             ready.never_delivered.add(sequence)
-        if due_ms <= now_ms and not timers.is_beyond_due_watermark(sequence, due_ms):
+        if due_ms <= now_ms:
+            if timers.needs_clearing(sequence, due_ms):
+                ready.uncleared.add(sequence)
             return False
         if not ready.is_ready(sequence):  # It's a retry, which `restore_to_delayed` handles.
             timers.without_expiry_timer.add(sequence)
@@ -296,8 +298,10 @@ class MessageTracker:
     def _end_delay(self, sequence: int, now_ms: int) -> None:
         is_retry = sequence in self.state.requeue_counts
         if not is_retry:
-            is_new = now_ms - self.state.attribute("due", sequence) < NEW_MESSAGE_GRACE_MS
-            self._start_expiry_timer(sequence, is_new=is_new)
+            due_ms = self.state.attribute("due", sequence)
+            self._start_expiry_timer(sequence, is_new=now_ms - due_ms < NEW_MESSAGE_GRACE_MS)
+            if self.timers.needs_clearing(sequence, due_ms):
+                self.ready.uncleared.add(sequence)
         self._make_ready(sequence, delivered=is_retry)
 
     def _start_expiry_timer(self, sequence: int, *, is_new: bool = False) -> None:

@@ -229,7 +229,7 @@ class QueueState:
         self.cleared: AbstractSet[int] = _NO_MESSAGES
         """The live messages that may be delivered although the watermark hasn't passed them."""
         self.due_watermark_ms = 0
-        """A delayed message that is due at this time or later has never been delivered.
+        """A message that is due at this time or later was never delivered, unless it is cleared.
 
         0 until a leader has set it. The delivery watermark passes delayed messages."""
         self.deduplication: DeduplicationTable | None = None
