@@ -93,6 +93,7 @@ class QueueModel:
         self._has_seen_group_header = False
         self._header_limit = math.inf
         self._delivered: set[Message] = set()
+        self._burst: set[Message] = set()
         self.step_max: float = math.inf
         """The broker takes more messages than this back in several steps."""
         self._next_start_ms: dict[str, int] = {}
@@ -117,11 +118,13 @@ class QueueModel:
         if may_reorder and len(messages) > 1:
             self._require_known_drops(messages)
         accepted: list[Message] = []
+        self._burst = set(messages)
         for position, message in enumerate(messages, 1):
             if self._admit(message, accepted if may_reorder else ()):
                 self._enqueue(message)
                 accepted.append(message)
             self._serve(is_more_coming=position < len(messages))
+        self._burst = set()
 
     def _require_known_drops(self, arriving: Sequence[Message]) -> None:
         """End the run if the dropped messages depend on which ones a consumer gets first."""
@@ -145,7 +148,9 @@ class QueueModel:
             return True
         leaving = {one.id for left in self._seen.deliveries.values() for one in left}
         staying = [one for one in self._counted() if one.id not in leaving or not self._reorders]
-        fits = not self._exceeds_limit([*staying, message])
+        # A dead letter needs room only once its target has failed to take it.
+        in_flight = self._burst.intersection(one for one, _ in self.stuck)
+        fits = not self._exceeds_limit([*(one for one in staying if one not in in_flight), message])
         if is_accepted:
             require(fits or unsure, f"message {message.id} was accepted beyond the limit")
         else:
