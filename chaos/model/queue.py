@@ -430,6 +430,8 @@ class QueueModel:
         )
         if len(entries) > self.step_max and is_shuffled and is_paced:
             raise Undecidable  # Each step has its own due time.
+        if any(abs(entry.expires_ms - self.now_ms) < CLOCK_TOLERANCE_MS for entry in entries):
+            raise Undecidable  # It returns just as it expires.
         for entry in entries:
             del consumer.held[entry]
             self.waiting.append(entry)
@@ -454,6 +456,7 @@ class QueueModel:
             else (one.expires_ms, "expiry")
             for one in self.waiting
         ]
+        timers += ((one.expires_ms, "expiry") for one in self.waiting if one.return_count)
         timers += ((time_ms, "rate") for time_ms in self._next_start_ms.values())
         timers += (
             (since_ms + self._timeout_ms, f"timeout of {consumer.name}")
