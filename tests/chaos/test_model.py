@@ -316,6 +316,13 @@ FAULTS_OF_THE_PAST = {
     "an expired message isn't delivered after its consumer's timeout": script(
         {"consumer-timeout": 4450}, Consume("c"), burst(1, ttl_ms=0), Consume("d"), Wait(6000)
     ),
+    "a dead retry needs room in a queue without groups": script(
+        {**ORDERED, **DEAD_LETTERS},
+        SetTarget("full"),
+        burst(2, group="a", is_retry=True),
+        Consume("c"),
+        Settle("c", "reject"),
+    ),
     "a queue with a delayed message isn't deleted as empty": script({}, burst(1, delay_ms=2290)),
     "a get counts the rest of a transient queue with groups": script(
         {}, burst(3, group="a"), Get(no_ack=True), is_durable=False

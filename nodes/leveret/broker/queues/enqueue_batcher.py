@@ -23,7 +23,7 @@ from .leader.dead_letterer import on_queue_full
 from .logs.transient import RemoteTransientLog
 from .messages import ResumeWork
 from .replicated import machine
-from .replicated.admission import ADMISSION_FORMAT, MessageKind
+from .replicated.admission import ADMISSION_FORMAT, Kinds, MessageKind
 from .replicated.incoming import PublisherRange
 from .replicated.message_attributes import read_attributes, read_kinds
 from .replicated.ranges import to_ranges
@@ -132,11 +132,7 @@ class EnqueueBatcher:
             if limit is None or not self._can_admit_singly():
                 command = machine.enqueue_with_attributes(*fields, limit)
             else:
-                kinds = (
-                    [MessageKind.MOVED] * len(records)
-                    if batches[0].is_queue_move
-                    else read_kinds(records, features)
-                )
+                kinds = self._read_kinds(records, is_move=batches[0].is_queue_move)
                 command = machine.admit(*fields, limit, kinds, self._log.term)
         elif is_deduplicated:
             command = machine.enqueue_deduplicated(self._uid, records, publisher_ranges(batches))
@@ -157,6 +153,17 @@ class EnqueueBatcher:
             self._log.submit_fan_out(command, stored)
         else:
             self._log.submit(command, stored, durability)
+
+    def _read_kinds(self, records: list[bytes], *, is_move: bool) -> Kinds:
+        if is_move:
+            return [MessageKind.MOVED] * len(records)
+        state = self._log.queue_state(self._uid)
+        is_turned_on = self._has_turned_groups_on or (
+            state is not None and state.paused_groups is not None
+        )
+        if is_turned_on or self.features.groups:
+            return read_kinds(records, self.features)
+        return [MessageKind.ORDINARY] * len(records)  # Dead letters keep their group headers.
 
     def _can_admit_singly(self) -> bool:
         return self._context.cluster_format() >= ADMISSION_FORMAT
