@@ -421,7 +421,7 @@ class SimulatedNode:
         This imitates `storage.reclaim`.
         """
         log = self.journal.log(group_id)
-        log.merge_fetched()
+        run_at_once(log.merge_fetched())
         if log.live_entries is not None:
             live = frozenset(log.live_entries())
             older = log.table.indexes[: bisect_left(log.table.indexes, log.first_index)]

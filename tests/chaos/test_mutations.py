@@ -22,6 +22,7 @@ from chaos.simulation.mutations import (
     mutated,
 )
 from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster, wait_until
+from leveret.actors.pacing import run_at_once
 from leveret.amqp import spec
 from leveret.broker.queues.features import Retention
 from leveret.broker.queues.leader.consumer import Consumer
@@ -206,7 +207,9 @@ def unmarked_twice() -> set[int]:
     state.delivery_watermark = 1
     unmarked: list[int] = []
     for mark in (4, 100):
-        state = QueueState.from_wire(state.to_wire())  # each leader starts from a snapshot
+        state = run_at_once(
+            QueueState.from_wire(state.to_wire())
+        )  # each leader starts from a snapshot
         dispatcher = Dispatcher(MessageTracker(state))
         state.delivery_watermark = mark
         dispatcher.add_consumer(Consumer((1, 1), prefetch=0, no_ack=False, exclusive=False))
@@ -228,10 +231,10 @@ def test_what_two_leaders_deliver_is_marked_the_second_time() -> None:
 def test_a_snapshot_says_that_message_groups_are_on() -> None:
     state = QueueState(1)
     state.paused_groups = set()
-    assert QueueState.from_wire(state.to_wire()).paused_groups is not None
+    assert run_at_once(QueueState.from_wire(state.to_wire())).paused_groups is not None
 
     with mutated("groups-forgotten"):
-        assert QueueState.from_wire(state.to_wire()).paused_groups is None
+        assert run_at_once(QueueState.from_wire(state.to_wire())).paused_groups is None
 
 
 def test_a_reader_never_holds_more_than_its_prefetch_whoever_leads() -> None:

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from chaos.simulation.memory_journal import MemoryJournal
+from leveret.actors.pacing import run_at_once
 from leveret.consensus import Configuration, SnapshotPosition
 from leveret.consensus.messages import EntriesChunk, FetchEntries, SnapshotChunk
 from leveret.consensus.snapshots.transfer import (
@@ -52,6 +53,7 @@ class Receiver:
         self.install.receive_snapshot_chunk(
             SnapshotChunk(mark.index, mark.term, mark.previous_term, len(state), 0, state)
         )
+        run_at_once(self.install.find_missing_entries())
 
     def sync(self) -> None:
         """Sync all that is buffered so far, while another group has more already.

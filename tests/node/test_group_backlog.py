@@ -82,5 +82,5 @@ def test_a_purge_waits_for_the_scan_and_says_if_it_is_still_running(monkeypatch)
         assert 0 == (await purge("large")).messages
 
     held = []
-    monkeypatch.setattr(groups, "SCAN_BYTES_MAX", 1)
+    monkeypatch.setattr(groups, "STEP_BYTES_MAX", 1)
     play(main, nodes=1)

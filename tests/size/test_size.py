@@ -1,7 +1,5 @@
 """No turn grows with the number of things, and memory and disk follow what is alive."""
 
-import re
-
 import pytest
 
 from leveret.actors import pacing
@@ -15,9 +13,7 @@ IN_CI = ("acknowledged", "delayed", "groups", "entries", "queues", "backlogs", "
 
 @pytest.mark.parametrize("kind", IN_CI)
 def test_ten_times_the_things_make_no_turn_longer(kind: str) -> None:
-    # A follower installs a snapshot in one turn. That counts only if the follower already serves
-    # clients, which is a race. So only the soak test judges the turns of a catch-up.
-    assert [] == [one for one in size_faults(kind) if not re.match(r"catch-up.* one turn", one)]
+    assert [] == list(size_faults(kind))
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -27,12 +23,7 @@ def test_waves_of_things_leave_nothing_behind(kind: str) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("kind", KINDS)
-def test_no_turn_is_longer_with_still_more_things(
-    kind: str, request: pytest.FixtureRequest
-) -> None:
-    if kind in {"connections", "consumers"}:
-        reason = "some passes over all consumers of one queue or one channel aren't paced"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
+def test_no_turn_is_longer_with_still_more_things(kind: str) -> None:
     assert [] == list(size_faults(kind, scale=4))
 
 

@@ -97,7 +97,7 @@ async def test_a_search_takes_turns_and_leaves_messages_as_they_are(autojump_clo
         ("0 even", "unacknowledged"),
         ("2 even", "ready"),
     ]
-    assert max(turn["scanned"] for turn in turns) <= searching.WORK_PER_STEP_MAX
+    assert max(turn["scanned"] for turn in turns) <= searching.STEP_WORK_MAX // searching.UNIT_WORK
     assert sum(turn["matched"] for turn in turns) == 1_500
     assert (following.body, following.redelivered) == (b"1 odd", False)
 

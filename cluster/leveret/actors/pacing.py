@@ -45,6 +45,8 @@ LOOP_ITERATIONS_BETWEEN_SLICES: Final = 12
 message."""
 STEPS_BETWEEN_CLOCK_READS: Final = 32
 """Work with fewer steps is never interrupted, however slow the machine is."""
+STEP_ITEMS_MAX: Final = 250
+"""The number of items in one step of `Steps`, if each takes about a microsecond."""
 STEP_MESSAGES_MAX: Final = 2_000
 """The number of messages in a step that is counted instead of timed, for example because it becomes
 a command in the log. Such a step takes about 5 ms, and so do those of the next three limits."""

@@ -72,6 +72,8 @@ class Catalog:
 
     def __init__(self, group: CatalogGroup, machine: CatalogMachine, links: Peers) -> None:
         self.model: CatalogModel = machine.model
+        self.index_builders = machine.index_builders
+        """They run before a snapshot replaces the model."""
         self._group = group
         self._machine = machine
         self._listeners: list[Callable[[Event], None]] = []

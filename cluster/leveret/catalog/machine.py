@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
+from functools import partial
 from types import GeneratorType
 from typing import Final, cast
 
@@ -52,6 +53,9 @@ FIRST_RELEASE_SNAPSHOT_VERSION: Final = 3
 """The snapshot version that is written while the cluster uses format 1, so that the first release
 can read it."""
 
+IndexBuilder = Callable[[CatalogModel], "Steps[Callable[[], None]]"]
+"""Derives data from a snapshot's model, and returns the function that puts this data to use."""
+
 
 class CatalogMachine:
     """The catalog's replicated state machine, which runs in Raft group 0.
@@ -63,6 +67,7 @@ class CatalogMachine:
 
     def __init__(self) -> None:
         self.model = CatalogModel()
+        self.index_builders: list[IndexBuilder] = []
         self._events: list[c.Event] = []
         self._users = users = UserCommandHandlers(self.model, self._events)
         self._handlers: dict[type, Callable[..., c.Reply | Steps[c.Reply]]] = {
@@ -142,7 +147,11 @@ class CatalogMachine:
         return bytes((version,)) + msgspec.msgpack.encode(state)
 
     def restore(self, state: bytes) -> None:
-        """Replace the model with the snapshot `state`.
+        """Replace the model with the snapshot `state`."""
+        run_at_once(self.prepare_restore(state))()
+
+    def prepare_restore(self, state: bytes) -> Steps[Callable[[], None]]:
+        """Decode a snapshot, and return the function that replaces the model with it.
 
         Raises:
             NewerFormat: a newer release wrote the snapshot.
@@ -157,8 +166,18 @@ class CatalogMachine:
                 state[0],
                 SNAPSHOT_VERSION,
             )
-        self.model.load(msgspec.msgpack.decode(memoryview(state)[1:], type=CatalogSnapshot))
-        self._events[:] = [c.Restored()]
+        model = CatalogModel()
+        yield from model.load(msgspec.msgpack.decode(memoryview(state)[1:], type=CatalogSnapshot))
+        switches: list[Callable[[], None]] = [partial(self.model.replace_with, model)]
+        for build in self.index_builders:
+            switches += [(yield from build(model))]
+
+        def restore() -> None:
+            for switch in switches:
+                switch()
+            self._events[:] = [c.Restored()]
+
+        return restore
 
     def live_entries(self) -> Iterable[int]:
         """Return no entries, because the model never refers back to the log."""

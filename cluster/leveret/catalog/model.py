@@ -7,12 +7,14 @@ are dicts, never sets, so that all replicas iterate in the same order.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterable
 from itertools import chain
 from operator import attrgetter
-from typing import Final, Literal, TypeVar, cast
+from typing import Any, Final, Literal, TypeVar, cast
 
 import msgspec
+
+from leveret.actors.pacing import Steps, run_at_once
 
 from .sorted_entities import WHOLE_CLUSTER, SortedEntities
 
@@ -319,10 +321,16 @@ class CatalogModel:
     """Increases whenever a policy changes, so that callers can invalidate their caches."""
 
     def __init__(self) -> None:
-        self.load(CatalogSnapshot(None, 1, (), (), (), (), (), (), ()))
+        run_at_once(self.load(CatalogSnapshot(None, 1, (), (), (), (), (), (), ())))
 
-    def load(self, state: CatalogSnapshot) -> None:
-        """Replace the contents with `state` in place, so that existing references stay valid."""
+    def replace_with(self, other: CatalogModel) -> None:
+        """Take over the contents of `other`, so that references to this model stay valid."""
+        other.policy_version += self.policy_version
+        for name, value in vars(other).items():
+            setattr(self, name, value)
+
+    def load(self, state: CatalogSnapshot) -> Steps[None]:
+        """Replace the contents with `state`. Nobody may read the model between the steps."""
         self.cluster = state.cluster
         self.next_queue_uid = state.next_queue_uid
         self.next_node_id = state.next_node_id
@@ -341,7 +349,7 @@ class CatalogModel:
         for node in state.nodes:
             self.put_node(node)
         self._vhosts: dict[str, VirtualHost] = {}
-        self._users = {user.name: user for user in state.users}
+        self._users: dict[str, User] = {}
         self._owned: dict[tuple[type, str, str], dict[tuple[str, ...], Entity]] = {}
         self._permissions: dict[tuple[str, ...], Permission] = {}
         self._topic_permissions: dict[tuple[str, ...], TopicPermission] = {}
@@ -365,22 +373,19 @@ class CatalogModel:
         self._sorted_bindings = SortedEntities[Binding](
             attrgetter("source", "destination", "routing_key", "kind", "arguments")
         )
-        for vhost in state.vhosts:
-            self.add_vhost(vhost)
-        for exchange in state.exchanges:
-            self.add_exchange(exchange)
-        for queue in state.queues:
-            self.add_queue(queue)
-        for binding in state.bindings:
-            self.add_binding(binding)
-        for policy in state.policies:
-            self.put_policy(policy)
-        for permission in state.permissions:
-            self.put_permission(permission)
-        for topic_permission in state.topic_permissions:
-            self.put_topic_permission(topic_permission)
-        for parameter in state.parameters:
-            self.put_parameter(parameter)
+        tables: tuple[tuple[Callable[[Any], None], Iterable[Entity]], ...] = (
+            (self.put_user, state.users),
+            (self.add_vhost, state.vhosts),
+            (self.add_exchange, state.exchanges),
+            (self.add_queue, state.queues),
+            (self.add_binding, state.bindings),
+            (self.put_policy, state.policies),
+            (self.put_permission, state.permissions),
+            (self.put_topic_permission, state.topic_permissions),
+            (self.put_parameter, state.parameters),
+        )
+        for add, entities in tables:
+            yield from map(add, entities)
 
     def dump(self) -> SnapshotV1:
         """Return a snapshot from which `load` restores an equal model, in the same order.

@@ -13,7 +13,7 @@ from typing import Protocol
 
 import trio
 
-from leveret.actors.pacing import Steps
+from leveret.actors.pacing import STEP_ITEMS_MAX, Steps, run_at_once
 from leveret.storage.cache import CommandCache
 from leveret.storage.errors import DamagedEntry, LogViolation, NoSuchEntry
 from leveret.storage.records import PAYLOAD_BYTES_MAX, JournalRecord, RecordKind, record_from_tuple
@@ -260,8 +260,8 @@ class GroupLog:
                 f"{last_index}"
             )
         self._drop_from(min(base, self.commit_index + 1))
-        self.table.merge(row for index, row in self.fetched_entries.items() if index < base)
-        self.fetched_entries = {}
+        for index in list(filter(base.__le__, self.fetched_entries)):
+            del self.fetched_entries[index]
         for index in [index for index in self._unwritten_records if index >= base]:
             del self._unwritten_records[index]
         records = [JournalRecord(RecordKind.RESET, self.group_id, base, self.commit_index)]
@@ -348,7 +348,7 @@ class GroupLog:
         """Mark these committed entries for repair, even if the log doesn't have them."""
         if not terms:
             return
-        self.merge_fetched()
+        run_at_once(self.merge_fetched())
         rows = []
         for index, term in terms.items():
             position = self.table.find_position(index)
@@ -372,7 +372,7 @@ class GroupLog:
             at for at in self.damaged_entries if at < self.first_index and at not in live_indexes
         }
         if dead:
-            self.merge_fetched()
+            run_at_once(self.merge_fetched())
             self.table.filter_rows([index not in dead for index in self.table.indexes])
             self.damaged_entries = {
                 at: term for at, term in self.damaged_entries.items() if at not in dead
@@ -423,8 +423,8 @@ class GroupLog:
 
     def known_term(self, index: int) -> int | None:
         """Return the term of an entry; None if the log lacks it, or its term is not certain."""
-        position = self.table.find_position(index)
-        return None if position < 0 else self.damaged_entries.get(index, self.table.terms[position])
+        row = self.locate(index) if index <= self.last_index else None
+        return None if row is None else self.damaged_entries.get(index, row.term)
 
     # Reading.
 
@@ -459,10 +459,9 @@ class GroupLog:
         # The log's own entries are the last rows of the table, without gaps.
         if self.first_index <= index <= self.last_index:
             return terms[index - self.last_index - 1]
-        position = self.table.find_position(index)
-        if position < 0:
+        if index > self.last_index or (row := self.locate(index)) is None:
             raise self._make_no_such_entry_error(index)
-        return terms[position]
+        return row.term
 
     def command_at(self, index: int, *, skip_cache: bool = False) -> bytes:
         """Return the command of an entry, from memory or from its segment.
@@ -608,15 +607,18 @@ class GroupLog:
         )
         return len(command)
 
-    def merge_fetched(self) -> None:
-        """Move the fetched entries below `first_index` into the table."""
-        rows_to_merge = [
-            row for index, row in self.fetched_entries.items() if index < self.first_index
-        ]
-        if rows_to_merge:
-            self.table.merge(rows_to_merge)
-            for row in rows_to_merge:
-                del self.fetched_entries[row.entry_index]
+    def merge_fetched(self) -> Steps[None]:
+        """Move the fetched entries below `first_index` into the table, which is more compact."""
+        indexes = sorted(self.fetched_entries)
+        for start in range(0, len(indexes), STEP_ITEMS_MAX):
+            self.table.merge(
+                self.fetched_entries.pop(index)
+                for index in indexes[start : start + STEP_ITEMS_MAX]
+                if index < self.first_index and index in self.fetched_entries
+            )
+            yield
+        if not self.fetched_entries:
+            self.fetched_entries.clear()  # Only this frees the hash table.
 
     def _append_in_memory(self, command: bytes, index: int, term: int) -> JournalRecord:
         """Append an entry in memory, and return its record."""

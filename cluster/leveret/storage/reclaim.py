@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 import trio
 
-from leveret.actors.pacing import STEP_ROWS_MAX, run_paced
+from leveret.actors.pacing import STEP_ROWS_MAX, paced, run_paced
 from leveret.storage.errors import DamagedEntry
 from leveret.storage.journal import Journal
 from leveret.storage.log import GroupLog
@@ -106,9 +106,9 @@ class _SegmentUsage:
 
     async def count_entries(self, log: GroupLog) -> None:
         """Add one group's entries to the usage, after dropping those that are no longer needed."""
-        log.merge_fetched()
+        await run_paced(log.merge_fetched())
         # Count these first, because a concurrent reset could move them among rows already counted.
-        for row in log.fetched_entries.values():
+        async for row in paced(list(log.fetched_entries.values())):
             self.live_bytes[row.segment] = (
                 self.live_bytes.get(row.segment, 0) + HEADER_BYTES + row.length
             )

@@ -117,11 +117,12 @@ class EntryTable:
                 self.set_location(position, row.segment, row.offset)
         if not added:
             return
-        merged = sorted([*added.values(), *(self.row(at) for at in range(len(self)))])
-        for column in self._columns():
-            del column[:]
-        for row in merged:
-            self.append(*row)
+        between = slice(
+            bisect_left(self.indexes, min(added)), bisect_left(self.indexes, max(added))
+        )
+        merged = sorted([*added.values(), *map(self.row, range(between.start, between.stop))])
+        for column, values in zip(self._columns(), zip(*merged, strict=True), strict=True):
+            column[between] = array(column.typecode, values)
 
     def _columns(self) -> tuple[array[int], ...]:
         return (self.indexes, self.terms, self.segments, self.offsets, self.lengths)

@@ -37,6 +37,7 @@ class CatalogFollower:
         self._maybe_led = PacedQueue(self._start_if_needed)
         self._policy_changes = PacedQueue(self._apply_policy)
         directory.catalog.on_change(self._on_catalog_changed, include_bindings=True)
+        directory.catalog.index_builders.append(self._policies.system_queues.prepare_rebuild)
         directory.logs.on_role_change(self._on_role_changed)
 
     def _on_role_changed(self, shard_number: int, shard: Shard) -> None:
@@ -102,11 +103,6 @@ class CatalogFollower:
                 changed = system_queues.on_created(entity)
             case Deleted(Queue() as queue):
                 system_queues.kinds.pop(queue.uid, None)
-            case Restored():
-                before = set(system_queues.kinds)
-                system_queues.rebuild()
-                uids = (before ^ system_queues.kinds.keys()) & self._directory.queue_actors.keys()
-                changed = list(filter(None, map(self._catalog.model.queue_by_uid, sorted(uids))))
         for queue in changed:
             if queue.uid in self._directory.queue_actors:
                 self._directory.update_policy(queue, self._policies.queue_definition(queue))

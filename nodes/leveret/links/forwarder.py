@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
+from leveret.actors.pacing import STEP_WORK_MAX
 from leveret.amqp import spec
 from leveret.client.errors import (
     ChannelClosed,
@@ -41,8 +42,8 @@ if TYPE_CHECKING:
 
 RETRY_DELAY_MIN_S: Final = 0.1
 RETRY_DELAY_MAX_S: Final = 10.0
-SEND_STEP_MAX: Final = 200
-"""How many messages are sent before other tasks get a turn."""
+SEND_WORK: Final = 25
+"""The microseconds that sending a message takes."""
 
 
 class Output(NamedTuple):
@@ -145,7 +146,7 @@ class Forwarder:
             self._waiting = deque(sorted([*self._returned, *self._waiting], key=_delivery_order))
             self._returned.clear()
         waiting = self._waiting
-        for _ in range(SEND_STEP_MAX):
+        for _ in range(STEP_WORK_MAX // SEND_WORK):
             if (
                 not waiting
                 or self._is_suspect_in_flight

@@ -157,7 +157,7 @@ def build_consensus_stack(
     desired = DesiredMembers(catalog_machine, config.consensus.copies)
     shards = [ShardMachine() for _ in range(config.consensus.shards)]
     journal.page_cache.count_stored_bytes = lambda: sum(
-        queue.size_bytes for shard in shards for queue in shard.queues.values()
+        sum(map(attrgetter("size_bytes"), shard.queues.values())) for shard in shards
     )
     clock = SteadyClock(environment.wall_clock_ms)
     force_new_cluster = ForceNewCluster(disk)

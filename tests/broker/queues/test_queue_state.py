@@ -8,6 +8,7 @@ import msgpack
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from leveret.actors.pacing import run_at_once
 from leveret.broker.queues.replicated.machine import (
     DROP,
     GONE,
@@ -71,7 +72,7 @@ def test_state_agrees_with_a_dict_of_live_messages(steps: list[tuple[str, int, i
             (s, model[s]) for s in sorted(model) if s >= sequence
         ]
     packed = msgpack.packb(state.to_wire())
-    copy = QueueState.from_wire(msgpack.unpackb(packed, use_list=False))
+    copy = run_at_once(QueueState.from_wire(msgpack.unpackb(packed, use_list=False)))
     assert packed == msgpack.packb(copy.to_wire())
     assert (state.live_count, state.size_bytes, state.next_sequence) == (
         copy.live_count,

@@ -14,7 +14,7 @@ from random import Random
 
 import trio
 
-from leveret.actors.pacing import STEPS_BETWEEN_CLOCK_READS, Steps
+from leveret.actors.pacing import STEPS_BETWEEN_CLOCK_READS, Steps, run_at_once, run_paced
 from leveret.consensus.config import GroupConfig
 from leveret.consensus.disk_space import DiskSpace
 from leveret.consensus.entries import Batch, frame_configuration
@@ -219,7 +219,8 @@ class RaftMember:
             snapshot_position = SnapshotPosition(snapshot.index, snapshot.term, snapshot.prev_term)
             # Check this before the state machine is changed.
             check_log_matches_snapshot(self.log, snapshot_position)
-            self._restore_snapshot(snapshot_position, manifest, len(snapshot.state))
+            run_at_once(self.applier.prepare_restore(manifest))()
+            self._on_snapshot_restored(snapshot_position, manifest, len(snapshot.state))
             self._restart_engine(snapshot_position, manifest.configuration)
 
     # Leadership.
@@ -615,11 +616,9 @@ class RaftMember:
         self.log.append(frame_configuration(sole_member), 2, self.log.term_at(1))
         self._restart_engine(None, Configuration())
 
-    def _restore_snapshot(
+    def _on_snapshot_restored(
         self, snapshot_position: SnapshotPosition, manifest: SnapshotManifest, size_bytes: int
     ) -> None:
-        """Restore the state machine from a snapshot."""
-        self.applier.restore(manifest)
         self.clock.advance_to(manifest.timestamp_ms)
         # The log may not have recorded this commit, and it drops uncommitted entries on a reset.
         self.log.save_commit(snapshot_position.index)
@@ -643,17 +642,22 @@ class RaftMember:
 
     async def continue_snapshot_install(self) -> None:
         """Continue fetching a snapshot, install it if it is complete, then do pending work."""
-        fetched = await self.snapshot_installer.advance_download(self.engine, self._now_s())
+        fetched = await self.snapshot_installer.advance_download(
+            self.engine, self.applier, self._now_s()
+        )
         if fetched is not None:
-            snapshot_position, manifest, size_bytes = fetched
+            snapshot_position, manifest, size_bytes, restore = fetched
             reset_log_to_snapshot(self.log, snapshot_position)
-            self._restore_snapshot(snapshot_position, manifest, size_bytes)
+            restore()
+            self._on_snapshot_restored(snapshot_position, manifest, size_bytes)
             self._restart_engine(snapshot_position, manifest.configuration)
             self.snapshot_installer.report_installed(self.engine.term, snapshot_position.index)
             assert not self.applier.completed_batches, "some replies were not delivered"
             # The snapshot shows which of this node's batches were applied, but not their replies.
             self.submissions.on_replies(*self.applier.sessions.last_applied_batch(self._node), ())
         self.process_pending_work()
+        if fetched is not None:
+            await run_paced(self.log.merge_fetched())
 
     async def leave_group(self) -> None:
         """Delete this replica's data and continue as a non-member."""

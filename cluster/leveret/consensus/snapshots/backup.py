@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 import trio
 
+from leveret.actors.pacing import run_paced
 from leveret.consensus.entries import entry_timestamp
 from leveret.consensus.messages import (
     FETCH_ENTRIES_MAX,
@@ -81,6 +82,7 @@ class GroupBackup:
                 continue
             assert isinstance(request, FetchSnapshot | FetchEntries)
             download.receive(await self._fetch(request))
+            await run_paced(download.find_missing_entries())
         position, _ = download.result()
         await self._snapshots.save(
             self.group, position.index, position.term, position.previous_term, download.state

@@ -15,9 +15,11 @@ from __future__ import annotations
 
 import logging
 from array import array
+from bisect import bisect_left
 from collections.abc import Callable
 from typing import Protocol
 
+from leveret.actors.pacing import Steps, run_paced
 from leveret.consensus.messages import (
     FETCH_ENTRIES_MAX,
     EntriesChunk,
@@ -29,6 +31,7 @@ from leveret.consensus.messages import (
 )
 from leveret.consensus.raft.engine import RaftEngine, SnapshotPosition
 from leveret.consensus.raft.safety_guard import SyncProgress
+from leveret.consensus.state.applier import EntryApplier, Restore
 from leveret.consensus.state.manifest import SnapshotManifest
 from leveret.storage import CorruptSnapshot, DamagedEntry, GroupLog, NoSuchEntry, Snapshot
 from leveret.storage.sparse import is_sparse
@@ -102,6 +105,7 @@ class SnapshotDownload:
         self._buffer = bytearray()
         self._snapshot_size_bytes = 0
         self._missing_indexes: array[int] = array("Q")
+        self._has_found_missing = False
         self._next_missing_position = 0  # This is a position in `_missing_indexes`.
         self._last_request_at_s = float("-inf")
         self._is_awaiting_response = False
@@ -113,9 +117,7 @@ class SnapshotDownload:
 
     @property
     def _is_downloaded(self) -> bool:
-        return self.manifest is not None and self._next_missing_position == len(
-            self._missing_indexes
-        )
+        return self._has_found_missing and self._next_missing_position == len(self._missing_indexes)
 
     @property
     def _is_durable(self) -> bool:
@@ -194,24 +196,32 @@ class SnapshotDownload:
         if len(self._buffer) == self._snapshot_size_bytes:
             self.state = bytes(self._buffer)
             self._buffer.clear()
-            self.manifest = manifest = SnapshotManifest.decode(self.state)
-            # The new log starts with the last two entries that the snapshot covers.
-            needed = [*manifest.live_indexes, position.index - 1, position.index]
-            self._missing_indexes = array("Q", sorted(filter(self._is_missing, set(needed))))
-            self._required_durable_count = self._sync_progress.appended_count
-            log.info(
-                "received the snapshot of a Raft group from another node; now fetching the "
-                "missing log entries",
-                extra={
-                    "index": position.index,
-                    "bytes": self._snapshot_size_bytes,
-                    "entries": len(self._missing_indexes),
-                },
-            )
+            self.manifest = SnapshotManifest.decode(self.state)
 
-    def _is_missing(self, index: int) -> bool:
-        # Also fetch entries that aren't known to be committed, to compare them with the local ones.
-        return index > self._log.commit_index or index not in self._log
+    def find_missing_entries(self) -> Steps[None]:
+        """List the entries to fetch, once the snapshot has arrived. Call it before each request."""
+        if self.manifest is None or self._has_found_missing:
+            return
+        position, manifest = self.result()
+        # The new log starts with the last two entries that the snapshot covers.
+        needed = manifest.live_indexes[: bisect_left(manifest.live_indexes, position.index - 1)]
+        needed.extend((position.index - 1, position.index))
+        for index in needed:
+            # Also fetch entries that aren't known to be committed, to compare them with ours.
+            if index > self._log.commit_index or index not in self._log:
+                self._missing_indexes.append(index)
+            yield
+        self._has_found_missing = True
+        self._required_durable_count = self._sync_progress.appended_count
+        log.info(
+            "received the snapshot of a Raft group from another node; now fetching the missing log "
+            "entries",
+            extra={
+                "index": position.index,
+                "bytes": self._snapshot_size_bytes,
+                "entries": len(self._missing_indexes),
+            },
+        )
 
     def receive_entries(self, chunk: EntriesChunk) -> None:
         """Store the received entries in the requested order, up to the first missing one."""
@@ -235,7 +245,7 @@ class SnapshotDownload:
         self.position = self.manifest = None
         self._missing_indexes = array("Q")
         self._next_missing_position = self._snapshot_size_bytes = 0
-        self._is_awaiting_response = False
+        self._is_awaiting_response = self._has_found_missing = False
 
 
 class SnapshotInstaller:
@@ -300,22 +310,25 @@ class SnapshotInstaller:
             self._send(self._source, SnapshotInstalled(term, index))
 
     async def advance_download(
-        self, engine: RaftEngine, now_s: float
-    ) -> tuple[SnapshotPosition, SnapshotManifest, int] | None:
+        self, engine: RaftEngine, applier: EntryApplier, now_s: float
+    ) -> tuple[SnapshotPosition, SnapshotManifest, int, Restore] | None:
         """Take the next step of the snapshot download.
 
-        Once the snapshot is saved, return its position, manifest and size. Until then, return None.
+        Once the snapshot is saved, return its position, manifest and size, and the result of
+        `prepare_restore`. Until then, return None.
         """
         download = self._download
         assert download is not None, "no snapshot download is in progress"
         if self._cancel_if_caught_up(download, engine):
             return None
+        await run_paced(download.find_missing_entries())
         if not download.is_complete:
             request = download.next_request(now_s)
             if request is not None:
                 self._send(download.source, request)
             return None
         position, manifest = download.result()
+        restore = await run_paced(applier.prepare_restore(manifest))
         if not await self._snapshots.save(position, download.state):
             return None  # the disk is full
         if self._cancel_if_caught_up(download, engine):
@@ -325,7 +338,7 @@ class SnapshotInstaller:
             "installed the snapshot that another node sent for a Raft group",
             extra={"group": self._log.group_id, "index": position.index},
         )
-        return position, manifest, len(download.state)
+        return position, manifest, len(download.state), restore
 
     def _cancel_if_caught_up(self, download: SnapshotDownload, engine: RaftEngine) -> bool:
         """Cancel the download if the log has caught up without it, and return whether it has."""

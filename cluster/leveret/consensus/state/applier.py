@@ -11,6 +11,7 @@ import logging
 from array import array
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from leveret.actors.pacing import Steps
@@ -35,6 +36,8 @@ FORCE_SNAPSHOT_ENTRY_COUNT = 1 << 32
 """An entry count that is so high that it forces a snapshot. It is used after a replay, so that the
 next replay is short."""
 
+Restore = Callable[[], None]
+"""Replaces a state at once with that of a snapshot, which is already decoded."""
 BatchResult = tuple[int, int, list[object]]
 """A batch's boot and sequence number, and the replies to its commands."""
 
@@ -230,11 +233,18 @@ class EntryApplier:
         self.completed_batches.clear()
         self._machine.restore(self._empty_state)
 
-    def restore(self, manifest: SnapshotManifest) -> None:
-        """Replace the state with that of a snapshot."""
-        self.timestamp_ms = manifest.timestamp_ms
-        self.sessions, self.unfinished_entry = manifest.sessions, None
-        self._machine.restore(manifest.machine_state)
+    def prepare_restore(self, manifest: SnapshotManifest) -> Steps[Restore]:
+        """Decode a snapshot, without changing the state yet."""
+        restore_machine: Restore = partial(self._machine.restore, manifest.machine_state)
+        if isinstance(self._machine, HasLongRestore):
+            restore_machine = yield from self._machine.prepare_restore(manifest.machine_state)
+
+        def restore() -> None:
+            self.timestamp_ms = manifest.timestamp_ms
+            self.sessions, self.unfinished_entry = manifest.sessions, None
+            restore_machine()
+
+        return restore
 
 
 class StateMachine(Protocol):
@@ -282,6 +292,15 @@ class HasLongCommands(Protocol):
         self, index: int, timestamp_ms: int, command: bytes | memoryview, offset: int
     ) -> Steps[object]:
         """Do the same as `apply`. Between the steps, the state must be consistent for readers."""
+        ...
+
+
+@runtime_checkable
+class HasLongRestore(Protocol):
+    """A state machine whose `restore` takes too long for one turn of the event loop."""
+
+    def prepare_restore(self, state: bytes) -> Steps[Restore]:
+        """Decode a snapshot, without changing the state yet."""
         ...
 
 

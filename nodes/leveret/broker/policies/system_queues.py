@@ -8,10 +8,12 @@ queue stay identical even if nodes disagree, because only its leader decides to 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from copy import copy
 from functools import lru_cache
 from typing import Final, Literal
 
+from leveret.actors.pacing import Steps, run_at_once
 from leveret.broker.arguments import decode_arguments
 from leveret.catalog.model import Binding, CatalogModel, Exchange, Queue
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
@@ -125,14 +127,22 @@ class SystemQueues:
         self._model = model
         self.kinds: dict[int, SystemKind] = {}
         """The kind of each system queue, by uid."""
-        self.rebuild()
+        run_at_once(self.prepare_rebuild(model))()
 
-    def rebuild(self) -> None:
-        """Examine all queues again."""
-        self.kinds.clear()
-        for vhost in self._model.vhosts():
-            for queue in self._model.queues(vhost.name):
-                self._examine(queue)
+    def prepare_rebuild(self, model: CatalogModel) -> Steps[Callable[[], None]]:
+        """Examine all queues of `model`, and return the function that updates `kinds`."""
+        new = copy(self)
+        new._model, new.kinds = model, {}
+        for vhost in model.vhosts():
+            for queue in model.queues(vhost.name):
+                new._examine(queue)
+                yield
+
+        def rebuild() -> None:
+            self.kinds.clear()
+            self.kinds.update(new.kinds)
+
+        return rebuild
 
     def on_created(self, entity: object) -> list[Queue]:
         """Examine a new object. Return the queues that became or ceased to be system queues."""

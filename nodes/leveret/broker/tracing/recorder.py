@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 import trio
 
+from leveret.actors.pacing import STEP_WORK_MAX
 from leveret.broker.policies.resolver import PolicyResolver
 from leveret.broker.publishing.batch import BROKER_IDENTITY, ChannelIdentity, PublishBatch
 from leveret.broker.stream_arguments import is_stream
@@ -44,10 +45,8 @@ FLUSH_DELAY_S: Final = 0.05
 """The delay before reported activity is turned into stored trace events.
 
 If the node crashes, events that are still waiting are lost."""
-FLUSH_THRESHOLD_MESSAGES: Final = 1_000
-"""The number of waiting messages at which their trace events are recorded without further delay.
-
-Recording this many takes a few milliseconds."""
+MESSAGE_WORK: Final = 5
+"""The microseconds that recording a message takes. A step's worth is recorded without delay."""
 UNACKED_FINGERPRINTS_MAX: Final = 100_000
 """The maximum number of unacknowledged messages whose fingerprints are kept.
 
@@ -287,7 +286,7 @@ class TraceRecorder:
             self._has_reports.set()
         self._pending_reports.append((record, (self._now_ms(), *arguments)))
         self._pending_messages += count
-        if self._pending_messages >= FLUSH_THRESHOLD_MESSAGES:
+        if self._pending_messages * MESSAGE_WORK >= STEP_WORK_MAX:
             self.flush()
 
     # Selecting the queues to trace

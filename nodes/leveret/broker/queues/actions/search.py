@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
+from leveret.actors.pacing import STEP_BYTES_MAX, STEP_WORK_MAX
 from leveret.amqp.delivery import Record
 from leveret.broker.queues.leader.chunk_unpacker import ChunkCursor
 from leveret.broker.queues.leader.queue_leader import QueueLeader
@@ -17,10 +18,8 @@ from .action import LeaderAction
 from .criteria import CriteriaMatcher
 from .peek import PeekedMessage, describe_record, peek_message
 
-WORK_PER_STEP_MAX: Final = 1_000
-"""The work budget of one step, about 2 ms. One unit is a text search in a small message."""
-MATCH_BYTES_PER_STEP_MAX: Final = 2 << 20
-"""The maximum total size of one step's matches, so that a single action can move them all."""
+UNIT_WORK: Final = 5
+"""The microseconds for a unit of the matcher's work, which is a text search in a small message."""
 
 _MessageIterator = Iterator[tuple[int, memoryview, int | None]]
 """Yields each message's sequence number, stored bytes and arrival time."""
@@ -120,9 +119,8 @@ class SearchStep(LeaderAction[SearchStepResult]):
         sequences: list[int] = []
         shown: list[PeekedMessage] = []
         for sequence, record, arrived_ms in messages:
-            if sequence > until or (
-                sequences and found_bytes + len(record) > MATCH_BYTES_PER_STEP_MAX
-            ):
+            # A single action must be able to move all matches of a step.
+            if sequence > until or (sequences and found_bytes + len(record) > STEP_BYTES_MAX // 2):
                 break
             last = sequence
             scanned += 1
@@ -135,6 +133,6 @@ class SearchStep(LeaderAction[SearchStepResult]):
                 ):
                     shown.append(peeked)
                     matcher.work_done += 20
-            if matcher.work_done >= WORK_PER_STEP_MAX:
+            if matcher.work_done * UNIT_WORK >= STEP_WORK_MAX:
                 break
         self.reply(SearchStepResult(sequences, shown, scanned, last, until))

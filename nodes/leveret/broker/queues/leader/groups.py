@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
-from leveret.actors.pacing import STEP_MESSAGES_MAX
+from leveret.actors.pacing import STEP_BYTES_MAX, STEP_MESSAGES_MAX
 from leveret.amqp.delivery import record_offsets
 from leveret.broker.queues.group_headers import (
     NO_OPTIONS,
@@ -43,8 +43,6 @@ if TYPE_CHECKING:
 
     from .selection import SelectorRegistry
 
-SCAN_BYTES_MAX: Final = 8 << 20
-"""One step of the scan ends when it has read this much."""
 EXTRA_NEW_TURNS: Final = 8
 """How many groups may join the new groups that are being served, before older ones get turns."""
 TIMER_SLACK_MS: Final = 20
@@ -155,7 +153,7 @@ class GroupScheduler:
             if sequence >= stop:
                 break
             if count == STEP_MESSAGES_MAX or (
-                index != last and read_bytes + len(entry) > SCAN_BYTES_MAX
+                index != last and read_bytes + len(entry) > STEP_BYTES_MAX
             ):
                 position = sequence
                 break

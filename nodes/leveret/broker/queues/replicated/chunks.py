@@ -23,6 +23,7 @@ import msgpack
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from leveret.actors.pacing import Steps
     from leveret.storage import EntryView
 
 ENTRY_SIZE_STRUCT: Final = Struct(">I")
@@ -96,10 +97,9 @@ class ChunkIndex:
 
     __slots__ = ("_first_sequences", "_rows")
 
-    def __init__(self, rows: bytes = b"") -> None:
-        """rows: the result of `to_wire`, when restoring a snapshot."""
-        self._rows = bytearray(rows)
-        self._first_sequences = array("Q", (row[0] for row in _CHUNK_ROW_STRUCT.iter_unpack(rows)))
+    def __init__(self) -> None:
+        self._rows = bytearray()
+        self._first_sequences = array("Q")
 
     def __len__(self) -> int:
         return len(self._first_sequences)
@@ -157,3 +157,13 @@ class ChunkIndex:
     def to_wire(self) -> bytes:
         """Return the rows for a snapshot."""
         return bytes(self._rows)
+
+    @classmethod
+    def from_wire(cls, rows: bytes) -> Steps[ChunkIndex]:
+        """Rebuild the index from the result of `to_wire`."""
+        index = cls()
+        index._rows += rows
+        for row in _CHUNK_ROW_STRUCT.iter_unpack(rows):
+            index._first_sequences.append(row[0])
+            yield
+        return index

@@ -69,6 +69,7 @@ import sys
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from heapq import heappop, heappush
+from io import BytesIO
 from itertools import chain, compress
 from operator import ne, sub
 from typing import TYPE_CHECKING, Any, ClassVar, Final
@@ -903,22 +904,39 @@ class ShardMachine:
                 writer.save_queue(uid)
 
     def restore(self, state: bytes) -> None:
-        """Replace the state with a snapshot.
+        """Replace the state with a snapshot."""
+        run_at_once(self.prepare_restore(state))()
+
+    def prepare_restore(self, state: bytes) -> Steps[Callable[[], None]]:
+        """Decode a snapshot, and return the function that replaces the state with it.
 
         Raises:
             NewerFormat: a later release wrote it.
         """
-        version, dropped, queues = msgpack.unpackb(state, use_list=False)
-        if version > SNAPSHOT_VERSION:
+        reader = msgpack.Unpacker(BytesIO(state), use_list=False, max_buffer_size=len(state))
+        reader.read_array_header()
+        if (version := reader.unpack()) > SNAPSHOT_VERSION:
             raise NewerFormat(
                 "a snapshot of queues is too new for this version of Leveret",
                 version,
                 SNAPSHOT_VERSION,
             )
-        self.tombstones = dict(dropped)
-        self._tombstone_heap = sorted((at_ms, uid) for uid, at_ms in dropped)
-        self.queues = {wire[0]: QueueState.from_wire(wire) for wire in queues}
-        self.streams_with_groups = {
-            uid for uid, one in self.queues.items() if one.stream and one.stream.groups
-        }
-        self._effects = []
+        new = ShardMachine()
+        for _ in range(reader.read_array_header()):
+            uid, at_ms = reader.unpack()
+            new.tombstones[uid] = at_ms
+            heappush(new._tombstone_heap, (at_ms, uid))
+            yield
+        for _ in range(reader.read_array_header()):
+            queue = yield from QueueState.from_wire(reader.unpack())
+            new.queues[queue.uid] = queue
+            if queue.stream and queue.stream.groups:
+                new.streams_with_groups.add(queue.uid)
+            yield
+
+        def restore() -> None:
+            self.tombstones, self._tombstone_heap = new.tombstones, new._tombstone_heap
+            self.queues, self.streams_with_groups = new.queues, new.streams_with_groups
+            self._effects = []
+
+        return restore

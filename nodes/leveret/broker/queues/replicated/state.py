@@ -18,7 +18,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from functools import partial
 from heapq import merge
-from itertools import accumulate, compress, islice
+from itertools import accumulate, compress, islice, starmap
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, cast
 
@@ -32,6 +32,10 @@ MESSAGES_PER_BLOCK: Final = 1024
 DENSE_MESSAGES_PER_ENTRY: Final = 8
 """The number of messages per log entry from which binary search beats a scan for listing
 entries."""
+
+ROWS_PER_SURVIVOR_MAX: Final = 64
+"""A block with this many rows for each live message is split, and loses its removed rows. A small
+block takes as much memory as about 30 rows."""
 
 _PAUSED_GROUPS_POSITION: Final = 7
 """The position of the paused groups in a queue's snapshot, after the other optional fields."""
@@ -61,6 +65,8 @@ body: the body size, if the queue has a byte limit."""
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from collections.abc import Set as AbstractSet
+
+    from leveret.actors.pacing import Steps
 
     from .arrivals import ArrivalsWire
     from .chunks import StoredChunk
@@ -176,6 +182,17 @@ class MessageBlock:
             size += freed
             position = end
         return ranges, size
+
+    def copy_range(self, low: int, high: int) -> MessageBlock:
+        """Return a block of the messages from `low` to `high` (included), which must be live."""
+        block, rows = (
+            MessageBlock(low),
+            slice(low - self.first_sequence, high - self.first_sequence + 1),
+        )
+        block.entries, block.offsets = self.entries[rows], self.offsets[rows]
+        block.sizes, block.live_count = self.sizes[rows], high - low + 1
+        block.attributes = {name: column[rows] for name, column in self.attributes.items()}
+        return block
 
 
 class QueueState:
@@ -405,6 +422,14 @@ class QueueState:
                         )
                 if block.live_count == 0:
                     del self._blocks[position], self._block_first_sequences[position]
+                elif block.live_count * ROWS_PER_SURVIVOR_MAX <= length:
+                    live, at = (
+                        self.live_ranges(first, first + length - 1),
+                        slice(position, position + 1),
+                    )
+                    self._blocks[at] = starmap(block.copy_range, live)
+                    self._block_first_sequences[at] = map(itemgetter(0), live)
+                    position += len(live)
                 else:
                     position += 1
         count = 0
@@ -753,7 +778,7 @@ class QueueState:
         return wire
 
     @classmethod
-    def from_wire(cls, wire: Sequence[object]) -> QueueState:
+    def from_wire(cls, wire: Sequence[object]) -> Steps[QueueState]:
         """Rebuild the state from the result of `to_wire`."""
         uid, next_sequence, watermark, blocks, publishers, extras, notes = (
             *wire,
@@ -794,6 +819,7 @@ class QueueState:
             if "body" in block.attributes:
                 state.body_bytes += _sum_live(block, block.attributes["body"])
             state.attribute_names |= block.attributes.keys()
+            yield
         if extras is not None:
             returns, state.exempt_count, state.exempt_bytes, *further = cast("ExtrasWire", extras)
             state.requeue_counts = dict(returns)
@@ -808,10 +834,13 @@ class QueueState:
             if len(further) > 6:
                 state.keys = KeyIndex.from_wire(cast("Sequence[object]", further[6]))
             if len(further) > 5 and further[5] is not None:
-                state.stream = StreamState.from_wire(cast("Sequence[object]", further[5]))
+                state.stream = yield from StreamState.from_wire(
+                    cast("Sequence[object]", further[5])
+                )
                 for _, stored in state.stream.chunks.starting_at(0):
                     state.live_count += stored.message_count
                     state.size_bytes += stored.size
+                    yield
         return state
 
 

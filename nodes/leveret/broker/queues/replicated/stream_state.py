@@ -10,6 +10,8 @@ from .chunks import ChunkIndex
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from leveret.actors.pacing import Steps
+
 REFERENCES_MAX: Final = 65_536
 """The maximum number of publisher names, and of stored consumer offsets, per stream.
 
@@ -89,11 +91,11 @@ class StreamState:
         ]
 
     @classmethod
-    def from_wire(cls, wire: Sequence[Any]) -> StreamState:
+    def from_wire(cls, wire: Sequence[Any]) -> Steps[StreamState]:
         """Rebuild the state that `to_wire` returned."""
         rows, publishing_ids, offsets, groups = wire
         state = cls()
-        state.chunks = ChunkIndex(rows)
+        state.chunks = yield from ChunkIndex.from_wire(rows)
         state.publishing_ids = OrderedDict(publishing_ids)
         state.offsets = OrderedDict(offsets)
         for name, partition, members, active in groups:

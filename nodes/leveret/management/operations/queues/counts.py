@@ -87,7 +87,7 @@ async def count_local_queues(
             except QueueFailed:
                 state = directory.queue_state(uid)
                 counted[uid] = QueueCounts(0 if state is None else state.live_count, 0, 0)
-    for _, count in requests:
+    async for _, count in paced(requests):
         count.is_withdrawn = True
     return await map_cooperatively(counted.items(), lambda one: _build_report(context, *one))
 
@@ -101,17 +101,17 @@ async def count_local_messages(
     is_rough: bool = False,
 ) -> dict[str, tuple[int, int]]:
     """Return the ready and unacknowledged totals of the queues this node leads, by vhost."""
-    return sum_counts_by_vhost(
+    return await sum_counts_by_vhost(
         context, await count_local_queues(context, vhost, names, is_rough=is_rough)
     )
 
 
-def sum_counts_by_vhost(
+async def sum_counts_by_vhost(
     context: NodeContext, reports: Iterable[QueueCountsReport]
 ) -> dict[str, tuple[int, int]]:
     """Add up the ready and unacknowledged messages by virtual host."""
     sums: dict[str, tuple[int, int]] = {}
-    for report in reports:
+    async for report in paced(reports):
         queue = context.catalog.model.queue_by_uid(report.uid)
         if queue is not None:
             ready, unacknowledged = sums.get(queue.vhost, (0, 0))

@@ -423,7 +423,9 @@ async def count_messages(
     """Return how many messages the virtual hosts have."""
 
     async def fallback(node: NodeId) -> dict[str, tuple[int, int]]:
-        return sum_counts_by_vhost(context, await _fetch_counts_from_old_node(context, vhost, node))
+        return await sum_counts_by_vhost(
+            context, await _fetch_counts_from_old_node(context, vhost, node)
+        )
 
     replies, _ = await call_all_nodes(
         context, count_local_messages, timeout_s=RPC_TIMEOUT_S, fallback=fallback, vhost=vhost

@@ -64,8 +64,6 @@ another value, such as a header."""
 ID_LENGTH_MAX: Final = 255
 SCAN_TIMEOUT_S: Final = 3.0
 """The timeout for a node to search its recorded trace events."""
-TIME_SLICE_S: Final = 0.002
-"""How long a search runs before it yields to other tasks."""
 
 _UUID: Final = re.compile(r"[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}")
 _NUMBER: Final = re.compile(r"[0-9]{1,18}")
@@ -375,7 +373,7 @@ async def trace_local_events(
     archive, scope = recorder.archive, _SearchScope(context, user, vhost)
     needles = _search_patterns(values)
     steps: list[TimelineStep] = []
-    began_s = slice_start_s = trio.current_time()
+    began_s = trio.current_time()
     visible = set(filter(scope.can_see_vhost, set(archive.vhost_by_page.values())))
     # Search the pages of other virtual hosts last. They can contain a match only if an older
     # version of Leveret wrote them.
@@ -385,7 +383,7 @@ async def trace_local_events(
         if page.last_ms >= since_ms
     ]
     is_cut = False
-    for is_visible, _, key, page in sorted(pages, reverse=True):
+    async for is_visible, _, key, page in paced(sorted(pages, reverse=True)):
         if len(steps) > TIMELINE_STEPS_MAX or trio.current_time() > began_s + SCAN_TIMEOUT_S:
             is_cut = is_visible
             break
@@ -399,9 +397,6 @@ async def trace_local_events(
             steps += _matching_steps(
                 scope, key, data, present, values, include_children=finds_children
             )
-        if trio.current_time() > slice_start_s + TIME_SLICE_S:
-            await trio.lowlevel.checkpoint()
-            slice_start_s = trio.current_time()
     began = [key.started_ms for key, name in archive.vhost_by_page.items() if name in visible]
     begins_ms = min([recorder.started_ms, *began])
     forgotten = [
