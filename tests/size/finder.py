@@ -44,6 +44,7 @@ WAVES, WAVE_S = 6, 30 * 86_400
 SEGMENT_BYTES = 64 << 10
 SETTINGS = {
     "mqtt.listen": "127.0.0.1:0",
+    "stomp.listen": "127.0.0.1:0",
     "stream.listen": "127.0.0.1:0",
     "storage.segment_bytes": SEGMENT_BYTES,
 }
@@ -125,7 +126,7 @@ def _measure_work(name: str, scale: int) -> dict[str, Work]:
         async with _prepared(name, 3) as kind:
             await kind.site.nodes.cluster.stop(FOLLOWER)
             for event, happen in EVENTS.items():
-                with meter.counting() as work[event]:
+                with meter.counting(loads_state=event == "restart") as work[event]:
                     await happen(kind, range(kind.count * scale))
                     await trio.sleep(0.3)
                     await wait_all_tasks_blocked()

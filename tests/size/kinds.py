@@ -12,6 +12,7 @@ import trio
 
 from leveret.amqp import Properties, spec
 from leveret.amqp.frames import encode_method
+from leveret.amqp.method import Method
 from leveret.client import Channel, Connection
 from leveret.client.sockets import HOSTS_IN_MEMORY
 from leveret.protocols.mqtt.packets import Connect, Subscribe, SubscriptionRequest
@@ -19,9 +20,11 @@ from leveret.protocols.stream import frames
 from leveret.tasks import App
 from leveret.testing.tasks import worker
 from tests.protocols.mqtt import talk as mqtt
+from tests.protocols.stomp import talk as stomp
 from tests.protocols.stream import talk as stream
 from tests.support import crowds
 from tests.support.http_api import Managed
+from tests.support.wire import HEADER, METHOD, frame
 
 QUEUE = crowds.QUEUE
 DAY_MS = 86_400_000
@@ -149,6 +152,50 @@ class HeldMessages(Messages):
         self.client.close()
         if self.ending is not ACK_ALL:  # A purge could hide what acknowledgements leave behind.
             await super().delete(numbers)
+
+
+class Transactions(HeldMessages):
+    """Publishes and acknowledgements that one transaction rolls back, and the next one commits."""
+
+    async def delete(self, numbers: range) -> None:
+        async def call(method: Method, reply: type[Method], before: bytes = b"") -> None:
+            step = crowds.call(method, reply)
+            await exchange(self.client, before + step.request, step.reply)
+
+        await call(spec.BasicCancel(consumer_tag="c"), spec.BasicCancelOk)
+        for end in (spec.TxRollback(), spec.TxRollbackOk), (spec.TxCommit(), spec.TxCommitOk):
+            await call(spec.TxSelect(), spec.TxSelectOk)
+            for portion in portions(numbers, 10):
+                messages = b"".join(
+                    frame(METHOD, 1, spec.BasicPublish(routing_key=QUEUE * (n % 2)).encode())
+                    + frame(HEADER, 1, Properties().encode(0))
+                    for n in portion
+                )
+                await call(spec.TxSelect(), spec.TxSelectOk, messages)
+            await call(*end, encode_method(1, ACK_ALL(delivery_tag=len(numbers)).encode()))
+        self.client.close()
+        await trio.sleep(0.5)
+        assert len(numbers) // 2 == await self.site.channel.purge_queue(QUEUE)
+
+
+class StompTransactions(Kind):
+    """Messages that wait for their COMMIT, which their client sends just before it leaves."""
+
+    count = 50
+
+    async def create(self, numbers: range) -> None:
+        self.client = await self.site.dial("stomp", crowds.WORKERS["stomp"][1](0)[:1])
+        await self.client.send(stomp.frame("BEGIN", transaction="t"))
+        message = stomp.frame("SEND", destination=f"/amq/queue/{QUEUE}", transaction="t")
+        for portion in portions(numbers, 10):
+            await self.client.send(message * len(portion))
+            await trio.sleep(0.001)
+
+    async def delete(self, numbers: range) -> None:
+        await self.client.send(stomp.frame("COMMIT", transaction="t"))
+        self.client.close()
+        await trio.sleep(0.5)
+        assert len(numbers) == await self.site.channel.purge_queue(QUEUE)
 
 
 class StreamMessages(Messages):
@@ -351,6 +398,9 @@ KINDS: dict[str, Callable[[Site], Kind]] = {
     "acknowledged": partial(HeldMessages, arguments={"x-message-ttl": YEAR_MS}),
     "requeued": partial(HeldMessages, ending=partial(spec.BasicNack, multiple=True, requeue=True)),
     "abandoned": partial(HeldMessages, arguments={"x-delivery-limit": 9}, ending=_close_channel),
+    "recovered": partial(HeldMessages, ending=lambda **_: spec.BasicRecover(requeue=True)),
+    "transactions": Transactions,
+    "stomp-transactions": StompTransactions,
     "expiring": partial(DueMessages, properties=lambda _: {"expiration": str(DAY_MS)}),
     "delayed": partial(DueMessages, properties=lambda _: {"headers": {"x-delay": DAY_MS}}),
     "priorities": partial(

@@ -82,7 +82,7 @@ class Work(NamedTuple):
 class LineMeter(trio.abc.Instrument):
     """Counts the nodes' lines, and moves the clock with them, so that time slices end.
 
-    A turn is an iteration of the event loop. A node that is starting holds up no client, so its
+    A turn is an iteration of the event loop. A node that loads its state holds up no client, so its
     lines count only in all. Those of a killed node don't count.
     """
 
@@ -91,7 +91,7 @@ class LineMeter(trio.abc.Instrument):
         self._work = Work(Counter(), Counter())
         self._turn: dict[str, int] = defaultdict(int)
         self._lines = self._turn
-        self._untimed_count = 0
+        self._untimed_count, self._loads_state = 0, False
         self._tracers: dict[int, Any] = {}
         self._traced_code: list[CodeType] = []  # keeps the IDs in use
         read_clock = self.clock.current_time
@@ -116,7 +116,9 @@ class LineMeter(trio.abc.Instrument):
             yield
 
     @contextmanager
-    def counting(self) -> Iterator[Work]:
+    def counting(self, *, loads_state: bool) -> Iterator[Work]:
+        """loads_state: whether a node starts with the things on its disk."""
+        self._loads_state = loads_state
         self._work, tracers, before = Work(Counter(), Counter()), self._tracers, sys.gettrace()
 
         def on_call(frame: FrameType, _event: str, _: object) -> Any:
@@ -156,7 +158,8 @@ class LineMeter(trio.abc.Instrument):
         if run is not None and run.cancel_scope.cancel_called:
             self._lines = defaultdict(int)
         else:
-            self._lines = self._turn if run is None or run.ready.is_set() else self._work.in_all
+            is_loading = self._loads_state and run is not None and not run.ready.is_set()
+            self._lines = self._work.in_all if is_loading else self._turn
 
     def before_io_wait(self, timeout: float) -> None:
         in_all, in_one_turn = self._work

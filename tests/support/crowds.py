@@ -30,7 +30,7 @@ class Step(NamedTuple):
     reply: bytes
 
 
-def _call(method: Method, reply: type[Method], channel: int = 1) -> Step:
+def call(method: Method, reply: type[Method], channel: int = 1) -> Step:
     ids = reply.CLASS_ID.to_bytes(2) + reply.METHOD_ID.to_bytes(2)
     return Step(encode_method(channel, method.encode()), ids)
 
@@ -42,12 +42,12 @@ def _amqp091(_: int, **properties: object) -> list[Step]:
     tune = spec.ConnectionTuneOk(channel_max=2047, frame_max=131_072, heartbeat=HEARTBEAT_S)
     return [
         Step(b"AMQP\0\0\x09\x01", b"PLAIN"),
-        _call(start, spec.ConnectionTune, 0),
+        call(start, spec.ConnectionTune, 0),
         Step(encode_method(0, tune.encode()), b""),
-        _call(spec.ConnectionOpen(virtual_host="/"), spec.ConnectionOpenOk, 0),
-        _call(spec.ChannelOpen(), spec.ChannelOpenOk),
-        _call(spec.BasicQos(prefetch_count=1), spec.BasicQosOk),
-        _call(spec.BasicConsume(queue=QUEUE, consumer_tag="c"), spec.BasicConsumeOk),
+        call(spec.ConnectionOpen(virtual_host="/"), spec.ConnectionOpenOk, 0),
+        call(spec.ChannelOpen(), spec.ChannelOpenOk),
+        call(spec.BasicQos(prefetch_count=1), spec.BasicQosOk),
+        call(spec.BasicConsume(queue=QUEUE, consumer_tag="c"), spec.BasicConsumeOk),
     ]
 
 

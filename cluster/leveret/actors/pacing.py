@@ -294,6 +294,13 @@ def is_time_slice_used_up() -> bool:
     return now_s > 0 and now_s - current_turn().now_s() > SLICE_S
 
 
+async def wait_for_slice() -> None:
+    """Wait until the other tasks have been served, and a whole time slice may run."""
+    allowed = Latch()
+    _scheduler().add(trio.current_time(), SLICE_S, allowed.open)
+    await allowed.wait()
+
+
 class _PacedIterator:
     """The async iterator that `paced` returns.
 
@@ -310,9 +317,7 @@ class _PacedIterator:
     async def __anext__(self) -> object:
         took_s = trio.current_time() - self._started_s
         if took_s > SLICE_S:
-            allowed = Latch()
-            _scheduler().add(trio.current_time(), SLICE_S, allowed.open)
-            await allowed.wait()
+            await wait_for_slice()
             self._started_s = trio.current_time()
         for item in self._items:
             return item

@@ -175,6 +175,9 @@ class CatalogMachine:
         def restore() -> None:
             for switch in switches:
                 switch()
+            # A node that is starting may have added more since the last step.
+            for build in self.index_builders[len(switches) - 1 :]:
+                run_at_once(build(model))()
             self._events[:] = [c.Restored()]
 
         return restore

@@ -36,12 +36,12 @@ async def test_a_connection_tells_its_channels_and_consumers() -> None:
             one.prefetch,
             one.global_prefetch,
         )
-        (consumer,) = one.consumers
+        (entry,) = one.consumers
         assert ("till", False, 7, node.queue("q").uid) == (
-            consumer.tag,
-            consumer.ack_required,
-            consumer.prefetch,
-            consumer.uid,
+            entry.consumer.tag,
+            not entry.auto_ack,
+            entry.own_prefetch,
+            entry.uid,
         )
         assert (2, False, True, 0, 9, []) == (
             two.number,

@@ -70,8 +70,10 @@ def test_what_is_handed_out_between_two_looks_is_found_in_time() -> None:
 def test_another_timeout_of_the_queue_holds_for_the_consumers_that_are_there() -> None:
     timeouts, holder = ConsumerTimeouts(None), consumer()
     timeouts.add_consumer(holder, 0)
-    timeouts.set_queue_timeout(50, [holder], 10)
+    timeouts.set_queue_timeout(50, 10)
+    assert timeouts.find_overdue([holder], 10) == []
     assert timeouts.deadline_ms == ACK_TIMEOUT_GRACE_MS + 60
 
-    timeouts.set_queue_timeout(None, [holder], 20)
+    timeouts.set_queue_timeout(None, 20)
+    assert timeouts.find_overdue([holder], 20) == []
     assert timeouts.deadline_ms == math.inf

@@ -8,7 +8,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from leveret.actors import ActorStopped, Ref, supervise
-from leveret.actors.pacing import LOOP_ITERATIONS_BETWEEN_SLICES
+from leveret.actors.pacing import LOOP_ITERATIONS_BETWEEN_SLICES, run_at_once
 from leveret.amqp import encode_record, encode_route
 from leveret.broker.exchange import ExchangeActor, RoutingState
 from leveret.broker.publishing.batch import BatchReturned, PublishBatch
@@ -67,8 +67,10 @@ def router(exchange_type: str, bound: list[int]) -> Router:
     exchange = Exchange("/", "x", exchange_type, True, False, False, b"")
     bindings = tuple(Binding("/", "x", "queue", f"q{uid}", "k", b"") for uid in bound)
     queues = tuple(queue(uid) for uid in bound)
-    model.load(
-        CatalogSnapshot(None, 9, (), (VirtualHost("/"),), (), (), (exchange,), queues, bindings)
+    run_at_once(
+        model.load(
+            CatalogSnapshot(None, 9, (), (VirtualHost("/"),), (), (), (exchange,), queues, bindings)
+        )
     )
     routers = RouterRegistry(model, decode=lambda octets: {}, alternate=lambda exchange: None)
     found = routers.router("/", "x")

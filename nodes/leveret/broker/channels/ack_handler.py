@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import chain, groupby, takewhile
+from itertools import chain, groupby, islice
 from operator import attrgetter, itemgetter
 from typing import Final
 
+from leveret.actors.pacing import STEP_ITEMS_MAX, Steps
 from leveret.amqp import errors
 from leveret.broker.clients.counters import ChannelCounts
 from leveret.broker.publishing.batch import ChannelIdentity
@@ -113,9 +114,7 @@ class AckHandler:
                 acks before an unknown tag take effect.
         """
         if self._transaction.is_selected:
-            for tag, multiple in tags:
-                self._hold_until_commit(tag, outcome, multiple=multiple)
-            return ()
+            return self._hold_until_commit(list(tags), outcome, count_max)
         messages: list[UnackedMessage] = []
         try:
             return self.unacked.take(tags, messages, count_max)
@@ -124,16 +123,26 @@ class AckHandler:
                 self._check_outcome(outcome, messages)
             self._apply_outcome(outcome, messages)
 
-    def _hold_until_commit(self, tag: int, outcome: AckOutcome, *, multiple: bool) -> None:
-        tags = [tag]
-        if multiple:
-            tags = list(takewhile(lambda one: not tag or one <= tag, self.unacked))
-        messages: list[UnackedMessage] = []
-        self.unacked.take([(tag, multiple)], messages)
-        self._check_outcome(outcome, messages)
-        self._transaction.settlements.append(
-            Settlement(outcome, dict(zip(tags, messages, strict=True)))
-        )
+    def settle_in_steps(self, tags: Sequence[AckedTag], outcome: AckOutcome) -> Steps[None]:
+        """Do the same as `settle`, for any number of messages."""
+        while tags := self.settle(tags, outcome, STEP_ITEMS_MAX):
+            yield
+
+    def _hold_until_commit(
+        self, tags: list[AckedTag], outcome: AckOutcome, count_max: float
+    ) -> Sequence[AckedTag]:
+        tags.reverse()
+        while tags and count_max > 0:
+            tag, multiple = tags.pop()
+            covered = list(islice(self.unacked, STEP_ITEMS_MAX)) if multiple else [tag]
+            messages: list[UnackedMessage] = []
+            tags += self.unacked.take([(tag, multiple)], messages, STEP_ITEMS_MAX)
+            self._check_outcome(outcome, messages)
+            self._transaction.settlements.append(
+                Settlement(outcome, dict(zip(covered, messages, strict=False)))
+            )
+            count_max -= len(messages)
+        return tags[::-1]
 
     def ack_with_confirmation(self, tags: Collection[int]) -> list[UnackedMessage]:
         """Acknowledge deliveries for a client that wants a confirmation, and return them.
@@ -155,17 +164,20 @@ class AckHandler:
                 self._recorder.on_settled(uid, self.client_identity, "acknowledged", sequences)
         return messages
 
-    def recover(self) -> None:
+    def recover(self) -> Steps[None]:
         """Requeue all of the client's unacknowledged messages.
 
         Raises:
             AmqpError: 540 if any of them came from a stream.
         """
-        self._raise_if_from_stream("basic.recover", self.unacked.values())
-        self._apply_outcome("requeue", self.unacked.values())
-        self.unacked.clear()
+        consumers = *map(_consumer_of, self._consumers.values()), *self.cancelled_consumers
+        if any(map(attrgetter("stream"), consumers)):
+            self._raise_if_from_stream("basic.recover", self.unacked.values())
+        for messages in self.unacked.take_all(STEP_ITEMS_MAX):
+            self._apply_outcome("requeue", messages)
+            yield
 
-    def commit(self) -> None:
+    def commit(self) -> Steps[None]:
         """Apply the acks, nacks and rejects of the transaction.
 
         Raises:
@@ -174,17 +186,26 @@ class AckHandler:
         self._transaction.check_selected()
         if self._transaction.has_refused_publish:
             raise errors.precondition_failed("partial tx completion")
-        settlements, self._transaction.settlements = self._transaction.settlements, []
-        for outcome, messages in settlements:
+        # Those that remain between the steps still count as unsettled.
+        settlements = self._transaction.settlements
+        settlements.reverse()
+        while settlements:
+            outcome, messages = settlements.pop()
             self._apply_outcome(outcome, messages.values())
+            yield
 
-    def roll_back(self) -> None:
+    def roll_back(self) -> Steps[None]:
         """Mark the messages that the transaction settled as unacknowledged again."""
-        if self._transaction.settlements:
-            # Acks with `multiple` need the messages sorted by tag.
-            self.unacked = UnackedMessages(
-                sorted([*self.unacked.items(), *self._transaction.settled_messages()])
-            )
+        settlements, unacked = self._transaction.settlements, self.unacked
+        if not settlements:
+            return
+        while settlements:
+            unacked.update(settlements.pop().messages)
+            yield
+        # Acks with `multiple` need the messages sorted by tag. New deliveries go to the end.
+        for tag in sorted(dict.keys(unacked), reverse=True):
+            unacked.move_to_end(tag, last=False)
+            yield
 
     def set_global_prefetch(self, count: int) -> None:
         """Set the channel-wide prefetch limit. With 0, only per-consumer limits apply."""
@@ -309,17 +330,28 @@ class AckHandler:
 
     def requeue_all(
         self, consumers: Mapping[LocalConsumer, int], *, is_unacked_complete: bool
-    ) -> None:
+    ) -> Steps[None]:
         """Detach all consumers, requeueing their unacknowledged messages.
 
         consumers: maps each consumer to its queue's uid.
         is_unacked_complete: False after a crash, when the client may hold unrecorded messages.
         """
-        self._held_cache, held = None, _by_consumer(self.unsettled())
-        for consumer, uid in {**self.cancelled_consumers, **consumers}.items():
-            if consumer in held and uid not in self._recorder.untraced_queues:
-                self._recorder.on_settled(uid, self.client_identity, "returned", held[consumer])
+        uids = {**self.cancelled_consumers, **consumers}
+        self.cancelled_consumers.clear()
+        # These come first, because what they get in the meantime is lost.
+        for consumer in list(filter(attrgetter("no_ack"), uids)):
+            send_to_queue(self._connection, uids.pop(consumer), Detach(consumer, ()))
+            yield
+        yield from self.roll_back()
+        held: dict[LocalConsumer, list[int]] = {}
+        for messages in self.unacked.take_all(STEP_ITEMS_MAX):
+            for consumer, sequences in _by_consumer(messages).items():
+                held.setdefault(consumer, []).extend(sequences)
+                if (uid := uids.get(consumer)) and uid not in self._recorder.untraced_queues:
+                    self._recorder.on_settled(uid, self.client_identity, "returned", sequences)
+            yield
+        self._held_cache = None
+        for consumer, uid in uids.items():
             seen = held.get(consumer, ()) if is_unacked_complete else None
             send_to_queue(self._connection, uid, Detach(consumer, seen))
-        self.cancelled_consumers.clear()
-        self.unacked.clear()
+            yield

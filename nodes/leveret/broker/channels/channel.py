@@ -17,7 +17,7 @@ from typing import NamedTuple, TypeAlias
 import trio
 
 from leveret.actors import EagerTask, current_turn, require_task, tell
-from leveret.actors.pacing import STEP_MESSAGES_MAX
+from leveret.actors.pacing import Steps, run_one_slice, wait_for_slice
 from leveret.amqp import errors
 from leveret.amqp.events import split_route
 from leveret.broker.clients.permissions import PermissionPending
@@ -38,7 +38,6 @@ from .operations.exchanges import ensure_exchange_exists
 from .operations.requests import to_amqp_error
 from .state import ChannelState
 from .transaction import AckOutcome
-from .unacked import AckedTag
 
 log = logging.getLogger(__name__)
 
@@ -70,7 +69,8 @@ class Channel(ChannelState):
         self._backlog: deque[tuple[Callable[[], None], int]] | None = None
         """The requests that wait for the running operation to finish, each with its size in
         bytes."""
-        self._unfinished_settlement: tuple[Sequence[AckedTag], AckOutcome] | None = None
+        self._unfinished_steps: Steps[None] | None = None
+        """The rest of a long request, which takes effect even if the channel closes first."""
         self._is_operation_running = False
         self._operation: EagerTask | None = None
         self._operations_done: trio.Event | None = None
@@ -116,19 +116,26 @@ class Channel(ChannelState):
             self.publish_handler.flush_batch()
         self.ack_handler.settle([(tag, False)], outcome)
 
-    def _settle_later(self, tags: Sequence[AckedTag], outcome: AckOutcome) -> None:
-        """Continue a large settlement in the next turn, before any other request."""
+    def _run_in_slices(self, steps: Steps[None]) -> None:
+        """Run a long request, before any other."""
+        if not run_one_slice(steps):
+            self._continue_later(steps)
 
-        def resume() -> None:
-            self._unfinished_settlement = None
-            if rest := self.ack_handler.settle(tags, outcome, STEP_MESSAGES_MAX):
-                self._settle_later(rest, outcome)
-
-        self._unfinished_settlement = tags, outcome
-        self._add_to_backlog(resume)
+    def _continue_later(self, steps: Steps[None]) -> None:
+        self._unfinished_steps = steps
+        self._add_to_backlog(partial(self._run_in_slices, steps))
         assert self._backlog is not None
         self._backlog.rotate()
-        self._start_operation(_pause_operation())
+        if not self._is_operation_running:
+            self._start_operation(wait_for_slice())
+
+    async def _await_steps(self, steps: Steps[None]) -> None:
+        """Run a long part of an operation."""
+        if not self.is_closed:
+            self._unfinished_steps = steps
+        while not (self.is_closed or run_one_slice(steps)):
+            self.flush()
+            await wait_for_slice()
 
     def fail(self, error: errors.AmqpError) -> None:
         """Report that a request has failed, after the confirms of all earlier messages."""
@@ -145,9 +152,9 @@ class Channel(ChannelState):
     def _report_error(self, error: errors.AmqpError) -> None:
         self.connection.on_channel_error(self.number, error)
 
-    def _discard_transaction(self) -> None:
+    def _discard_publishes(self) -> None:
         self.connection.flow.release_transaction(self.transaction.cost_bytes)
-        self.transaction.clear()
+        self.transaction.take_batches()
 
     # Operations
 
@@ -272,28 +279,27 @@ class Channel(ChannelState):
             # Like RabbitMQ, send delete-ok before the cancel. Otherwise py-amqp's consumers fail.
             self._deferred_cancels.append(tag)
 
-    def close(self, *, has_crashed: bool) -> None:
-        """Requeue all unacknowledged messages and discard the channel's state.
+    def close(self, *, has_crashed: bool) -> Steps[None]:
+        """Stop handling requests. Return the steps that requeue the unacknowledged messages.
 
         has_crashed: whether the connection crashed. If so, the client may hold unrecorded messages.
         """
         self.is_closed = True
         self.cancel_operation()
-        if self._unfinished_settlement is not None:
-            with suppress(errors.AmqpError):
-                self.ack_handler.settle(*self._unfinished_settlement)
+        return self._release(has_crashed=has_crashed)
+
+    def _release(self, *, has_crashed: bool) -> Steps[None]:
+        with suppress(errors.AmqpError):
+            for _ in self._unfinished_steps or ():
+                self.flush()
+                yield
         self.flush()
-        self.delivery_handler.close(has_crashed=has_crashed)
-        self._discard_transaction()
+        yield from self.delivery_handler.close(has_crashed=has_crashed)
+        self._discard_publishes()
         self.connection.flow.release(sum(size_bytes for _, size_bytes in self._backlog or ()))
         self._backlog = None
         self.publish_handler.close()
         self._wake_waiters()
-
-
-async def _pause_operation() -> None:
-    await require_task()
-    await trio.lowlevel.checkpoint()
 
 
 async def _error_operation(error: errors.AmqpError) -> None:

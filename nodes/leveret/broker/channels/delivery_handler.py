@@ -24,6 +24,7 @@ from .unacked import UnackedMessage
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from leveret.actors.pacing import Steps
     from leveret.broker.clients.counters import ChannelCounts
     from leveret.broker.direct_reply_to import ReplyConsumer, ReplyDelivery
     from leveret.broker.labels import MessageLabels
@@ -176,14 +177,16 @@ class DeliveryHandler:
             entry = self._consumers.get(consumer.tag)
         return entry if entry is not None and entry.consumer is consumer else None
 
-    def close(self, *, has_crashed: bool) -> None:
+    def close(self, *, has_crashed: bool) -> Steps[None]:
         """Remove all consumers and requeue the client's unacknowledged messages."""
         self.remove_reply_consumer()
-        entries = (*self._consumers.values(), *self.basic_get_consumers.values())
-        self._ack_handler.requeue_all(
-            {entry.consumer: entry.uid for entry in entries}, is_unacked_complete=not has_crashed
-        )
-        for entry in self._consumers.values():
+        uids: dict[LocalConsumer, int] = {}
+        for entry in *self._consumers.values(), *self.basic_get_consumers.values():
+            uids[entry.consumer] = entry.uid
+            yield
+        yield from self._ack_handler.requeue_all(uids, is_unacked_complete=not has_crashed)
+        for entry in list(self._consumers.values()):
+            yield
             if entry.is_ready:
                 report_consumer_event(self._connection, self._channel, "consumer.deleted", entry)
         self._consumers.clear()

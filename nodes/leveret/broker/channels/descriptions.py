@@ -1,4 +1,4 @@
-"""Descriptions of channels and consumers, for the management API."""
+"""Descriptions of channels, for the management API."""
 
 from __future__ import annotations
 
@@ -7,18 +7,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 if TYPE_CHECKING:
+    from .consumer_entry import ConsumerEntry
     from .state import ChannelState
-
-
-class ConsumerDescription(msgspec.Struct, frozen=True):
-    """A consumer. `uid` identifies its queue, and a `prefetch` of 0 means no limit."""
-
-    uid: int
-    tag: str
-    ack_required: bool
-    prefetch: int
-    priority: int
-    exclusive: bool
 
 
 class ChannelDescription(msgspec.Struct, frozen=True):
@@ -30,7 +20,7 @@ class ChannelDescription(msgspec.Struct, frozen=True):
     unacknowledged: int
     prefetch: int
     global_prefetch: int
-    consumers: list[ConsumerDescription]
+    consumers: list[ConsumerEntry]
     """The channel's consumers, except for the direct reply-to consumer."""
     counts: dict[str, int]
     """The channel's nonzero message counters, by name."""
@@ -46,16 +36,6 @@ def describe_channel(channel: ChannelState) -> ChannelDescription:
         unacknowledged=len(settling.unacked),
         prefetch=channel.prefetch,
         global_prefetch=0 if settling.shared_prefetch is None else settling.shared_prefetch.limit,
-        consumers=[
-            ConsumerDescription(
-                uid=entry.uid,
-                tag=tag,
-                ack_required=not entry.auto_ack,
-                prefetch=entry.own_prefetch,
-                priority=entry.consumer.priority,
-                exclusive=entry.consumer.exclusive,
-            )
-            for tag, entry in channel.consumers.items()
-        ],
+        consumers=list(channel.consumers.values()),
         counts=channel.counts.nonzero(),
     )

@@ -20,6 +20,7 @@ from weakref import WeakMethod
 import trio
 
 from leveret.actors import Actor, ActorStopped, supervise, tell
+from leveret.actors.pacing import run_at_once
 from leveret.amqp import errors
 from leveret.amqp.delivery import encode_route
 from leveret.amqp.fields import Value
@@ -333,7 +334,7 @@ class InProcessChannel(Actor[object]):
         """Requeue the unsettled messages, and delete the exclusive queues."""
         if self._node_consumer is not None:
             self.cancel_as_node()
-        self.channel.close(has_crashed=False)
+        run_at_once(self.channel.close(has_crashed=False))
         self.exclusive_queues.close()
         with suppress(ActorStopped):  # the node is stopping; the cluster deletes its queues anyway
             self.exclusive_queues.delete_all_nowait()

@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.actors import Latch, tell
+from leveret.actors.pacing import Steps, paced
 from leveret.amqp import errors
 from leveret.amqp.codec import summarize_records
 from leveret.amqp.delivery import Record
@@ -303,6 +304,7 @@ class PublishHandler:
             return
         if self._transaction.is_selected:
             self._transaction.batches.append(batch)
+            self._transaction.cost_bytes += batch.cost_bytes
             self._flow.charge_transaction(batch.cost_bytes)
             return
         assert self._open_route is not None, "a batch has an exchange"
@@ -448,8 +450,8 @@ class PublishHandler:
                 self.confirms.skip_oldest()
             self.write_confirms()
 
-    def commit(self) -> None:
-        """Publish the transaction's messages. Use `wait_stored` to wait for them.
+    async def prepare_commit(self) -> Steps[None]:
+        """Return the steps that publish the transaction's messages.
 
         Raises:
             AmqpError: 406 if the channel isn't transactional, 404 if an exchange was deleted, 403
@@ -458,16 +460,18 @@ class PublishHandler:
         transaction = self._transaction
         transaction.check_selected()
         actors: list[Ref[PublishBatch]] = []
-        for batch in transaction.batches:
-            actor = self._permissions.authorize_publish(batch.exchange, batch.routing_key)
+        async for batch in paced(transaction.batches):
+            actor = await self._permissions.settle(
+                partial(self._permissions.authorize_publish, batch.exchange, batch.routing_key)
+            )
             if actor is None:
                 raise no_exchange_error(self._connection.session.vhost, batch.exchange)
             actors.append(actor)
-        self._flow.release_transaction(transaction.cost_bytes)
-        batches, transaction.batches = transaction.batches, []
-        transaction.has_refused_publish = False
-        for batch, actor in zip(batches, actors, strict=True):
-            self.send_batch(batch, actor)
+        return self._commit(actors)
+
+    def _commit(self, actors: list[Ref[PublishBatch]]) -> Steps[None]:
+        self._flow.release_transaction(self._transaction.cost_bytes)
+        yield from map(self.send_batch, self._transaction.take_batches(), actors)
 
 
 def no_exchange_error(vhost: str, name: str) -> errors.AmqpError:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from leveret.amqp import errors
@@ -29,20 +30,17 @@ class Settlement(NamedTuple):
 class Transaction:
     """The publishes and acknowledgements that a channel holds until the next commit or rollback."""
 
-    __slots__ = ("batches", "has_refused_publish", "is_selected", "settlements")
+    __slots__ = ("batches", "cost_bytes", "has_refused_publish", "is_selected", "settlements")
 
     def __init__(self) -> None:
         self.is_selected = False
         """Whether the client has sent tx.select."""
         self.batches: list[PublishBatch] = []
+        self.cost_bytes = 0
+        """The size of the held publishes, as counted by flow control."""
         self.settlements: list[Settlement] = []
         self.has_refused_publish = False
         """Whether a queue refused one of the publishes. Others may have been stored."""
-
-    @property
-    def cost_bytes(self) -> int:
-        """The size of the held publishes, as counted by flow control."""
-        return sum(batch.cost_bytes for batch in self.batches)
 
     def check_selected(self) -> None:
         """Check that the client has sent tx.select.
@@ -54,10 +52,15 @@ class Transaction:
             raise errors.precondition_failed("channel is not transactional")
 
     def settled_messages(self) -> Iterator[tuple[int, UnackedMessage]]:
-        """Yield (delivery tag, message) for the messages that the commit will settle."""
-        for settlement in self.settlements:
-            yield from settlement.messages.items()
+        """Return (delivery tag, message) for the messages that the commit will settle."""
+        return chain.from_iterable(one.messages.items() for one in self.settlements)
 
-    def clear(self) -> None:
-        """Discard the held publishes and settlements."""
-        self.batches, self.settlements, self.has_refused_publish = [], [], False
+    def take_batches(self) -> list[PublishBatch]:
+        """Remove the held publishes, and return them."""
+        batches, self.batches, self.cost_bytes, self.has_refused_publish = (
+            self.batches,
+            [],
+            0,
+            False,
+        )
+        return batches

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from leveret.amqp import errors
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from leveret.broker.queues.messages import LocalConsumer
 
@@ -65,3 +65,11 @@ class UnackedMessages(OrderedDict[int, UnackedMessage]):
                 first, unacked = self.popitem(last=False)
                 taken.append(unacked)
         return ()
+
+    def take_all(self, count: int) -> Iterator[list[UnackedMessage]]:
+        """Remove the present messages, and yield `count` at a time. Later deliveries stay."""
+        tags: Sequence[AckedTag] = [(0, True)] if self else ()
+        while tags:
+            taken: list[UnackedMessage] = []
+            tags = self.take(tags, taken, count)
+            yield taken

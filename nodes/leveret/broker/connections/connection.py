@@ -28,6 +28,7 @@ from leveret.actors import (
     is_time_slice_used_up,
     tell,
 )
+from leveret.actors.pacing import Steps, run_at_once, run_one_slice, run_paced, wait_for_slice
 from leveret.amqp import errors
 from leveret.broker.channels.channel import Channel, OperationDone
 from leveret.broker.channels.confirms import Confirm
@@ -116,6 +117,7 @@ class ConnectionActor(Actor[object], Generic[C]):
         "_is_monitoring_slow_reader",
         "_is_sending",
         "_last_channel_epoch",
+        "_long_work",
         "_needs_sync",
         "_output_channels",
         "_pending_output",
@@ -164,6 +166,8 @@ class ConnectionActor(Actor[object], Generic[C]):
         self._hang_up = context.hang_up
         self._channels: dict[int, C] = {}
         self._last_channel_epoch = 0
+        self._long_work: tuple[Steps[None], ...] = ()
+        """Work that must finish before the next output is sent, and before the next batch."""
         self._written_deliveries: list[tuple[Deliver, int, int]] = []
         self._written_bytes = 0
         self._unsent_deliveries = UnsentDeliveries(session, services.directory)
@@ -322,6 +326,8 @@ class ConnectionActor(Actor[object], Generic[C]):
 
     def flush(self) -> Coroutine[Any, Any, None] | None:
         """Send the buffered output, then report the written deliveries to their queues."""
+        if self._long_work:
+            return self._flush_after_long_work()
         if self._channels_with_buffered_deliveries:
             self._flush_buffered_deliveries()
         for channel in self._channels_to_flush.values():
@@ -364,6 +370,28 @@ class ConnectionActor(Actor[object], Generic[C]):
         ):
             self._after_send()
         return None
+
+    def _run_in_slices(self, steps: Steps[None]) -> None:
+        if self._has_crashed:
+            run_at_once(steps)
+        elif self._long_work or not run_one_slice(steps):
+            self._long_work += (steps,)
+
+    async def finish_long_work(self) -> None:
+        """Finish closing the channels, for example. Call this after the actor has stopped."""
+        if self._long_work:
+            await wait_for_slice()
+            await run_paced(self._long_work_steps())
+
+    def _long_work_steps(self) -> Steps[None]:
+        while self._long_work:
+            yield from self._long_work[0]
+            self._long_work = self._long_work[1:]
+
+    async def _flush_after_long_work(self) -> None:
+        await self.finish_long_work()
+        if (sending := self.flush()) is not None:
+            await sending
 
     def _on_synced(self) -> None:
         """Send the output that waited for a disk sync. Any remainder goes with the next flush."""
@@ -583,7 +611,7 @@ class ConnectionActor(Actor[object], Generic[C]):
         self._channels_to_flush.pop(number, None)
         self._channels_with_confirms.pop(number, None)
         if channel is not None:
-            channel.close(has_crashed=self._has_crashed)
+            self._run_in_slices(channel.close(has_crashed=self._has_crashed))
             self.services.counters.channels_closed += 1
             self.services.directory.connection_counts.close_channel(self.session.number)
             self.services.directory.events.publish(

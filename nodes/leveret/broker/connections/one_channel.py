@@ -12,6 +12,7 @@ from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from leveret.actors import EndBatch, EndSlice, Pacer, is_time_slice_used_up, tell
+from leveret.actors.pacing import Steps, run_one_slice
 from leveret.amqp import errors
 from leveret.amqp.errors import ProtocolError
 from leveret.broker.channels.channel import Channel
@@ -171,6 +172,8 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
                 self._start_close_timer()
             case _:
                 super().receive(message)
+        if self._long_work:
+            raise EndBatch  # The next message might close the channel that the work needs.
 
     def estimate_memory(self, events: list[Any], size_bytes: int) -> int:
         """Estimate the memory used by `events`."""
@@ -281,6 +284,13 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
         self._is_work_running, self._work_bytes = True, size_bytes
         self.flow.charge_queued_input(size_bytes)
         self.start_background(self._run_work(work))
+
+    def _run_request(self, steps: Steps[None]) -> None:
+        """Run a request that may be long. Later input waits until it is done."""
+        if not run_one_slice(steps):
+            self._long_work += (steps,)
+            self._is_work_running, self._work_bytes = True, 0
+            self.ref.push_front(WorkDone(lambda: None))
 
     async def _run_work(self, work: Coroutine[object, object, WorkCallback]) -> None:
         outcome: WorkCallback | ProtocolError

@@ -116,6 +116,7 @@ async def serve_connection(
                 if not await run_unsupervised(ref, actor):
                     reader.stop()
                     await actor.clean_up_after_crash()
+                await actor.finish_long_work()
             finally:
                 reader.stop()
                 for channel in actor.open_channels.values():

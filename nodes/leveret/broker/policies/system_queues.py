@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from copy import copy
 from functools import lru_cache
 from typing import Final, Literal
 
@@ -131,16 +130,15 @@ class SystemQueues:
 
     def prepare_rebuild(self, model: CatalogModel) -> Steps[Callable[[], None]]:
         """Examine all queues of `model`, and return the function that updates `kinds`."""
-        new = copy(self)
-        new._model, new.kinds = model, {}
+        kinds: dict[int, SystemKind] = {}
         for vhost in model.vhosts():
             for queue in model.queues(vhost.name):
-                new._examine(queue)
+                self._examine(queue, model, kinds)
                 yield
 
         def rebuild() -> None:
             self.kinds.clear()
-            self.kinds.update(new.kinds)
+            self.kinds.update(kinds)
 
         return rebuild
 
@@ -149,21 +147,22 @@ class SystemQueues:
         model, queue = self._model, None
         match entity:
             case Queue():
-                return self._examine(entity)
+                return self._examine(entity, model, self.kinds)
             case Exchange() if is_listing_exchange(entity.name, is_internal=entity.internal):
                 queue = model.queue(entity.vhost, entity.name.partition("/")[0])
             case Binding() if entity.destination.startswith(SCHEDULER_PREFIXES):
                 queue = model.queue(entity.vhost, entity.destination)
-        return [] if queue is None else self._examine(queue)
+        return [] if queue is None else self._examine(queue, model, self.kinds)
 
-    def _examine(self, queue: Queue) -> list[Queue]:
-        kind, model = declared_kind(queue), self._model
+    @staticmethod
+    def _examine(queue: Queue, model: CatalogModel, kinds: dict[int, SystemKind]) -> list[Queue]:
+        kind = declared_kind(queue)
         if kind is None:
             return []
         if queue.name.startswith(SCHEDULER_PREFIXES) and model.bindings_to(
             queue.vhost, "queue", queue.name
         ):
-            return [queue] if self.kinds.pop(queue.uid, None) else []
+            return [queue] if kinds.pop(queue.uid, None) else []
         found = [(queue, kind)]
         if kind in {"history", "timers"}:
             # A workflow is genuine if it has both kinds of queues, or a worker has declared its
@@ -175,8 +174,8 @@ class SystemQueues:
                 found.append((timers, "timers"))
             elif model.exchange(queue.vhost, paused) is None:
                 return []
-        changed = [one for one, _ in found if one.uid not in self.kinds]
-        self.kinds.update((one.uid, its_kind) for one, its_kind in found)
+        changed = [one for one, _ in found if one.uid not in kinds]
+        kinds.update((one.uid, its_kind) for one, its_kind in found)
         return changed
 
 

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from typing import Final
 
 from leveret.actors import Ref, tell
+from leveret.actors.pacing import STEP_MESSAGES_MAX, STEP_WORK_MAX
 from leveret.consensus import Durability
 
 from . import protocol
@@ -33,10 +35,15 @@ from .messages import (
     Purge,
     QueueFailed,
     QueueGone,
+    ReattachTimeout,
+    ResumeWork,
 )
 from .replicated.ranges import split_for_peer_message
 
 LeaderRequest = Attach | Cancel | Get | GetCounts | Purge
+
+REPORT_WORK: Final = 20
+"""The microseconds that it takes to report a slow consumer."""
 
 
 class LeaderProxy:
@@ -49,7 +56,7 @@ class LeaderProxy:
         log: QueueLog,
         context: QueueContext,
         actor_state: QueueActorState,
-        ref: Ref[Detach],
+        ref: Ref[Detach | ReattachTimeout | ResumeWork],
         send_to_leader: Callable[[protocol.ToLeader], None],
     ) -> None:
         """Serve this node's connections. `ref` is the queue's actor."""
@@ -83,6 +90,8 @@ class LeaderProxy:
         self._reported_consumers: set[int] = set()
         """The consumers that haven't reattached yet, but whose messages this proxy has already
         reported."""
+        self.unnotified: list[tuple[int, ReadAheadBuffer | None]] = []
+        """The consumers whose `LeaderChanged` is counted but not sent, with their old buffers."""
 
     @property
     def is_reattaching(self) -> bool:
@@ -145,9 +154,7 @@ class LeaderProxy:
         self._attachments.clear()
         self._reported_consumers.clear()
         self._settle_recent_no_ack()
-        for number in self.read_ahead_buffers:
-            self.return_buffered(number)
-        self.read_ahead_buffers.clear()
+        buffers, self.read_ahead_buffers = self.read_ahead_buffers, {}
         waiting, self._pending_requests = self._pending_requests, {}
         for number, request in waiting.items():
             if isinstance(request, GetCounts | Purge):
@@ -159,13 +166,25 @@ class LeaderProxy:
             return
         # List the current consumers, so that the leader doesn't wait for those that have left.
         self._send_to_leader(protocol.KnownConsumers(list(self._consumers)))
-        for consumer in self._consumers.values():
-            if tell(consumer.connection, LeaderChanged(self._uid, consumer)):
-                self._pending_reattach_counts[consumer.number] += 1
+        if numbers := self._consumers.keys():
+            self._pending_reattach_counts.update(numbers)
+            self.unnotified += zip(numbers, map(buffers.get, numbers), strict=True)
+            self.notify_consumers()
         for number, request in list(self._pending_requests.items()):
             if isinstance(request, GetCounts | Purge):
                 del self._pending_requests[number]
                 self._send_request(request)
+
+    def notify_consumers(self) -> None:
+        """Ask the channels of the next `unnotified` consumers to reattach them."""
+        for number, buffer in self.unnotified[:STEP_MESSAGES_MAX]:
+            if (consumer := self._consumers.get(number)) is not None:
+                self._return_messages(number, buffer)
+                if not tell(consumer.connection, LeaderChanged(self._uid, consumer)):
+                    self._pending_reattach_counts.pop(number, None)
+        del self.unnotified[:STEP_MESSAGES_MAX]
+        if self.unnotified:
+            tell(self._ref, ResumeWork())
 
     def _replace_lease(self) -> None:
         self._lease = self._actor_state.lease = self._lease.replace()
@@ -189,7 +208,10 @@ class LeaderProxy:
 
         These consumers get no new messages until their channels reattach them.
         """
-        for number in sorted(self._pending_reattach_counts.keys() - self._reported_consumers):
+        slow = sorted(self._pending_reattach_counts.keys() - self._reported_consumers)
+        if len(slow) > (count := STEP_WORK_MAX // REPORT_WORK):
+            tell(self._ref, ReattachTimeout())
+        for number in slow[:count]:
             self._reported_consumers.add(number)
             consumer = self._consumers[number]
             held = consumer.unacked_sequences()
@@ -383,7 +405,9 @@ class LeaderProxy:
 
     def return_buffered(self, consumer_number: int) -> None:
         """Return the messages in a consumer's read-ahead buffer to the leader, as undelivered."""
-        buffer = self.read_ahead_buffers.get(consumer_number)
+        self._return_messages(consumer_number, self.read_ahead_buffers.get(consumer_number))
+
+    def _return_messages(self, consumer_number: int, buffer: ReadAheadBuffer | None) -> None:
         for message in () if buffer is None else buffer.take_all():
             self._send_to_leader(protocol.Requeue(consumer_number, message.sequences, False))
             size_bytes = sum(map(len, message.records))

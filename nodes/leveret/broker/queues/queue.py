@@ -153,7 +153,7 @@ class QueueActor(Actor[QueueMessage]):
         self._completed_dead_letters = self._settled_in_batch = 0
         self._damaged_entry_count = 0
         """How often the leader has hit a damaged log entry."""
-        self._is_deleted = False
+        self._is_deleted = self._is_released = False
         self._lost_link: tuple[int, int] | None = None
         """The node whose link last went down, and the term in which it did."""
         self._leader_handoff = LeaderHandoff(log, actor_state, self._send_to_leader)
@@ -324,6 +324,7 @@ class QueueActor(Actor[QueueMessage]):
                 # Break the reference cycles, so that the actor's 20 KB are freed without waiting
                 # for a full garbage collection.
                 self._leader = self._actor_state.leader = None
+                self._is_released = True
                 del self._proxy, self._leader_handoff
 
     def flush(self) -> Coroutine[Any, Any, None] | None:
@@ -339,6 +340,8 @@ class QueueActor(Actor[QueueMessage]):
             self._receive_own_effects()
         if self._needs_leader_flush:
             self._needs_leader_flush = False
+            if not self._is_released and self._proxy.unnotified:
+                self._proxy.notify_consumers()
             if self._recovery_reporter.pending_requests:
                 self._recovery_reporter.send_report_if_ready(self._proxy, self._send_to_leader)
             if self._recovery is not None and self._recovery.is_complete():

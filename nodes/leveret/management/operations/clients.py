@@ -416,16 +416,16 @@ async def _client_info(
             ConsumerInfo(
                 queue_name=queue.name,
                 channel_pid=f"{pid}.{channel.number}",
-                consumer_tag=consumer.tag,
-                ack_required=consumer.ack_required,
-                prefetch_count=consumer.prefetch,
-                priority=consumer.priority,
-                exclusive=consumer.exclusive,
+                consumer_tag=entry.consumer.tag or "",
+                ack_required=not entry.auto_ack,
+                prefetch_count=entry.own_prefetch,
+                priority=entry.consumer.priority,
+                exclusive=entry.consumer.exclusive,
                 vhost=session.vhost,
             )
             for channel in channels
-            async for consumer in paced(channel.consumers)
-            if (queue := context.catalog.model.queue_by_uid(consumer.uid)) is not None
+            async for entry in paced(channel.consumers)
+            if (queue := context.catalog.model.queue_by_uid(entry.uid)) is not None
         ],
     )
 

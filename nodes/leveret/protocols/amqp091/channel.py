@@ -7,7 +7,7 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, ClassVar, Final, Protocol
 
-from leveret.actors.pacing import STEP_MESSAGES_MAX
+from leveret.actors.pacing import STEP_MESSAGES_MAX, run_one_slice
 from leveret.amqp import errors, spec
 from leveret.amqp.delivery import encode_get_ok
 from leveret.amqp.events import Ack, Publish
@@ -74,7 +74,7 @@ class Amqp091Channel(Channel):
             return
         self._request_type = spec.BasicAck
         if rest := self.ack_handler.settle(map(_tag_of, events), "ack", STEP_MESSAGES_MAX):
-            self._settle_later(rest, "ack")
+            self._continue_later(self.ack_handler.settle_in_steps(rest, "ack"))
 
     def receive_method(self, method: Method) -> None:
         """Handle any other method."""
@@ -102,7 +102,7 @@ class Amqp091Channel(Channel):
                 outcome: AckOutcome = "requeue" if method.requeue else "reject"
                 tags = [(method.delivery_tag, multiple)]
                 if rest := self.ack_handler.settle(tags, outcome, STEP_MESSAGES_MAX):
-                    self._settle_later(rest, outcome)
+                    self._continue_later(self.ack_handler.settle_in_steps(rest, outcome))
             case spec.BasicQos():
                 if method.prefetch_size:
                     raise errors.not_implemented(f"prefetch_size!=0 ({method.prefetch_size})")
@@ -122,9 +122,12 @@ class Amqp091Channel(Channel):
             case spec.BasicRecover() | spec.BasicRecoverAsync():
                 if not method.requeue:
                     raise errors.not_implemented("requeue=false")
-                self.ack_handler.recover()
+                is_done = run_one_slice(steps := self.ack_handler.recover())
+                # The reply must precede the redeliveries, since clients discard earlier ones.
                 if isinstance(method, spec.BasicRecover):
                     self._reply(spec.BasicRecoverOk())
+                if not is_done:
+                    self._continue_later(steps)
             case spec.ChannelFlow():
                 if not method.active:
                     raise errors.not_implemented("active=false")
@@ -142,9 +145,9 @@ class Amqp091Channel(Channel):
                 self._reply(spec.TxSelectOk())
             case spec.TxRollback():
                 self.transaction.check_selected()
-                self.ack_handler.roll_back()
-                self._discard_transaction()
+                self._discard_publishes()
                 self._reply(spec.TxRollbackOk())
+                self._run_in_slices(self.ack_handler.roll_back())
             case spec.BasicCancel() if self._is_finished_look_up(method):
                 self.ack_handler.flush_acks()
                 self.publish_handler.flush_responses()
@@ -330,10 +333,9 @@ class Amqp091Channel(Channel):
         Nothing is settled before all publishes are stored. So a client that forwards messages in
         transactions loses none: if a publish is refused, the original is delivered again.
         """
-        await self.connection.permissions.settle(self.publish_handler.commit)
+        await self._await_steps(await self.publish_handler.prepare_commit())
         await self.publish_handler.wait_stored()
-        if not self.is_closed:
-            self.ack_handler.commit()
+        await self._await_steps(self.ack_handler.commit())
         return spec.TxCommitOk()
 
     _operations: ClassVar[

@@ -6,16 +6,17 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from leveret.actors import paced
+from leveret.actors.pacing import Steps, run_at_once
 from leveret.amqp.fields import encode_table
 from leveret.broker.channels.operations import names, queues, requests
-from leveret.catalog.commands import Created, DeclareQueue, Deleted, Restored
-from leveret.catalog.model import Queue
+from leveret.catalog.commands import Created, DeclareQueue, Deleted
+from leveret.catalog.model import CatalogModel, Queue
 
 from .queue_names import retained_queue_name, retained_routing_key
 from .topics import TopicTree, has_no_wildcards, topic_to_routing_key
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from leveret.broker.channels.state import ChannelState
     from leveret.broker.directory import ActorDirectory
@@ -33,14 +34,21 @@ class RetainedTopics:
         self._directory = directory
         self._by_vhost: defaultdict[str, TopicTree] = defaultdict(TopicTree)
         directory.catalog.on_change(self._on_catalog_changed)
-        self._rebuild()
+        directory.catalog.index_builders.append(self._prepare_rebuild)
+        run_at_once(self._prepare_rebuild(directory.catalog.model))()
 
-    def _rebuild(self) -> None:
-        self._by_vhost.clear()
-        model = self._directory.catalog.model
+    def _prepare_rebuild(self, model: CatalogModel) -> Steps[Callable[[], None]]:
+        by_vhost: defaultdict[str, TopicTree] = defaultdict(TopicTree)
         for vhost in model.vhosts():
             for queue in model.queues(vhost.name):
-                self._on_catalog_changed(Created(queue))
+                if (key := retained_routing_key(queue.name)) is not None:
+                    by_vhost[vhost.name].add(key)
+                yield
+
+        def rebuild() -> None:
+            self._by_vhost = by_vhost
+
+        return rebuild
 
     def _on_catalog_changed(self, event: Event) -> None:
         match event:
@@ -48,8 +56,6 @@ class RetainedTopics:
                 self._by_vhost[queue.vhost].add(key)
             case Deleted(Queue() as queue) if (key := retained_routing_key(queue.name)) is not None:
                 self._by_vhost[queue.vhost].discard(key)
-            case Restored():
-                self._rebuild()
 
     async def find_messages(self, vhost: str, pattern: str) -> list[bytes]:
         """Return the retained messages of the topics that `pattern` matches."""

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from leveret.actors.pacing import STEP_MESSAGES_MAX, Steps
 from leveret.amqp import errors
 from leveret.amqp.delivery import encode_record, encode_route
 from leveret.amqp.errors import ProtocolError
@@ -114,13 +115,7 @@ class StompConnection(OneChannelConnection[str]):
             case "UNSUBSCRIBE":
                 self._start_work_for(frame, self._subscriptions.unsubscribe, self._send_receipt)
             case "BEGIN" | "COMMIT" | "ABORT":
-                tags: list[int] = []
-                for step, receipt in self._transactions.handle_frame(frame):
-                    if receipt is None:
-                        tags += self._perform_step(step)
-                    else:  # This step's receipt is sent before the receipt for COMMIT.
-                        self._queue_receipt(receipt, self._perform_step(step))
-                self._send_receipt(frame, tags)
+                self._run_request(self._handle_transaction(frame))
             case "DISCONNECT":
                 self.channel.flush()
                 self._start_work_for(frame, self._disconnect, self._close_after_disconnect)
@@ -130,6 +125,22 @@ class StompConnection(OneChannelConnection[str]):
                 raise StompError(
                     "Bad command", f'Could not interpret command "{frame.command[:100]}"\n'
                 )
+
+    def _handle_transaction(self, frame: Frame) -> Steps[None]:
+        tags: list[int] = []
+        for count, (step, receipt, cost_bytes) in enumerate(
+            self._transactions.handle_frame(frame), 1
+        ):
+            self.flow.release_transaction(cost_bytes)
+            if frame.command == "COMMIT":
+                if receipt is None:
+                    tags += self._perform_step(step)
+                else:  # This step's receipt is sent before the receipt for COMMIT.
+                    self._queue_receipt(receipt, self._perform_step(step))
+            if not count % STEP_MESSAGES_MAX and self._is_channel_open:
+                self.channel.flush()
+            yield
+        self._send_receipt(frame, tags)
 
     def _start_work_for(
         self,

@@ -53,8 +53,8 @@ class Transactions:
         self._flow = flow
         self._steps_by_name: dict[str, list[_HeldStep]] = {}
 
-    def handle_frame(self, frame: Frame) -> Sequence[tuple[TransactionStep, str | None]]:
-        """Handle BEGIN, COMMIT or ABORT. Return the steps to perform, with their receipts.
+    def handle_frame(self, frame: Frame) -> Sequence[_HeldStep]:
+        """Handle BEGIN, COMMIT or ABORT. Return the held steps, whose bytes the caller releases.
 
         Raises:
             StompError: the transaction doesn't exist, or for BEGIN, already exists.
@@ -73,9 +73,8 @@ class Transactions:
             return ()
         steps = self._get_steps(name)
         del self._steps_by_name[name]
-        cost_bytes = sum(held.cost_bytes for held in steps)
-        self._flow.release_transaction(cost_bytes + MESSAGE_OVERHEAD_BYTES + len(name))
-        return [(held.step, held.receipt) for held in steps] if frame.command == "COMMIT" else ()
+        self._flow.release_transaction(MESSAGE_OVERHEAD_BYTES + len(name))
+        return steps
 
     def hold_step(self, step: TransactionStep, frame: Frame, cost_bytes: int) -> None:
         """Hold a frame's step until its transaction commits.

@@ -7,8 +7,12 @@ any message could be overdue. A new leader counts from the time when the consume
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable
+from bisect import bisect_right
+from collections.abc import Collection
+from itertools import islice
 from typing import Final
+
+from leveret.actors.pacing import STEP_MESSAGES_MAX
 
 from .consumer import Consumer
 
@@ -28,53 +32,46 @@ class ConsumerTimeouts:
         self._queue_timeout_ms = queue_timeout_ms
         self.deadline_ms: float = math.inf
         """When `find_overdue` should be called next."""
+        self._unchecked: list[Consumer] = []
+        """The consumers that the current scan has yet to visit."""
+        self._next_scan_ms: float = math.inf
 
-    def set_queue_timeout(
-        self, queue_timeout_ms: int | None, consumers: Iterable[Consumer], now_ms: int
-    ) -> None:
+    def set_queue_timeout(self, queue_timeout_ms: int | None, now_ms: int) -> None:
         """Change the queue's default timeout."""
-        self._queue_timeout_ms = queue_timeout_ms
-        self.deadline_ms = math.inf
-        for consumer in consumers:
-            self.add_consumer(consumer, min(consumer.held_messages.values(), default=now_ms))
+        if queue_timeout_ms != self._queue_timeout_ms:
+            self._queue_timeout_ms, self._unchecked, self.deadline_ms = queue_timeout_ms, [], now_ms
 
     def add_consumer(self, consumer: Consumer, now_ms: int) -> None:
         """Schedule a check for a new consumer."""
         timeout_ms = self._timeout_of(consumer)
         if timeout_ms:
-            self.deadline_ms = min(self.deadline_ms, now_ms + timeout_ms)
+            self._next_scan_ms = min(self._next_scan_ms, now_ms + timeout_ms)
+            self.deadline_ms = min(self.deadline_ms, self._next_scan_ms)
 
     def find_overdue(
         self, consumers: Collection[Consumer], now_ms: int
     ) -> list[tuple[Consumer, list[int]]]:
         """Return each consumer that has overdue messages, with those messages.
 
-        Return an empty list if no check is due yet.
+        Return an empty list if no check is due yet. Many consumers take several calls.
         """
         if now_ms < self.deadline_ms:
             return []
         late: list[tuple[Consumer, list[int]]] = []
-        times: list[int] = []
-        for consumer in consumers:
-            timeout_ms = self._timeout_of(consumer)
-            if not timeout_ms:
-                continue
-            times.append(now_ms + timeout_ms)
-            sequences = [
-                s for s, since in consumer.held_messages.items() if since + timeout_ms <= now_ms
-            ]
-            if sequences:
-                late.append((consumer, sequences))
-            if len(sequences) < len(consumer.held_messages):
-                times.append(
-                    timeout_ms
-                    + min(
-                        since
-                        for since in consumer.held_messages.values()
-                        if since + timeout_ms > now_ms
-                    )
-                )
-        self.deadline_ms = min(times, default=math.inf)
+        if not self._unchecked:
+            self._unchecked, self._next_scan_ms = list(consumers), math.inf
+        for consumer in self._unchecked[:STEP_MESSAGES_MAX]:
+            if timeout_ms := self._timeout_of(consumer):
+                held = consumer.held_messages  # They are in the order of their delivery.
+                oldest_ms = next(iter(held.values()), now_ms)
+                if oldest_ms + timeout_ms <= now_ms:
+                    times = [*held.values(), now_ms]
+                    count = bisect_right(times, now_ms - timeout_ms)
+                    late.append((consumer, list(islice(held, count))))
+                    oldest_ms = times[count]
+                self.add_consumer(consumer, oldest_ms)
+        del self._unchecked[:STEP_MESSAGES_MAX]
+        self.deadline_ms = now_ms if self._unchecked else self._next_scan_ms
         return late
 
     def _timeout_of(self, consumer: Consumer) -> int:

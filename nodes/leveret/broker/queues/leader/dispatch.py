@@ -72,6 +72,17 @@ class Dispatcher:
             self._round_robins = dict(sorted(self._round_robins.items(), reverse=True))
         self._round_robins[consumer.priority][consumer] = None
 
+    def park_if_busy(self, consumer: Consumer) -> None:
+        """Take a consumer out of a large round robin if it has no credit."""
+        round_robin = self._round_robins.get(consumer.priority, ())
+        if (
+            len(round_robin) >= PARKING_CONSUMERS_MIN
+            and consumer in round_robin
+            and not (consumer.available_credit() or self.messages.features.single_active_consumer)
+        ):
+            consumer.is_parked = True
+            del self._round_robins[consumer.priority][consumer]
+
     def unpark(self, consumer: Consumer) -> None:
         """Let a consumer take its turn again, because it may have credit."""
         if consumer.is_parked:
@@ -118,15 +129,15 @@ class Dispatcher:
             for one in self._subscribed
         )
 
-    def idle_credit(self) -> int:
-        """Return how many messages the consumers would take now, up to `BURST_MAX`."""
-        credit = 0
+    def idle_credit(self, enough: int | None = None) -> int:
+        """Return how many messages the consumers would take now, up to `enough` or `BURST_MAX`."""
+        credit, enough = 0, enough or BURST_MAX
         for consumers in () if self.messages.state.is_paused else self._eligible_consumers():
             for one in filter(Consumer.available_credit, consumers):
                 is_limited = one.prefetch and not one.no_ack
                 credit += one.prefetch - len(one.held_messages) if is_limited else BURST_MAX
-                if credit >= BURST_MAX:
-                    return BURST_MAX
+                if credit >= enough:
+                    return enough
         return max(credit, 0)
 
     def has_exclusive_consumer(self) -> bool:
@@ -179,10 +190,6 @@ class Dispatcher:
                     credits_left[consumer] = room
                     if len(credits_left) >= wanted:
                         break  # the others wouldn't get a message
-            if consumer_count >= PARKING_CONSUMERS_MIN:
-                for consumer in busy[: consumer_count - 1]:  # A round robin is never empty.
-                    consumer.is_parked = True
-                    del self._round_robins[consumer.priority][consumer]
             rotation, last = deque(credits_left), None
             if not messages.selections:
                 last = self._deal_batches(rotation, credits_left, assigned)
@@ -195,6 +202,13 @@ class Dispatcher:
                 last = self._deal_singly(rotation, credits_left, assigned) or last
             if last is not None and consumer_count > 1:
                 self._rotate_past(last)
+            if consumer_count >= PARKING_CONSUMERS_MIN:
+                for consumer in () if messages.selections else assigned:
+                    if consumer not in credits_left and consumer in consumers:
+                        busy += (consumer,)
+                for consumer in busy[: consumer_count - 1]:  # A round robin is never empty.
+                    consumer.is_parked = True
+                    del self._round_robins[consumer.priority][consumer]
             if credits_left or not has_more or self._left_bytes <= 0:
                 break  # nothing is left for lower priorities
         self.has_more_to_dispatch = self._left_bytes <= 0 or ready.is_skipping

@@ -329,7 +329,7 @@ class QueueLeader(Leader):
             self.is_busy
             or self.dispatcher.has_more_to_dispatch
             or (self._deliverer.is_advancing_watermark and self._waits_for_watermark())
-        ) and self.dispatcher.idle_credit() > 0
+        ) and self.dispatcher.idle_credit(1) > 0
 
     @property
     def is_busy(self) -> bool:
@@ -359,8 +359,7 @@ class QueueLeader(Leader):
         self.messages.set_features(features)
         if features.groups or self._state.paused_groups is not None:
             self.scan_new_messages()  # Requests that arrive before the flush must obey the groups.
-        consumers, now_ms = self.dispatcher.consumers.values(), self._log.now_ms()
-        self._timeouts.set_queue_timeout(features.consumer_timeout_ms, consumers, now_ms)
+        self._timeouts.set_queue_timeout(features.consumer_timeout_ms, self._log.now_ms())
         self.dead_letterer.set_features(features)
 
     # Requeues and timers
@@ -527,8 +526,9 @@ class QueueLeader(Leader):
             case protocol.SeenByClient():
                 consumer = self.dispatcher.consumers.get((node, message.consumer))
                 if consumer is not None:
-                    seen = consumer.seen_by_client = consumer.seen_by_client or set()
-                    seen.update(message.sequences)
+                    if (seen := consumer.seen_by_client) is None:
+                        seen = consumer.seen_by_client = set()
+                    self.incremental_work.run(seen.update, message.sequences)
             case protocol.Reject():
                 consumer = self.dispatcher.consumers.get((node, message.consumer))
                 if consumer is not None:
@@ -642,7 +642,11 @@ class QueueLeader(Leader):
             consumer.selection = selections.acquire(message.selector, wants, self._log.read)
         self._timeouts.add_consumer(consumer, self.messages.now_ms)
         self.dispatcher.add_consumer(consumer, is_subscribed=message.is_subscribed)
-        self.incremental_work.run(partial(self.messages.claim_held, consumer), claims)
+        self.incremental_work.run(
+            partial(self.messages.claim_held, consumer),
+            claims,
+            partial(self.dispatcher.park_if_busy, consumer),
+        )
         # Requeue the messages that the consumer's channel no longer holds.
         if known is not None:
             self.incremental_work.run(
