@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from functools import partial
+
 import pytest
 import trio
 
@@ -12,18 +15,21 @@ from leveret.broker.queues.leader import groups
 from leveret.broker.queues.leader.settler import Settler
 from leveret.management.operations.queues.message_groups import purge_message_group
 from leveret.management.operations.table import OperationError
+from leveret.storage import DamagedEntry, GroupLog
 from tests.node.test_repair import A, ask, play, start, stop
 
 COUNT, SIZE = 60, 20_000
 
 
-async def restarted_with_a_backlog(world, *, dropped_bytes=0, padding=0) -> SurvivorClients:
+async def restarted_with_a_backlog(
+    world, *, dropped_bytes=0, padding=0, size=SIZE
+) -> SurvivorClients:
     clients = SurvivorClients(world)
     await clients.start_cluster()
     async with clients.connected(A) as client:
         for name in ["large"] * COUNT + ["small"]:
             properties = Properties(headers={"a": "." * padding, "customer": name})
-            kept = "waiting", name.encode().ljust(SIZE), properties
+            kept = "waiting", name.encode().ljust(size), properties
             await client.publish_together([kept, ("dropping", bytes(dropped_bytes), Properties())])
             await client.next_event(within_s=0.05)
     await trio.sleep(20)
@@ -83,4 +89,45 @@ def test_a_purge_waits_for_the_scan_and_says_if_it_is_still_running(monkeypatch)
 
     held = []
     monkeypatch.setattr(groups, "STEP_BYTES_MAX", 1)
+    play(main, nodes=1)
+
+
+@pytest.mark.parametrize("is_repaired_first", [False, True])
+def test_a_damaged_header_does_not_get_a_message_purged_with_another_group(
+    monkeypatch, is_repaired_first: bool
+) -> None:
+    read, repair, damaged = disk._SimulatedReadFile.read, GroupLog.repair, []
+
+    def damaged_read(file, offset, size):
+        data = read(file, offset, size)
+        return data.replace(b"\x05small", b"\x05smell") if damaged else data
+
+    def repaired(log, *entry):
+        damaged.clear()
+        repair(log, *entry)
+
+    async def main(world) -> None:
+        async def purge(group):
+            return await ask(world, purge_message_group, vhost="/", queue="waiting", group=group)
+
+        await restarted_with_a_backlog(world, size=600)
+        damaged.append(True)
+        assert 0 == (await purge("small")).messages
+        if is_repaired_first:  # as by the scrubber
+            with pytest.raises(DamagedEntry):
+                skimmed[-1]()
+        else:
+            with suppress(OperationError):
+                assert 0 == (await purge("smell")).messages
+        await trio.sleep(30)
+        assert 1 == (await purge("small")).messages
+
+    def noted_skim(log, index, base):
+        skimmed.append(partial(log.command_at, index))
+        return skim(log, index, base)
+
+    skim, skimmed = GroupLog.skim, []
+    monkeypatch.setattr(disk._SimulatedReadFile, "read", damaged_read)
+    monkeypatch.setattr(GroupLog, "repair", repaired)
+    monkeypatch.setattr(GroupLog, "skim", noted_skim)
     play(main, nodes=1)

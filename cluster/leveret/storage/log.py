@@ -127,6 +127,7 @@ class GroupLog:
         """The number of the newest segment that held entries when this node last left the group.
         Those entries are now garbage."""
         self.damaged_entries: dict[int, int | None] = {}
+        self.repair_count = 0
         self.lost_indexes: set[int] = set()
         self.on_damage: Callable[[], None] = lambda: None
         self.sync_barrier = journal.sync_barrier
@@ -333,6 +334,7 @@ class GroupLog:
             return
         del self.damaged_entries[index]
         self.lost_indexes.discard(index)
+        self.repair_count += 1
         if self.fetched_entries.pop(index, None) is None:
             self.table.merge([EntryLocation(index, term, UNWRITTEN_SEGMENT, 0, len(command))])
         self._unwritten_records[index] = record = JournalRecord(

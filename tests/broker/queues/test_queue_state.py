@@ -161,3 +161,15 @@ def test_a_snapshot_rebuilds_an_equal_machine(steps: list[tuple[int, int, int]])
 
     assert machine.snapshot() == copy.snapshot()
     assert machine.live_entries() == copy.live_entries()
+
+
+def test_survivors_do_not_keep_the_index_of_their_neighbours() -> None:
+    state, survivors = QueueState(1), [7, 8, 500, 1024, 1025, 2999]
+    state.append(5, 0, array("I", [10] * 3000), {"due": array("Q", range(1, 3001))})
+    for sequence in set(range(1, 3001)).difference(survivors):
+        state.settle([(sequence, sequence)])
+
+    assert [(one, (5, 10 * (one - 1), 10)) for one in survivors] == list(state.live_from(1))
+    assert survivors == [state.attribute("due", one) for one in survivors]
+    assert len(msgpack.packb(state.to_wire())) < 300 * len(survivors)
+    assert 3001 == state.append(6, 0, array("I", [10]))

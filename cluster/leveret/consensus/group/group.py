@@ -192,6 +192,10 @@ class Group(Actor[GroupMessage]):
         log = self.member.log
         return view_payload(log.command_at(index, skip_cache=skip_cache), log.group_id, index)
 
+    def repair_count(self) -> int:
+        """Return how many entries were repaired. What was skimmed before that may be wrong."""
+        return self.member.log.repair_count
+
     def skim_entry(self, index: int) -> EntryView:
         """Like `read_entry`, but read only the slices that are used, without a checksum."""
         view = self.member.log.skim(index, PAYLOAD_SLICE.start)

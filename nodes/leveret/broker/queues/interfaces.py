@@ -93,6 +93,9 @@ class QueueLog(Protocol):
     def read(self, entry: int) -> EntryView:
         """Return the bytes of log entry `entry`, which holds a live message."""
 
+    def repair_count(self) -> int:
+        """Return how many entries were repaired. What was skimmed before that may be wrong."""
+
     def skim(self, entry: int) -> EntryView:
         """Like `read`, but may read only the slices that are used, without a checksum."""
 

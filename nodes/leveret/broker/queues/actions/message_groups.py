@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from heapq import nlargest
 from itertools import chain, islice
 from operator import attrgetter
@@ -9,8 +10,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from leveret.broker.queues.messages import QueueGone
 from leveret.broker.queues.replicated import machine
+from leveret.storage import DamagedEntry
 
-from .action import LeaderAction
+from .action import LeaderAction, NotLeader
 
 if TYPE_CHECKING:
     from leveret.broker.queues.leader.groups import GroupScheduler
@@ -126,6 +128,29 @@ class PurgeGroup(LeaderAction[int]):
             leader.defer_while_busy(lambda: self.execute(leader))
         else:
             candidates = groups.purge_candidates(self._name)
+            unverified = [] if groups.unverified_since is None else sorted(candidates)
+            self._purge_if_intact(leader, groups, candidates, unverified)
+
+    def _purge_if_intact(
+        self,
+        leader: QueueLeader,
+        groups: GroupScheduler,
+        candidates: list[int],
+        unverified: list[int],
+    ) -> None:
+        """Verify the messages first, because a damaged header may name the wrong group."""
+        try:
+            groups.verify_some(unverified)
+        except DamagedEntry:
+            self.fail(NotLeader())
+            raise
+        if groups is not leader.messages.groups:
+            self.execute(leader)
+        elif unverified:
+            leader.defer_while_busy(
+                partial(self._purge_if_intact, leader, groups, candidates, unverified)
+            )
+        else:
             leader.settler.purge(
                 leader.incremental_work, self.reply, candidates, groups.select_purged
             )

@@ -30,7 +30,7 @@ from leveret.broker.queues.group_headers import (
 )
 from leveret.broker.queues.replicated.arrivals import SECOND_MS, ArrivalTimes
 
-from .header_reader import read_heads
+from .header_reader import RecordHeads, read_heads
 from .heaps import RANK_SHIFT, SEQUENCE_MASK, prune
 
 if TYPE_CHECKING:
@@ -121,6 +121,8 @@ class GroupScheduler:
         self._group_by = encode_group_name(settings.group_by)
         self._log = log
         self.scanned_until = 1
+        self.unverified_since: int | None = None
+        """The log's `repair_count` when the first header was read without its checksum."""
         self.by_name: dict[bytes, MessageGroup] = {}
         """All groups. The messages without a group form the unlimited group b""."""
         self._group_of: dict[int, MessageGroup] = {}
@@ -160,6 +162,8 @@ class GroupScheduler:
             if index != last:
                 read_bytes += len(entry)
                 last, entry = index, read_heads(self._log, index, size)
+                if type(entry) is RecordHeads and self.unverified_since is None:
+                    self.unverified_since = self._log.repair_count()
             head = entry[offset : offset + size]
             header_at, body_at = record_offsets(head)
             header = bytes(head[header_at:body_at])
@@ -518,6 +522,17 @@ class GroupScheduler:
             return []
         retries = filter(self._messages.is_delayed, self._occupying)
         return group.heap + [one for one in retries if self._group_of[one] is group]
+
+    def verify_some(self, candidates: list[int]) -> None:
+        """Remove a step's worth of purge candidates. Raise `DamagedEntry` if one is damaged."""
+        last, read_bytes = -1, 0
+        for _ in range(min(len(candidates), STEP_MESSAGES_MAX)):
+            location = self._messages.state.locate(candidates.pop() & SEQUENCE_MASK)
+            if location is not None and location.entry != last:
+                last = location.entry
+                read_bytes += len(self._log.read(last))
+                if read_bytes >= STEP_BYTES_MAX:
+                    return
 
     def select_purged(self, candidates: Iterable[int]) -> list[int]:
         """Return the candidates that are ready, or are delayed retries that hold up their group."""

@@ -1,7 +1,8 @@
 """Reads the content headers of a backlog without its bodies.
 
 A checksum covers a whole log entry, so these reads can't verify it. Use the headers only to
-schedule messages. A delivery reads its message again, and verifies it.
+schedule messages. A delivery reads its message again, and verifies it. So does the purge of a
+group. After a repair, the headers are read again.
 """
 
 from __future__ import annotations

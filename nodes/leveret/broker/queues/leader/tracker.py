@@ -255,9 +255,12 @@ class MessageTracker:
 
     def _scan_groups(self, now_ms: int) -> None:
         self.now_ms = now_ms
-        if self.groups is None:
+        assert self._log is not None
+        if self.groups is None or (
+            (since := self.groups.unverified_since) is not None
+            and since != self._log.repair_count()
+        ):
             # Read nothing yet, because a leader that is being created can't handle a damaged entry.
-            assert self._log is not None
             settings = self.features.groups or GroupSettings()
             self.groups = GroupScheduler(self, settings, self._log)
             self.order = self._choose_order()

@@ -62,6 +62,9 @@ class ReplicatedGroup(Protocol):
     def read_entry(self, index: int, *, skip_cache: bool = False) -> EntryView:
         """Return the content of log entry `index`, which must hold a live message."""
 
+    def repair_count(self) -> int:
+        """Return how many entries were repaired. What was skimmed before that may be wrong."""
+
     def skim_entry(self, index: int) -> EntryView:
         """Like `read_entry`, but may read only the slices that are used, without a checksum."""
 
@@ -170,6 +173,10 @@ class Shard:
     def read(self, entry: int, *, skip_cache: bool = False) -> EntryView:
         """Return the content of log entry `entry`. With `skip_cache`, it is not cached."""
         return self._group.read_entry(entry, skip_cache=skip_cache)
+
+    def repair_count(self) -> int:
+        """Return how many entries were repaired. What was skimmed before that may be wrong."""
+        return self._group.repair_count()
 
     def skim(self, entry: int) -> EntryView:
         """Like `read`, but may read only the slices that are used, without a checksum."""

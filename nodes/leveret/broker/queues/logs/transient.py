@@ -129,6 +129,10 @@ class LocalTransientLog:
 
     skim = read
 
+    def repair_count(self) -> int:
+        """Return 0, because there is no other copy to repair from."""
+        return 0
+
     def spill(self) -> None:
         """Move the oldest entries from memory to a file, or raise `OSError`."""
         assert self._spill_store is not None
@@ -343,6 +347,10 @@ class RemoteTransientLog:
         raise LookupError(message)
 
     skim = read
+
+    def repair_count(self) -> int:
+        """Return 0, because there is no other copy to repair from."""
+        return 0
 
 
 def _resolve_in_doubt(in_doubt: list[Callable[[object], None]], reply: object) -> None:
