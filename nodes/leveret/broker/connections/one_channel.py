@@ -285,7 +285,7 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
         self.flow.charge_queued_input(size_bytes)
         self.start_background(self._run_work(work))
 
-    def _run_request(self, steps: Steps[None]) -> None:
+    def _run_long_request(self, steps: Steps[None]) -> None:
         """Run a request that may be long. Later input waits until it is done."""
         if not run_one_slice(steps):
             self._long_work += (steps,)

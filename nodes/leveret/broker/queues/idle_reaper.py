@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from leveret.actors import Actor, Ref, TimerWheel
+from leveret.actors.pacing import PacedQueue
 
 from .interfaces import QueueActorState
 
@@ -31,26 +32,29 @@ class IdleQueueReaper(Actor[WatchedQueue | None]):
         self._stop_actor = stop_actor
         self._received_counts: dict[WatchedQueue, int] = {}
         """How many messages each actor had received at the last check."""
+        self._checks = PacedQueue(self._stop_if_idle)
+        self._has_timer = False
 
     def receive(self, message: WatchedQueue | None) -> None:
         """Watch another actor, or on a timer tick, stop the idle ones."""
-        needs_timer = message is None or not self._received_counts
         if message is None:
-            self._stop_idle_actors()
+            self._has_timer = False
+            if not self._checks.waiting:
+                self._checks.extend(self._received_counts)
         else:
             self._received_counts[message] = -1
-        if needs_timer and self._received_counts:
+        if self._received_counts and not self._has_timer:
+            self._has_timer = True
             self._timers.send_after(IDLE_CHECK_INTERVAL_S, self.ref, None)
 
-    def _stop_idle_actors(self) -> None:
-        before, self._received_counts = self._received_counts, {}
-        for (uid, ref, actor_state), received in before.items():
-            now = ref.statistics()
-            is_silent = now.received == received and not now.queued and not now.pending_requests
-            if ref.is_closed or (is_silent and _is_idle(actor_state)):
-                self._stop_actor(uid, ref)
-            else:
-                self._received_counts[uid, ref, actor_state] = now.received
+    def _stop_if_idle(self, watched: WatchedQueue) -> None:
+        uid, ref, actor_state = watched
+        now, received = ref.statistics(), self._received_counts.pop(watched)
+        is_silent = now.received == received and not now.queued and not now.pending_requests
+        if ref.is_closed or (is_silent and _is_idle(actor_state)):
+            self._stop_actor(uid, ref)
+        else:
+            self._received_counts[watched] = now.received
 
 
 def _is_idle(actor_state: QueueActorState) -> bool:

@@ -115,7 +115,7 @@ class StompConnection(OneChannelConnection[str]):
             case "UNSUBSCRIBE":
                 self._start_work_for(frame, self._subscriptions.unsubscribe, self._send_receipt)
             case "BEGIN" | "COMMIT" | "ABORT":
-                self._run_request(self._handle_transaction(frame))
+                self._run_long_request(self._handle_transaction(frame))
             case "DISCONNECT":
                 self.channel.flush()
                 self._start_work_for(frame, self._disconnect, self._close_after_disconnect)

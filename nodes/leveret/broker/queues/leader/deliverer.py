@@ -82,6 +82,8 @@ class Deliverer:
             if consumer.no_ack:
                 dropped += [delivery.sequence for delivery in deliveries]
             self._sender.deliver(consumer, deliveries, partial(self._make_delivery_batch, consumer))
+            if dispatcher.is_crowded:
+                dispatcher.park_if_busy(consumer)
         if dispatcher.has_more_to_dispatch or (
             self.deferred_requests and not self.is_advancing_watermark
         ):

@@ -42,6 +42,8 @@ class Dispatcher:
         """The subscribed consumers of each priority, in the order in which they are served.
 
         The highest priority comes first."""
+        self.is_crowded = False
+        """Whether the queue has had enough consumers to park some."""
         self._left_bytes = 0
         """How much the current round may still dispatch."""
         self.has_more_to_dispatch = False
@@ -64,6 +66,7 @@ class Dispatcher:
                 # position.
                 consumer.newest_delivered = left.newest_delivered
             self._subscribed[consumer] = None
+            self.is_crowded |= len(self._subscribed) >= PARKING_CONSUMERS_MIN
             self._join_round_robin(consumer)
 
     def _join_round_robin(self, consumer: Consumer) -> None:
@@ -190,6 +193,10 @@ class Dispatcher:
                     credits_left[consumer] = room
                     if len(credits_left) >= wanted:
                         break  # the others wouldn't get a message
+            if consumer_count >= PARKING_CONSUMERS_MIN:
+                for consumer in busy[: consumer_count - 1]:  # A round robin is never empty.
+                    consumer.is_parked = True
+                    del self._round_robins[consumer.priority][consumer]
             rotation, last = deque(credits_left), None
             if not messages.selections:
                 last = self._deal_batches(rotation, credits_left, assigned)
@@ -202,13 +209,6 @@ class Dispatcher:
                 last = self._deal_singly(rotation, credits_left, assigned) or last
             if last is not None and consumer_count > 1:
                 self._rotate_past(last)
-            if consumer_count >= PARKING_CONSUMERS_MIN:
-                for consumer in () if messages.selections else assigned:
-                    if consumer not in credits_left and consumer in consumers:
-                        busy += (consumer,)
-                for consumer in busy[: consumer_count - 1]:  # A round robin is never empty.
-                    consumer.is_parked = True
-                    del self._round_robins[consumer.priority][consumer]
             if credits_left or not has_more or self._left_bytes <= 0:
                 break  # nothing is left for lower priorities
         self.has_more_to_dispatch = self._left_bytes <= 0 or ready.is_skipping
