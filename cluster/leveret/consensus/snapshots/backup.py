@@ -88,6 +88,7 @@ class GroupBackup:
             self.group, position.index, position.term, position.previous_term, download.state
         )
         reset_log_to_snapshot(self._log, position)
+        await run_paced(self._log.merge_fetched())
         self._snapshot_index = position.index
 
     async def extend_leader_log_retention(self) -> None:

@@ -19,7 +19,7 @@ from bisect import bisect_left
 from collections.abc import Callable
 from typing import Protocol
 
-from leveret.actors.pacing import Steps, run_paced
+from leveret.actors.pacing import Steps, run_at_once, run_paced
 from leveret.consensus.messages import (
     FETCH_ENTRIES_MAX,
     EntriesChunk,
@@ -381,6 +381,7 @@ def finish_interrupted_install(group_log: GroupLog, snapshot: Snapshot) -> None:
             extra={"group": snapshot.group, "index": index},
         )
         reset_log_to_snapshot(group_log, SnapshotPosition(index, snapshot.term, snapshot.prev_term))
+        run_at_once(group_log.merge_fetched())
 
 
 def check_log_intact(group_log: GroupLog, snapshot: Snapshot | None) -> None:
