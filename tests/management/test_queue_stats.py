@@ -140,4 +140,5 @@ async def test_nothing_is_kept_of_queues_that_are_deleted(autojump_clock) -> Non
             await trio.sleep(6)
         parts = here.controls[1]._table["node list_traffic"].handler.args[0]
 
-    assert 1 == len(parts.queue_history._histories) == len(parts.queue_history.active_queues())
+    assert 1 == len(parts.queue_history._histories)
+    assert parts.queue_history._counters.queues.keys() <= parts.queue_history._histories.keys()

@@ -34,6 +34,9 @@ class Heap:
         self.collections.append((sum(self.generations[: generation + 1]), self.is_announced))
         self.generations = [0, 0, sum(self.generations)]
 
+    async def count_things(self) -> int:
+        return self.things
+
     def freeze(self) -> None:
         self.frozen, self.generations = self.getallocatedblocks(), [0, 0, 0]
 
@@ -58,7 +61,7 @@ async def heap(
     heap = Heap()
     monkeypatch.setattr(garbage, "gc", heap)
     monkeypatch.setattr(garbage, "sys", heap)
-    nursery.start_soon(garbage.run_collections, cast("Peers", heap), lambda: heap.things)
+    nursery.start_soon(garbage.run_collections, cast("Peers", heap), heap.count_things)
     await trio.sleep(garbage.INTERVAL_S / 2)
     return heap
 

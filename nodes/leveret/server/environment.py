@@ -88,7 +88,7 @@ class Environment:
     secure_random_bytes: Callable[[int], bytes]
     in_thread: ThreadRunner
     tune_gc: Callable[[], None]
-    collect_garbage: Callable[[Peers, Callable[[], int]], Awaitable[None]] | None = None
+    collect_garbage: Callable[[Peers, Callable[[], Awaitable[int]]], Awaitable[None]] | None = None
     raise_descriptor_limit: Callable[[int], int] = lambda connections: connections
     client_sockets: SocketFactory = trio.socket
     peer_sockets: SocketFactory = trio.socket

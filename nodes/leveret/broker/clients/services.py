@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
+from leveret.actors.pacing import paced
 from leveret.storage import SyncBarrier
 
 from .counters import NodeCounters
@@ -15,6 +16,10 @@ if TYPE_CHECKING:
     from leveret.broker.access import AccessControl
     from leveret.broker.directory import ActorDirectory
     from leveret.catalog import Catalog
+
+CATALOG_ENTRIES_PER_THING: Final = 5
+MESSAGES_PER_THING: Final = 20
+"""So many of a leader's tracked messages have at most as many objects as a connection."""
 
 
 class BrokerServices:
@@ -46,12 +51,21 @@ class BrokerServices:
         self.sync_barrier = SyncBarrier() if sync_barrier is None else sync_barrier
         self.counters = NodeCounters()
 
-    def count_things(self) -> int:
-        """Return the number of this node's connections, channels, consumers and queue actors."""
-        counters = self.counters
+    async def count_things(self) -> int:
+        """Count the connections, channels, consumers and queues, plus a share for small things."""
+        counters, model = self.counters, self.catalog.model
+        entries = len(model.queue_uids()) + len(model.bindings())
+        messages = leaders = 0
+        async for state in paced(list(self.directory.actor_states())):
+            if state.leader is not None:
+                leaders += 1
+                messages += state.leader.tracked_count
         return (
             (counters.connections_opened - counters.connections_closed)
             + (counters.channels_opened - counters.channels_closed)
             + counters.consumers
             + len(self.directory.queue_actors)
+            + leaders
+            + entries // CATALOG_ENTRIES_PER_THING
+            + messages // MESSAGES_PER_THING
         )

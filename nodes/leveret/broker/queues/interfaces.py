@@ -213,6 +213,10 @@ class LeaderStatus(Protocol):
         """The number of consumers that compete for messages."""
 
     @property
+    def tracked_count(self) -> int:
+        """The number of messages for which this leader may keep objects."""
+
+    @property
     def wants_messages(self) -> bool:
         """Whether no message is ready, although a consumer has room for one."""
 

@@ -84,7 +84,7 @@ class LeaderProxy:
         A channel sends only one request at a time."""
         self.read_ahead_buffers: dict[int, ReadAheadBuffer] = {}
         """Messages buffered on this node for consumers that read ahead, by consumer number."""
-        self._pending_reattach_counts = Counter[int]()
+        self._pending_reattach_counts: Counter[int] = Counter()
         """For each consumer, how many `LeaderChanged` notifications its channel hasn't answered
         yet."""
         self._reported_consumers: set[int] = set()

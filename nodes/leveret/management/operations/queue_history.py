@@ -7,20 +7,19 @@ new leader.
 
 from __future__ import annotations
 
+from itertools import filterfalse
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
-from leveret.actors import paced
+from leveret.actors.pacing import Steps, run_paced
 from leveret.broker.clients.counters import DeliveryCounts
 from leveret.task_protocol.histories.records import is_history_queue
 
 from .rates import HISTORY_INTERVAL_MS, HISTORY_SLOTS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
-
     from leveret.broker.clients.counters import NodeCounters
     from leveret.broker.directory import ActorDirectory
     from leveret.catalog.model import Queue
@@ -81,16 +80,26 @@ class QueueStatsHistory:
             slot, passed_ms = divmod(self._directory.now_ms(), HISTORY_INTERVAL_MS)
             await trio.sleep((HISTORY_INTERVAL_MS - passed_ms) / 1000)
             # The sleep may end slightly early; don't file the sample under the previous slot.
-            await self._sample_all(max(slot + 1, self._directory.now_ms() // HISTORY_INTERVAL_MS))
+            slot = max(slot + 1, self._directory.now_ms() // HISTORY_INTERVAL_MS)
+            await run_paced(self._sample_all(slot))
 
-    async def _sample_all(self, slot: int) -> None:
+    def _sample_all(self, slot: int) -> Steps[None]:
         directory, counters = self._directory, self._counters.queues
-        uids = {*directory.queue_actors, *self.active_queues()}
-        samples_max = max(TOTAL_SAMPLES_MAX // (len(uids) or 1), SAMPLES_PER_QUEUE_MIN)
-        uids.update(self._histories)
+        uids: set[int] = set()
+        for queues in directory.queue_actors, counters:
+            yield from map(uids.add, list(queues))
+        busy_count = len(uids)
+        for uid in list(self._histories):
+            busy_count += uid not in uids and self.is_active(uid)
+            uids.add(uid)
+            yield
+        samples_max = max(TOTAL_SAMPLES_MAX // (busy_count or 1), SAMPLES_PER_QUEUE_MIN)
         for shard in directory.logs.shards.values():
-            uids |= shard.queue_uids - directory.system_queues.keys()
-        async for uid in paced(uids):
+            yield from map(
+                uids.add, filterfalse(directory.system_queues.__contains__, list(shard.queue_uids))
+            )
+        for uid in uids:
+            yield
             queue = directory.catalog.model.queue_by_uid(uid)
             if queue is None or (
                 uid not in directory.queue_actors and is_history_queue(queue.name)
@@ -121,13 +130,8 @@ class QueueStatsHistory:
         ready = max(state.live_count - unacknowledged, 0)
         return QueueSample(state.next_sequence - 1, ready, unacknowledged, *sent)
 
-    def active_queues(self) -> Collection[int]:
-        """Return the uids of the queues that local clients have used, or that changed recently."""
-        changed = {uid for uid, history in self._histories.items() if len(history) > 1}
-        return changed | self._counters.queues.keys()
-
     def is_active(self, uid: int) -> bool:
-        """Return whether `active_queues` includes a queue."""
+        """Return whether local clients have used a queue, or it has changed recently."""
         return uid in self._counters.queues or len(self._histories.get(uid, ())) > 1
 
     def idle_stats(self, queue: Queue) -> tuple[int, float]:

@@ -6,7 +6,7 @@ Frozen objects are still freed by reference counting. Connections, channels and 
 cycles behind (`tests/node/test_crowds.py`), so this is enough for them.
 
 Any other cycle of frozen objects needs a full collection. One runs only if the heap has grown more
-than clients and queues explain, and the node announces it to its peers.
+than clients, queues and messages explain, and the node announces it to its peers.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from leveret.transport import Peers
 
@@ -56,10 +56,11 @@ def collect_everything() -> None:
     gc.freeze()
 
 
-async def run_collections(peers: Peers, count_things: Callable[[], int]) -> None:
+async def run_collections(peers: Peers, count_things: Callable[[], Awaitable[int]]) -> None:
     """Collect garbage until cancelled.
 
-    count_things: returns the number of connections, channels, consumers and queues.
+    count_things: returns the number of connections, channels, consumers and queues. Smaller
+        things, such as the timers of messages, count as fractions.
     """
     while True:
         await _run_short_collections(count_things)
@@ -67,9 +68,10 @@ async def run_collections(peers: Peers, count_things: Callable[[], int]) -> None
             collect_everything()
 
 
-async def _run_short_collections(count_things: Callable[[], int]) -> None:
+async def _run_short_collections(count_things: Callable[[], Awaitable[int]]) -> None:
     """Collect the objects that aren't frozen, until a full collection is due."""
-    first_blocks, first_things = sys.getallocatedblocks(), count_things()
+    first_blocks, first_things = sys.getallocatedblocks(), await count_things()
+    allowed_blocks = GROWTH_FACTOR * first_blocks
     old_count = frozen_count = 0
     while True:
         await trio.sleep(INTERVAL_S)
@@ -84,8 +86,11 @@ async def _run_short_collections(count_things: Callable[[], int]) -> None:
         if old_count >= UNFROZEN_OBJECTS_MAX // 2:
             gc.freeze()
             old_count, frozen_count = 0, frozen_count + old_count
-        if frozen_count >= FROZEN_OBJECTS_MIN:
-            explained = first_blocks + BLOCKS_PER_THING * max(count_things() - first_things, 0)
-            blocks = sys.getallocatedblocks()  # It is always 0 with another allocator.
-            if blocks >= GROWTH_FACTOR * explained or not blocks:
+        if frozen_count < FROZEN_OBJECTS_MIN:
+            continue
+        blocks = sys.getallocatedblocks()  # It is always 0 with another allocator.
+        if blocks >= allowed_blocks:
+            explained = BLOCKS_PER_THING * max(await count_things() - first_things, 0)
+            allowed_blocks = GROWTH_FACTOR * (first_blocks + explained)
+            if blocks >= allowed_blocks or not blocks:
                 return

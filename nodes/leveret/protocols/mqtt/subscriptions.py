@@ -83,6 +83,8 @@ class Subscriptions(dict[str, Subscription]):
     Modify this dict only by item assignment and `del`, which keep its indexes up to date.
     """
 
+    __slots__ = ("_exact", "_wildcard", "no_local_count")
+
     def __init__(self) -> None:
         super().__init__()
         self._exact: dict[str, list[Subscription]] = {}

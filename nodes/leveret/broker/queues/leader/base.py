@@ -138,6 +138,11 @@ class Leader(ABC):
         return 0
 
     @property
+    def tracked_count(self) -> int:
+        """The number of messages for which this leader may keep objects."""
+        return self.unacked
+
+    @property
     def wants_messages(self) -> bool:
         """Whether no message is ready, although a consumer has room for one."""
         return False

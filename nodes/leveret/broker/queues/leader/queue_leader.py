@@ -180,6 +180,13 @@ class QueueLeader(Leader):
         return self.dispatcher.subscribed_count
 
     @property
+    def tracked_count(self) -> int:
+        """The number of messages for which this leader may keep objects."""
+        if self.messages.has_attributes or not self._log.is_durable:
+            return self._state.live_count
+        return self.messages.unacked + len(self.messages.ready.returned_heap)
+
+    @property
     def wants_messages(self) -> bool:
         """Whether no message is ready, although a consumer of priority 0 or more has room."""
         return self.dispatcher.wants_messages

@@ -128,6 +128,8 @@ class SelectorMatches:
 class SelectorRegistry(dict[bytes, SelectorMatches]):
     """The `SelectorMatches` of a queue's consumers, by encoded selector."""
 
+    __slots__ = ("_bookmarks",)
+
     def __init__(self) -> None:
         super().__init__()
         self._bookmarks: dict[bytes, int] = {}
