@@ -168,6 +168,9 @@ class Links:
                 self.late.append(self.sent[-1][1])
         return node in self.up_nodes
 
+    def newest_format(self, node: NodeId) -> int:
+        return 1
+
     def is_congested(self, node: NodeId) -> bool:
         return node in self.full
 

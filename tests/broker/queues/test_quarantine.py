@@ -91,6 +91,7 @@ async def test_a_queue_that_was_put_aside_is_tried_again_when_another_node_leads
 
         node.shard_group.lose_leader()
         node.shard_group.find_leader()
+        await trio.testing.wait_all_tasks_blocked()  # Queues learn of it in the background.
         client.says(1, spec.BasicGet(queue="q"))
 
         assert any(isinstance(event, ContentReceived) for event in await client.hears())

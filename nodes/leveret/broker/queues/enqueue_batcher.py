@@ -83,7 +83,9 @@ class EnqueueBatcher:
         size = 0
         incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
         for position, batch in enumerate(incoming):
-            if batch.has_attributes and not self._prepare_groups(batch.records):
+            if (self.features.publish_limit and self._awaits_format(ADMISSION_FORMAT)) or (
+                batch.has_attributes and not self._prepare_groups(batch.records)
+            ):
                 self._actor_state.pending_publishes[:0] = incoming[position:]
                 self._context.after(FORMAT_POLL_INTERVAL_S, self._ref, ResumeWork())
                 break
@@ -183,8 +185,7 @@ class EnqueueBatcher:
         for record in records:
             if GROUP_HEADER_ENCODED in record and turns_groups_on(record):
                 if self._context.cluster_format() < machine.SET_GROUPS_FORMAT:
-                    is_imminent = self._context.supports_format(machine.SET_GROUPS_FORMAT)
-                    if is_imminent and not self._has_waited_for_format():
+                    if self._awaits_format(machine.SET_GROUPS_FORMAT):
                         return False
                     self._warn_about_format()
                     return True
@@ -193,10 +194,13 @@ class EnqueueBatcher:
                 break
         return True
 
-    def _has_waited_for_format(self) -> bool:
+    def _awaits_format(self, version: int) -> bool:
+        """Return whether the cluster is about to agree on this format."""
+        if self._context.cluster_format() >= version or not self._context.supports_format(version):
+            return False
         now_ms = self._context.now_ms()
         self._format_deadline_ms = self._format_deadline_ms or now_ms + FORMAT_WAIT_MS
-        return now_ms >= self._format_deadline_ms
+        return now_ms < self._format_deadline_ms
 
     def _warn_about_format(self) -> None:
         if not self._has_warned_about_format:

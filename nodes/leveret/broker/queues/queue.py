@@ -331,7 +331,10 @@ class QueueActor(Actor[QueueMessage]):
         """Submit the collected publishes and acks, and deliver ready messages."""
         self._settled_in_batch = 0
         if self._actor_state.pending_publishes:
-            if len(self._actor_state.pending_publishes[0].records) > 1 and self._leader is not None:
+            if self._leader is not None and (
+                len(self._actor_state.pending_publishes[0].records) > 1
+                or self._features.publish_limit
+            ):
                 self._leader.before_publishes()
             self._batcher.submit_publishes()
         if self._actor_state.pending_acks:

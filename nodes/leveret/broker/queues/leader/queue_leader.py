@@ -25,6 +25,7 @@ from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.leases import LapseBarrier
 from leveret.broker.queues.messages import CommandsApplied, ResumeWork
 from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.admission import ADMISSION_FORMAT
 from leveret.broker.queues.replicated.labels import LabelMaker
 from leveret.broker.queues.replicated.ranges import split_for_peer_message, to_ranges
 from leveret.broker.queues.replicated.state import QueueState
@@ -54,6 +55,9 @@ if TYPE_CHECKING:
     from .dead_letterer import DeadLetterer
     from .incremental import TimedPart
 
+
+FORMAT_POLL_INTERVAL_MS: Final = 250
+"""How often a leader checks whether the cluster's format lets it report its consumers' credit."""
 
 _deadline_of: Final = attrgetter("deadline_ms")
 
@@ -323,6 +327,11 @@ class QueueLeader(Leader):
             return
         if not features.drops_head:
             settler.update_limit_exemption(self.dispatcher.idle_credit())
+            if (
+                self.dispatcher.subscribed_count
+                and self._context.cluster_format() < ADMISSION_FORMAT
+            ):
+                self._timer.wake_no_later_than(now_ms + FORMAT_POLL_INTERVAL_MS, now_ms)
         elif excess := messages.withdraw_excess():
             settler.dead_letter_or_drop(excess, "maxlen")
             if messages.has_more_excess:
@@ -454,6 +463,8 @@ class QueueLeader(Leader):
 
         The two commands then share a log entry, which saves a disk sync.
         """
+        if self._features.publish_limit and self._state.presumed is None and self.is_current:
+            self.flush()  # The format may only just have allowed a report of the consumers' credit.
         if (
             self.is_current
             and self.dispatcher.subscribed_count
