@@ -126,6 +126,16 @@ def test_the_certificate_for_other_nodes_is_announced_and_reloaded(tmp_path: Pat
     node.start()
     try:
         assert ["certificate"] == problems()
+        for issuer, number, days in [
+            (CertificateAuthority.create("leveret", now=now), 1, 0),
+            (authority, 2, 0),
+            (authority, 1, 5),
+            (authority, 1, -900),
+        ]:
+            issuer.issue(NodeId(number), tmp_path / "tls", now=now + timedelta(days=days))
+            with pytest.raises(OperationFailed, match=r"would refuse|not issued for node 1"):
+                call_node_blocking(data_of(node), "reload_certificates", ChangeOutcome)
+            assert ["certificate"] * 2 == problems()
         authority.issue(NodeId(1), tmp_path / "tls", now=now)
         call_node_blocking(data_of(node), "reload_certificates", ChangeOutcome)
         assert [] == problems()

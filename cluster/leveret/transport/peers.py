@@ -30,6 +30,7 @@ from .link import LINK_RESUME_FIRST_FORMAT, PAUSE_CHANNEL, PAUSE_FIRST_FORMAT, L
 from .listener import accept_forever, is_loopback, listen
 from .log_filter import RepeatedLogFilter
 from .relay import RELAY_CHANNEL, Tunnel, TunnelManager
+from .security import certified_in_trial
 from .wire import WIRE_ERRORS, connect, describe_error, plain_wire, tls_wire
 
 if TYPE_CHECKING:
@@ -609,6 +610,22 @@ class Peers:
         """Use the current TLS files for new links, or raise `TransportError` and change nothing."""
         if (tls := self.tls_files) is not None:
             server, client = (tls.create_ssl_context(server_side=side) for side in (True, False))
+            me = self._identity
+            # The other nodes probably trust the authorities that this one has trusted so far.
+            for verifier in client, self._client_tls or client:
+                try:
+                    certified = certified_in_trial(server, verifier)
+                except OSError as error:
+                    raise TransportError(
+                        f"the other nodes would refuse {tls.certificate} "
+                        f"({getattr(error, 'verify_message', error)}). It must be valid now, and "
+                        "come from the cluster's existing authority"
+                    ) from error
+                if certified != (me.cluster, me.node):
+                    raise TransportError(
+                        f"{tls.certificate} was not issued for node {me.node} of the cluster "
+                        f"{me.cluster!r}"
+                    )
             self._join_server.reload_certificate()
             self._server_tls, self._client_tls = server, client
 

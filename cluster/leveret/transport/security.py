@@ -90,7 +90,7 @@ class TlsFiles:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         try:
             context.load_verify_locations(cafile=self.authority)
-            context.load_cert_chain(self.certificate, self.key)
+            context.load_cert_chain(self.certificate, self.key, password=b"")
         except OSError as error:  # This includes `ssl.SSLError`.
             raise TransportError(
                 f"TLS cannot be set up with the certificate {self.certificate}, the key "
@@ -125,6 +125,23 @@ def unverified_context() -> ssl.SSLContext:
     context.verify_mode = ssl.CERT_NONE
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     return context
+
+
+def certified_in_trial(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[str, NodeId] | None:
+    """Return the cluster and node that `client` takes `server` for, after a handshake in memory.
+
+    Raises:
+        ssl.SSLError: the client refuses the server's certificate.
+    """
+    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    caller = client.wrap_bio(to_client, to_server)
+    callee = server.wrap_bio(to_server, to_client, server_side=True)
+    while True:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            caller.do_handshake()
+            return certified_node(caller.getpeercert() or {})
+        with contextlib.suppress(ssl.SSLWantReadError):
+            callee.do_handshake()
 
 
 def channel_binding(certificate: bytes | None) -> bytes:

@@ -63,11 +63,12 @@ class CertificateFiles:
         try:
             self._load()
         except (OSError, TransportError) as error:
+            if self.error != str(error):
+                log.error(  # noqa: TRY400 - a traceback would add nothing
+                    "cannot use the new certificates, so the node keeps the old ones",
+                    extra={"error": str(error)},
+                )
             self.error = str(error)
-            log.error(  # noqa: TRY400 - a traceback would add nothing
-                "cannot use the new certificates, so the node keeps the old ones",
-                extra={"error": self.error},
-            )
         else:
             self.in_use, self.error = list(self._read_certificates()), ""
 
@@ -127,8 +128,7 @@ class CertificateWatcher:
                 if self._own_files is not None and self._own_files.authority_key.exists():
                     now = datetime.fromtimestamp(now_ms() / 1000, UTC)
                     renew_certificate(self._me.cluster, self._me.node, self._own_files, now)
-            # If the certificate and key are replaced one at a time, the first reload fails. The
-            # second change then triggers another reload.
+            # A failed reload is repeated, because the cause may be a permission or the date.
             for files in self.files:
-                if files.has_changed:
+                if files.has_changed or files.error:
                     files.reload()
