@@ -12,6 +12,7 @@ from typing import Any, Literal, get_args, get_origin
 import click
 import msgspec
 
+from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.operation import (
     CommandHandler,
     CommandTarget,
@@ -82,6 +83,11 @@ def _build_variant_command(
     @with_target
     def run(*, target: CommandTarget, columns: tuple[str, ...] = (), **arguments: object) -> None:
         reply = target.invoke(operation, **arguments, **variant.fixed_arguments)
+        if isinstance(reply, ChangeOutcome):
+            is_absent = reply.outcome == "exists" and variant.name.startswith("clear_")
+            if warning := "there was nothing to remove" if is_absent else reply.warning:
+                target.warn(f"warning: {warning}")
+            reply = ChangeOutcome(outcome=reply.outcome) if reply.warning else reply
         if operation.columns and isinstance(reply, ClusterListing):
             target.print_table(reply.rows, columns or operation.columns)
             target.warn_unresponsive(reply.silent, "the list may be incomplete")

@@ -36,6 +36,8 @@ def close_all_user_connections(target: CtlTarget, user: str, reason: str) -> Non
         with suppress(OperationFailed):  # The client may have disconnected meanwhile.
             count += target.invoke(close_connection, pid=pid, reason=reason, user=user).connections
     target.print_result(ClosedCount(connections=count), f"{count} connections are closing")
+    if not count:
+        target.warn(f'warning: user "{user}" has no connections; check the name')
     target.warn_unresponsive(listed.silent, "some connections stay open")
 
 

@@ -25,10 +25,12 @@ POLL_INTERVAL_S: Final = 0.05
 E = TypeVar("E", bound=Entity)
 
 
-class ChangeOutcome(msgspec.Struct, frozen=True, kw_only=True):
+class ChangeOutcome(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The effect of a change; "exists" means that nothing had to change."""
 
     outcome: Literal["created", "exists", "changed", "deleted"]
+    warning: str = ""
+    """Why the change has no effect, although it is valid."""
 
 
 class CreatedOutcome(ChangeOutcome, frozen=True, kw_only=True):

@@ -26,6 +26,7 @@ from leveret.broker.connections.descriptions import (
 from leveret.transport import NodeId
 
 from .access_rules import ConnectionAccess, Tag, check_tag, has_tag, is_own_name
+from .catalog_access import vhost_not_found
 from .client_positions import (
     RPC_TIMEOUT_S,
     ClientList,
@@ -510,6 +511,8 @@ async def close_all_connections(
       leveret ctl close_all_connections -p shop "closed for the night"
       leveret ctl close_all_connections --global "maintenance"
     """
+    if vhost is not None and context.catalog.model.vhost(vhost) is None:
+        raise vhost_not_found(vhost)
     replies, silent = await call_all_nodes(
         context,
         close_all_local_connections,

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from operator import attrgetter
 from typing import Annotated, Any, Final, cast, get_args
 
 import msgspec
+import trio
 
 from leveret.actors.pacing import paced
 from leveret.broker.patterns import Pattern
@@ -23,7 +25,7 @@ from .catalog_access import ChangeOutcome, change_catalog, read_catalog_requirin
 from .context import NodeContext
 from .operation import JsonObjectText, Option, VhostArgument, VhostFilter, operation
 from .rows import map_cooperatively
-from .table import OperationError
+from .table import SUPERUSER, OperationError, current_principal
 
 SUBJECT: Final = "Policies and processors"
 SLOW_MATCHES_MAX: Final = 100
@@ -33,6 +35,7 @@ Each slow match takes milliseconds, and setting a policy makes every node match 
 once."""
 
 
+PREVIEW_TIMEOUT_S: Final = 1.0
 PREVIEW_NAMES_MAX: Final = 20
 """The maximum number of matching names to show in a policy preview."""
 
@@ -190,7 +193,14 @@ async def set_policy(
     )
     done = await change_catalog(context, await _validate_policy(context, wanted))
     assert done.outcome in ("created", "exists", "changed")
-    return ChangeOutcome(outcome=done.outcome)
+    warning = ""
+    if current_principal.get() is SUPERUSER:  # HTTP has no room for a warning, but has a preview
+        with trio.move_on_after(PREVIEW_TIMEOUT_S), suppress(OperationError):
+            given = vhost, pattern, definition, name, apply_to, priority
+            if not (seen := await preview_policy(context, *given, is_operator=is_operator)).names:
+                cause = "other policies win" if seen.others else "its pattern matches nothing"
+                warning = f"the policy has no effect yet, because {cause}"
+    return ChangeOutcome(outcome=done.outcome, warning=warning)
 
 
 set_policy.variant(

@@ -53,7 +53,9 @@ async def set_topic_permissions(
     """
     check_permission_patterns(write, read)
     done = await change_catalog(context, SetTopicPermission(user, vhost, exchange, write, read))
-    return upsert_outcome(done)
+    found = context.catalog.model.exchange(vhost, exchange)
+    warning = "" if found and found.type == "topic" else f'there is no topic exchange "{exchange}"'
+    return msgspec.structs.replace(upsert_outcome(done), warning=warning)
 
 
 def _clear_success_message(_: ChangeOutcome, arguments: Mapping[str, str | None]) -> str:

@@ -6,7 +6,7 @@ import base64
 import hashlib
 from collections.abc import Callable
 from functools import partial
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, get_args
 
 import msgspec
 from msgspec.structs import asdict
@@ -17,7 +17,7 @@ from leveret.catalog.model import PasswordHash, Permission, User
 from leveret.node.definitions.export import export_users, user_json
 from leveret.node.definitions.schema import ImportContext, UserDefinition
 
-from .access_rules import ADMINISTRATOR
+from .access_rules import ADMINISTRATOR, Tag
 from .catalog_access import (
     ChangeOutcome,
     change_catalog,
@@ -237,7 +237,10 @@ async def set_user_tags(context: NodeContext, user: str, tags: list[str]) -> Cha
     """
     unique = tuple(dict.fromkeys(tags))
     await change_catalog(context, PutUser(user, None, unique, "tags"))
-    return ChangeOutcome(outcome="changed")
+    known = (*get_args(Tag), "impersonator")
+    unknown = ", ".join(tag for tag in unique if tag not in known)
+    warning = unknown and f"{unknown} grants nothing; the known tags are {', '.join(known)}"
+    return ChangeOutcome(outcome="changed", warning=warning)
 
 
 @operation(access=ADMINISTRATOR, columns=("user", "tags"))

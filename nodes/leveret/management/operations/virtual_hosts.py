@@ -139,9 +139,12 @@ async def update_vhost_metadata(
     """
     _check_queue_type(default_queue_type)
     unique = None if tags is None else tuple(dict.fromkeys(tags))
-    return await _update_vhost(
+    done = await _update_vhost(
         context, UpdateVirtualHost(vhost, description, unique, default_queue_type)
     )
+    if (description, tags, default_queue_type) == (None, None, None):
+        return ChangeOutcome(outcome=done.outcome, warning="without an option, nothing changes")
+    return done
 
 
 async def _update_vhost(context: NodeContext, command: UpdateVirtualHost) -> ChangeOutcome:
