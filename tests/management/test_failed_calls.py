@@ -191,3 +191,32 @@ async def test_runs_are_cancelled_and_resumed_in_bulk(autojump_clock) -> None:
         [counts] = await here.api.get("/api/workflows/%2F")
         assert (2, 1) == (counts["cancelled"], counts["failure"])
         assert 1 == await change_all(here.api, f"{path}/resume", state="failure")
+
+
+@pytest.mark.parametrize("count", [20, pytest.param(1_100, marks=pytest.mark.soak)])
+async def test_each_run_is_resumed_once_although_a_node_dies(autojump_clock, count) -> None:
+    path, app = "/api/workflow-batches/%2F", App("bank", backend="rpc://", set_as_current=False)
+    is_broken, paid = True, []
+
+    async def pay(number):
+        paid.append(number)
+
+    @app.workflow(name="order")
+    async def order(flow, number):
+        if is_broken:
+            raise LookupError
+        await flow.call(pay, number)
+
+    async with managed(3) as here:
+        async with worker(app, here.cluster.urls[0]):
+            for number in range(count):
+                await order.start_async(str(number), number)
+            await trio.sleep(5)
+        assert count == (await here.api.get(path, state="failure"))["matched"]
+        is_broken, half = False, {"state": "failure", "limit": count // 2}
+        await here.nodes[2].call("POST", f"{path}/resume", half)
+        await here.cluster.kill(2)
+        await change_all(here.api, f"{path}/resume", state="failure")  # from the start again
+        async with worker(app, here.cluster.urls[0]):
+            await trio.sleep(10)
+    assert list(range(count)) == sorted(paid)

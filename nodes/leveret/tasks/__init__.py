@@ -22,6 +22,7 @@ from leveret.task_protocol.ids import new_id as uuid
 # `log` is left out of `__all__`, because `import *` would replace a program's own `log`.
 from . import canvas, execute, local, log, messaging, registry, stamps  # noqa: F401
 from .app import App, bugreport, periodic_task, shared_task
+from .bulk import FailedCalls, WorkflowRuns
 from .canvas import (
     chain,
     chord,
@@ -33,7 +34,6 @@ from .canvas import (
     xstarmap,
 )
 from .compat.celery_alias import install_as_celery
-from .failed_calls import FailedCalls
 from .result import AsyncResult, EagerResult, GroupResult, ResultSet
 from .results.join_guard import allow_join_result
 from .routing import Broadcast, Exchange, Queue
@@ -75,6 +75,7 @@ __all__ = [
     "ResultSet",
     "Signature",
     "Task",
+    "WorkflowRuns",
     "__version__",
     "allow_join_result",
     "bugreport",

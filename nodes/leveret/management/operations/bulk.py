@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import re
 import sys
-from typing import Annotated, Any, Final, NamedTuple
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
 import click
 import msgspec
+import trio
 
 from leveret.task_protocol.bulk import BATCH_MAX, DEFAULT_RATE, Request, Selection
 
 from .operation import CommandTarget, Operation
 from .table import OperationError
 
+R = TypeVar("R")
+
+FAILOVER_TIMEOUT_S: Final = 8.0
+RETRY_DELAY_S: Final = 0.2
 BATCH_TIME_LIMIT_S: Final = 1.0
 BatchLimit = Annotated[int, msgspec.Meta(ge=1, le=BATCH_MAX)]
 BULK_OPTIONS: Final = (
@@ -55,6 +61,19 @@ class Cursor(NamedTuple):
         """Set the cursors of a batch that has ended at the item `last`."""
         result.start = f"0.{self.until}.{self.now_ms}"
         result.next = f"{last}.{self.until}.{self.now_ms}" if last < self.until else None
+
+
+async def repeat_through_failover(attempt: Callable[[], Awaitable[R]]) -> tuple[R, bool]:
+    """Run an idempotent step, even if a leader fails. Also return whether it was repeated."""
+    deadline_s, was_repeated = trio.current_time() + FAILOVER_TIMEOUT_S, False
+    while True:
+        try:
+            return await attempt(), was_repeated
+        except OperationError as error:
+            if error.kind not in {"unavailable", "timeout"} or trio.current_time() > deadline_s:
+                raise
+        was_repeated = True
+        await trio.sleep(RETRY_DELAY_S)
 
 
 def batch_request(target: CommandTarget, batch: Operation[..., Any], **fixed: object) -> Request:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, Literal, TypeVar
+from functools import partial
+from typing import Annotated, Any, Final, Literal
 
 import click
 import msgspec
@@ -10,7 +11,6 @@ import trio
 
 from leveret.actors import paced
 from leveret.broker.queues.actions.search import SearchStep
-from leveret.catalog.model import Queue
 from leveret.node.configuration.units import SECONDS
 from leveret.task_protocol.bulk import BATCH_MAX, Selection
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
@@ -24,9 +24,9 @@ from .bulk import (
     Cursor,
     batch_request,
     confirm_and_apply,
+    repeat_through_failover,
 )
 from .catalog_access import read_catalog_requiring
-from .cluster_rpc import RemoteOperation
 from .context import NodeContext
 from .failure_records import FailedCall, FailureFilter, FailureGroup, FailureMatcher
 from .operation import CommandTarget, Option, VhostArgument, operation
@@ -36,14 +36,10 @@ from .rows import format_utc_time
 from .table import OperationError, Principal
 from .tracing.search import CRITERION_LENGTH_MAX, parse_quantity
 
-R = TypeVar("R")
-
 SUBJECT: Final = "Failed tasks"
 ENDPOINT: Final = "/api/failed-calls/{vhost}/{queue}"
 DETAILS_MAX: Final = 100
 GROUPS_PER_BATCH_MAX: Final = 200
-FAILOVER_TIMEOUT_S: Final = 8.0
-RETRY_DELAY_S: Final = 0.2
 _QUEUE_OPTION: Final = click.Option(["--queue"], metavar="QUEUE", help="Only calls of this queue.")
 
 
@@ -112,7 +108,8 @@ async def failed_calls(
         await find_queue(context, vhost, queue)  # a misspelled name is an error
         return FailureBatch()
     destination = (await find_queue(context, vhost, queue)).uid if action == "rerun" else None
-    (batch, sequences), _ = await _call_through_failover(
+    select = partial(
+        call_queue_leader,
         context,
         source,
         select_local_failures,
@@ -122,9 +119,11 @@ async def failed_calls(
         details=details,
         limit=0 if action == "count" else limit,
     )
+    (batch, sequences), _ = await repeat_through_failover(select)
     if sequences:
-        changed, was_repeated = await _call_through_failover(
-            context, source, remove_local_failures, sequences=sequences, destination=destination
+        remove = partial(call_queue_leader, context, source, remove_local_failures)
+        changed, was_repeated = await repeat_through_failover(
+            partial(remove, sequences=sequences, destination=destination)
         )
         batch.changed = len(sequences) if was_repeated else changed
     return batch
@@ -142,21 +141,6 @@ failed_calls.variant(
     http=f"POST {ENDPOINT}/discard",
     action="discard",
 )
-
-
-async def _call_through_failover(
-    context: NodeContext, source: Queue, remote: RemoteOperation[R], /, **arguments: object
-) -> tuple[R, bool]:
-    """Run an idempotent operation on a queue's leader. Also return whether it was repeated."""
-    deadline_s, was_repeated = trio.current_time() + FAILOVER_TIMEOUT_S, False
-    while True:
-        try:
-            return await call_queue_leader(context, source, remote, **arguments), was_repeated
-        except OperationError as error:
-            if error.kind not in {"unavailable", "timeout"} or trio.current_time() > deadline_s:
-                raise
-        was_repeated = True
-        await trio.sleep(RETRY_DELAY_S)
 
 
 @operation(name="node select_failures")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated, Any, Final, Literal
 
 import click
@@ -17,6 +18,7 @@ from leveret.management.operations.bulk import (
     Cursor,
     batch_request,
     confirm_and_apply,
+    repeat_through_failover,
 )
 from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.context import NodeContext
@@ -67,7 +69,8 @@ async def run_batch(
         ):
             result.matched += 1
             if action != "count":
-                result.changed += await _change_run(context, action, vhost, name, run)
+                change = partial(_change_run, context, action, vhost, name, run)
+                result.changed += (await repeat_through_failover(change))[0]
         if result.changed >= limit or trio.current_time() >= deadline_s:
             last = uid
             break

@@ -1,4 +1,4 @@
-"""Lists failed calls, and runs them again or discards them, through a node's HTTP API."""
+"""Bulk actions on failed calls and on runs of workflows, through a node's HTTP API."""
 
 from __future__ import annotations
 
@@ -39,14 +39,12 @@ class FailedCalls:
         newer_than: str | float = "",
         older_than: str | float = "",
     ) -> None:
-        self._url = urlsplit(url)
-        if self._url.scheme not in {"http", "https"} or not self._url.hostname:
-            raise ValueError("url must have the form http://USER:PASSWORD@HOST:15672")
-        self._path = f"{self._url.path.rstrip('/')}/api/failed-calls/{quote(vhost, safe='')}"
-        queues = [queue] if queue else [row["queue"] for row in self._send("GET", self._path)]
-        ages = {"newer_than": str(newer_than), "older_than": str(older_than)}
+        api, path = _HttpApi(url), f"failed-calls/{quote(vhost, safe='')}"
+        queues = [queue] if queue else [row["queue"] for row in api.send("GET", path)]
+        filters = {"task": task, "error": error, "text": text}
+        filters |= {"newer_than": str(newer_than), "older_than": str(older_than)}
         self._selection = Selection(
-            partial(self._request, one, task=task, error=error, text=text, **ages) for one in queues
+            partial(api.batch, f"{path}/{quote(one, safe='')}", **filters) for one in queues
         )
         self.count = self._selection.count
         """The number of calls."""
@@ -69,13 +67,50 @@ class FailedCalls:
         """Delete the calls, and return their number."""
         return self._selection.apply("discard", rate, progress)
 
-    def _request(self, queue: str, action: str, **fields: object) -> Any:
-        path = f"{self._path}/{quote(queue, safe='')}"
-        if action == "count":
-            return self._send("GET", f"{path}?{urlencode(fields)}")
-        return self._send("POST", f"{path}/{action}", json.dumps(fields))
 
-    def _send(self, method: str, path: str, body: str | None = None) -> Any:
+class WorkflowRuns:
+    """The runs that are in the state `running`, `paused` or `failure`. Later runs aren't included.
+
+    `text` selects runs by a part of their ID. Everything else works as in `FailedCalls`.
+
+    Examples:
+        >>> def resume_the_orders(url: str) -> int:
+        ...     return WorkflowRuns(url, "failure", workflow="shop.order").resume(rate=20)
+    """
+
+    def __init__(
+        self, url: str, state: str, *, vhost: str = "/", workflow: str = "", text: str = ""
+    ) -> None:
+        request = partial(_HttpApi(url).batch, f"workflow-batches/{quote(vhost, safe='')}")
+        self._selection = Selection([partial(request, state=state, workflow=workflow, text=text)])
+        self.count = self._selection.count
+        """The number of runs."""
+
+    def resume(
+        self, *, rate: int = DEFAULT_RATE, progress: Callable[[int], object] = lambda _: None
+    ) -> int:
+        """Continue the runs without repeating a completed step, and return their number."""
+        return self._selection.apply("resume", rate, progress)
+
+    def cancel(
+        self, *, rate: int = DEFAULT_RATE, progress: Callable[[int], object] = lambda _: None
+    ) -> int:
+        """Ask the runs to cancel themselves, and return their number."""
+        return self._selection.apply("cancel", rate, progress)
+
+
+class _HttpApi:
+    def __init__(self, url: str) -> None:
+        self._url = urlsplit(url)
+        if self._url.scheme not in {"http", "https"} or not self._url.hostname:
+            raise ValueError("url must have the form http://USER:PASSWORD@HOST:15672")
+
+    def batch(self, path: str, action: str, **fields: object) -> Any:
+        if action == "count":
+            return self.send("GET", f"{path}?{urlencode(fields)}")
+        return self.send("POST", f"{path}/{action}", json.dumps(fields))
+
+    def send(self, method: str, path: str, body: str | None = None) -> Any:
         from http import client  # noqa: PLC0415 - slow to import, and rarely needed
 
         url = self._url
@@ -85,7 +120,7 @@ class FailedCalls:
         address = url.netloc.rpartition("@")[2]
         try:
             with closing(kind(address, timeout=REQUEST_TIMEOUT_S)) as connection:
-                connection.request(method, path, body, headers)
+                connection.request(method, f"{url.path.rstrip('/')}/api/{path}", body, headers)
                 response = connection.getresponse()
                 reply = json.load(response)
         except (OSError, ValueError, client.HTTPException) as error:
