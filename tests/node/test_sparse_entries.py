@@ -9,6 +9,7 @@ import trio
 
 from chaos.simulation.survivors import SurvivorClients, make_body, simulate_survivors
 from chaos.simulation.world import run_simulated_cluster
+from leveret.amqp.delivery import Record
 from leveret.broker.queues.replicated import machine, stream_commands
 from leveret.broker.queues.replicated.live_parts import rescue_parts
 from leveret.broker.queues.replicated.message_attributes import MessageAttributes
@@ -16,6 +17,8 @@ from leveret.consensus import NEWEST_FORMAT
 from leveret.consensus.errors import StateChanged
 from leveret.consensus.messages import FetchEntries
 from leveret.consensus.snapshots.backup import FetchResult, GroupBackup
+from leveret.node.members.membership import read_membership
+from leveret.node.repair.folder import open_for_recovery
 from leveret.storage import DamagedEntry, Journal, JournalConfig, SnapshotFiles
 from leveret.storage.segments import segment_name
 from leveret.storage.sparse import SparseEntry, SparseLayout, is_sparse
@@ -110,6 +113,21 @@ def test_a_backup_takes_sparse_entries_but_never_into_its_log() -> None:
         indexes = tuple(sparse_indexes(log_of(world, A)))
         assert indexes == tuple(sparse_indexes(journal.log(1))) != ()
         assert indexes == group.read_transfer_chunk(FetchEntries(2, indexes)).obsolete_indexes
+
+    play(main, nodes=1)
+
+
+def test_restore_queue_reads_sparse_entries() -> None:
+    async def main(world, clients) -> None:
+        await trio.sleep(25)
+        assert sparse_indexes(log_of(world, A))
+        await stop(world, A)
+        disk = world.hosts[A].disk
+        async with open_for_recovery(disk, read_membership(disk), JournalConfig(), groups=1) as one:
+            _, records = await one.salvage.read_queue("/", "waiting")
+            bodies = [Record(record).body_start(len(record)) for record in records]
+        assert [make_body(number) for number in clients.confirmed] == bodies
+        assert await start(world, A)
 
     play(main, nodes=1)
 
