@@ -53,7 +53,7 @@ from leveret.node.endpoints import Endpoints
 from leveret.node.members.membership import MEMBER_FILE
 from leveret.node.repair.folder import DataLost
 from leveret.server import boot
-from leveret.server.environment import Environment
+from leveret.server.environment import Environment, ManagementServer
 from leveret.storage import CorruptJournal, CorruptSnapshot, SyncFailed
 from leveret.transport import Address, NodeId, TransportConfig
 
@@ -181,6 +181,8 @@ class SimulatedCluster:
         """The number of node exits that an injected disk fault explains."""
         self.group_count = SHARD_COUNT + 1
         self.has_stream_port = self.has_mqtt_and_stomp_ports = False
+        self.management: ManagementServer | None = None
+        """Takes the place of the HTTP server, and so gets each node's operations."""
         self.machine_names: tuple[str, ...] = ()
         """The value of the setting `node.host` for each host; empty if each has its own machine."""
         self.replace_after_s = ConsensusSection().replace_after_s
@@ -427,6 +429,7 @@ class SimulatedCluster:
             tune_gc=lambda: None,
             transport_config=self._transport_config,
             newest_format=host.newest_format,
+            management=self.management,
         )
 
     def _make_config(self, host: SimulatedHost) -> NodeConfig:

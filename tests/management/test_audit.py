@@ -5,17 +5,26 @@ from __future__ import annotations
 import pytest
 import trio
 
+from chaos.simulation.audit_trail import simulate_audit_trail
 from leveret.broker.announcements import audit
 from leveret.catalog import CatalogMachine
 from leveret.client import ClientError, connect
+from leveret.management.operations.table import SUPERUSER, requests_from
 from tests.management.test_routes import ROWS, _call, _make, peopled
 from tests.support.http_api import managed
+
+
+async def ctl(here, operation: str, /, **arguments: object):
+    with requests_from(audit.Origin("root", "leveret ctl")):
+        return await here.controls[1].invoke(SUPERUSER, operation, arguments)
 
 
 async def test_every_node_knows_who_did_it_but_no_secret(autojump_clock) -> None:
     async with managed(3) as here:
         url = here.cluster.urls[0]
         async with connect(url) as connection, connection.channel() as channel:
+            await channel.declare_queue("uncounted")
+            await channel.publish(b"", "uncounted")
             await channel.declare_queue("orders")
             await channel.publish(b"s3cret", "orders")
             await channel.purge_queue("orders")
@@ -85,3 +94,47 @@ async def test_events_name_their_user_on_every_node(autojump_clock) -> None:
         await trio.sleep(1)
         events = [await channel.get("events", no_ack=True) for _ in range(6)]
     assert {"guest"} == {one.headers["user_who_performed_action"] for one in events}
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 60))]
+)
+def test_no_crash_hides_an_action(seed: int) -> None:
+    assert [] == simulate_audit_trail(seed)
+
+
+@pytest.mark.soak
+def test_the_simulation_notices_entries_that_are_written_too_late(monkeypatch) -> None:
+    recording = audit.AuditTrail.recording
+    monkeypatch.setattr(
+        audit.AuditTrail, "recording", lambda *given, **_: recording(*given, writes_ahead=False)
+    )
+    assert any("was emptied" in one for one in simulate_audit_trail(0))
+
+
+async def test_one_command_is_one_entry_that_names_what_matters(autojump_clock) -> None:
+    users = [{"name": "ann", "password": "ann"}]
+    users += [{"name": "eve", "password": "s3cret", "tags": "administrator"}]
+    async with managed() as here:
+        await trio.sleep(3)  # until the new cluster has its format
+        await here.api.call("POST", "/api/definitions", {"users": users})
+        await here.api.as_user("ann").call("GET", "/api/overview")
+        assert 404 == (await here.api.call("DELETE", "/api/users/nobody")).status
+        for _ in range(3):
+            await ctl(here, "fetch", group=0)
+        entries = await here.api.get("/api/audit")
+        assert not here.parts[1].catalog.model.audit_trail["unfinished"]
+    assert ["backup", "refused_login", "import_definitions"] == [e["action"] for e in entries]
+    assert entries[-1]["details"].startswith("user=eve tags=administrator")
+    assert "s3cret" not in str(entries)
+
+
+async def test_revoked_tasks_do_not_push_out_a_new_user(autojump_clock, monkeypatch) -> None:
+    monkeypatch.setattr(audit, "AUDIT_SECTION_ENTRIES_MAX", 2)
+    async with managed() as here:
+        await ctl(here, "add_user", user="eve", password="eve")
+        await here.api.call("PUT", "/api/exchanges/%2F/celery.pidbox", {"type": "fanout"})
+        for number in range(3):
+            await here.api.call("POST", f"/api/tasks/%2F/{number}/revoke")
+        entries = await here.api.get("/api/audit")
+    assert ["revoke_task", "revoke_task", "add_user"] == [one["action"] for one in entries]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import trio
 
 from leveret.client import connect
+from tests.management.test_audit import ctl
 from tests.management.test_failed_calls import CALLS, KEPT, add_user
 from tests.support.http_api import Api, managed
 
@@ -79,3 +80,34 @@ async def test_a_group_without_its_prefix_is_refused(autojump_clock) -> None:
             assert (400, True) == (answer.status, b"fair:large" in answer.body)
         paused = await here.api.call("PUT", "/api/queues/%2F/q/groups/new/paused")
         assert paused.fields["is_unknown"]
+
+
+async def test_a_survivor_warns_of_the_lost_nodes_and_knows_who_chose_it(autojump_clock) -> None:
+    async with managed(3) as here:
+        await trio.sleep(3)
+        for node in 2, 3:
+            await here.cluster.kill(node)
+        await trio.sleep(10)
+        await ctl(here, "cluster survive", is_agreed=True)
+        worst, *before = await here.api.get("/api/problems")
+        assert worst["remedy"].startswith("Restart node-1")
+        await here.cluster.kill(1)
+        await here.cluster.restart(1)
+        await trio.sleep(5)
+        after = await here.api.get("/api/problems")
+        assert [True] * 4 == ["never start it" in one["remedy"] for one in before + after]
+        assert ["cluster survive"] == [one["action"] for one in await here.api.get("/api/audit")]
+        assert "audit" not in here.parts[1].disk._files
+
+
+async def test_dropped_calls_are_counted_even_if_none_is_left(autojump_clock) -> None:
+    policy = {"pattern": "failed-calls", "definition": {"max-length": 2, "message-ttl": 1000}}
+    async with managed() as here, connect(here.cluster.url) as c, c.channel() as channel:
+        await here.api.call("PUT", "/api/policies/%2F/p", policy)
+        await channel.declare_queue(KEPT)
+        for _ in range(5):
+            await channel.publish(b"", KEPT)
+        assert {("failed_calls_dropped", "celery")} == await problems(here.api)
+        metrics = (await here.api.call("GET", "/metrics")).body.decode()
+        assert 'leveret_failed_calls_dropped_total{queue="celery",vhost="/"} 5' in metrics
+        assert [5] == [one["messages"] for one in await here.api.get("/api/audit", text="drop")]

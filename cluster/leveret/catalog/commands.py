@@ -424,11 +424,14 @@ class AppendAudit(Command[Cluster], frozen=True, gc=False, tag=34):
     """Add entries to one section of the audit trail, and drop the oldest beyond `entries_max`.
 
     An entry that the section already has isn't added again.
+
+    replaced: earlier entries of any section, which are removed.
     """
 
     section: Name
     entries: tuple[Arguments, ...]
     entries_max: PositiveInt
+    replaced: tuple[Arguments, ...] = ()
 
 
 class AsUser(Command[Entity], frozen=True, gc=False, tag=35):

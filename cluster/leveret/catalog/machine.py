@@ -189,6 +189,9 @@ class CatalogMachine:
     # Who did what.
 
     def _append_audit(self, command: c.AppendAudit) -> c.Reply:
+        for entries in self.model.audit_trail.values():
+            for entry in command.replaced:
+                entries.pop(entry, None)
         entries = self.model.audit_trail.setdefault(command.section, OrderedDict())
         entries.update(dict.fromkeys(command.entries))
         while len(entries) > command.entries_max:

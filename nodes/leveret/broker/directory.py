@@ -179,6 +179,7 @@ class ActorDirectory:
         self.routing_states: dict[tuple[str, str], RoutingState] = {}
         """The routing state and counters of each running exchange actor."""
         self.audit = AuditTrail(catalog, node, wall_clock_ms)
+        self.dropped_calls: Counter[int] = Counter()
         self.dead_letter_counts: Counter[DeadLetterReason] = Counter()
         """The number of messages dead-lettered by queues that this node leads, by reason.
 

@@ -40,7 +40,7 @@ from leveret.links.manager import LinkManager
 from leveret.management.amqp10_management import handle_management_request
 from leveret.management.control_socket import ControlServer
 from leveret.management.operations.application import add_app_operations, add_shutdown_operation
-from leveret.management.operations.audit import run_audited
+from leveret.management.operations.audit import OperationAuditor
 from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.depths import local_depths
@@ -312,9 +312,10 @@ async def _run_broker(
             context = _build_context(stack, services, listeners, supervisor, peer_address, rpc)
             context.has_run_before = has_run_before
             register_operations(operations, context, OPERATIONS.values())
-            operations.auditor = partial(run_audited, context)
+            operations.auditor = OperationAuditor(context).run
             is_managed = stack.environment.has_control_socket or bool(stack.environment.management)
-            services.directory.audit.is_stored = is_managed
+            if is_managed:
+                services.directory.audit.open(stack.disk)
             if stop_app is not None:
                 add_app_operations(operations, context, stop_app)
             if stack.environment.shut_down is not None:
@@ -368,6 +369,8 @@ async def _run_broker(
                 nursery.start_soon(context.processors.run)
                 nursery.start_soon(context.links.run)
                 nursery.start_soon(RunWatchdog(context).run)
+                if is_managed:
+                    nursery.start_soon(directory.audit.flush_when_supported)
                 if stack.environment.has_control_socket or context.endpoints.management:
                     nursery.start_soon(watch_problems, context)
                 context.phase = "serving"

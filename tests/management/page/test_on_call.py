@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import trio
+
 from leveret.client import connect
-from leveret.tasks import FailedCalls
+from leveret.tasks import FailedCalls, WorkflowRuns
+from leveret.testing import cluster
 from leveret.testing.tasks import worker
 from tests.management.test_failed_calls import Mailer
+from tests.management.test_workflows import Shop
 from tests.support.browser import Visitor, needs_browser, visited
 
 pytestmark = needs_browser
@@ -50,3 +54,36 @@ async def test_the_page_of_a_queue_leads_to_who_purged_it(driver) -> None:
         await channel.publish(b"", "<b>orders")
         await channel.purge_queue("<b>orders")
         await here.does(steps)
+
+
+async def test_runs_are_cancelled_from_python_and_on_the_page(driver) -> None:
+    def steps(visitor: Visitor) -> None:
+        url = visitor.url.replace("//", "//guest:guest@")
+        visitor.until(lambda: WorkflowRuns(url, "running").count == 3, "three runs")
+        assert 1 == WorkflowRuns(url, "running", workflow="order", text="a").cancel()
+        visitor.until(lambda: WorkflowRuns(url, "running").count == 2, "two runs")
+        visitor.log_in()
+        visitor.see("Needs attention")
+        visitor.go("/workflows?state=running")
+        visitor.click("Cancel all")
+        visitor.see("2 runs will be")
+        visitor.click("Start")
+        visitor.until(lambda: WorkflowRuns(url, "running").count == 0, "no run")
+
+    shop = Shop()
+    async with visited(driver) as here, worker(shop.app, here.broker.url):
+        for name in "abc":
+            await shop.order.start_async(name, 7)
+        await here.does(steps)
+
+
+async def test_every_view_says_that_the_majority_is_lost(driver) -> None:
+    async with cluster(3, settings={"management.listen": "127.0.0.1:0"}) as here:
+        visitor = Visitor(driver, here.management_urls[0])
+        await trio.to_thread.run_sync(visitor.log_in)
+        await trio.to_thread.run_sync(visitor.see, "3 nodes running")
+        for node in 2, 3:
+            await here.kill(node)
+        await trio.to_thread.run_sync(visitor.see, "There is no majority")
+        await trio.to_thread.run_sync(visitor.go, "/tasks")
+        await trio.to_thread.run_sync(visitor.see, "This page may be empty or outdated")

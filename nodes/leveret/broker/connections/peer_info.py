@@ -34,7 +34,7 @@ class PeerInfo(NamedTuple):
         # Events use Erlang terms, such as `{0,9,1}` or `{'MQTT',"5.0"}`.
         protocol = "".join(filter(str.isalpha, self.handler.protocol_name)) or "AMQP"
         origin = Origin(user, f"{protocol} {self.name}")
-        audit.record("refusals", origin, "refused_login", vhost)
+        audit.record("refusals", audit.new_entry(origin, "refused_login", vhost))
 
     def publish_login_event(
         self, events: EventExchange, user: str, mechanism: str, error: str | None

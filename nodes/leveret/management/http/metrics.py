@@ -454,6 +454,13 @@ async def _problem_metrics(call: ApiCall) -> list[Metric]:
             ("vhost", "task"),
         ),
         _build_family(
+            CounterMetricFamily,
+            "leveret_failed_calls_dropped",
+            "Kept failed calls that this node has dropped at a limit",
+            context.problems.dropped.items(),
+            ("vhost", "queue"),
+        ),
+        _build_family(
             GaugeMetricFamily,
             "leveret_certificate_expiry_seconds",
             "When each certificate in use expires, in seconds since 1970",

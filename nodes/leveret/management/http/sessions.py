@@ -239,9 +239,7 @@ class Authenticator:
             async with self._limiter.attempt(attempt.address, counted_name):
                 user = await self._context.access.log_in(attempt)
         except (LoginRefused, HttpError) as error:
-            self._context.directory.audit.record(
-                "refusals", origin_of(request, name), "refused_login"
-            )
+            self._record_refusal(request, name)
             await trio.sleep_until(began_s + self._context.config.limits.refused_login_delay_s)
             if isinstance(error, HttpError):
                 raise
@@ -252,7 +250,15 @@ class Authenticator:
             reason = str(error) if is_remote else "Login failed"
             raise HttpError(401, "not_authorized", reason) from None
         _mark_authenticated(request)
-        return _to_principal(user)
+        try:
+            return _to_principal(user)
+        except OperationError:
+            self._record_refusal(request, user.name, "the user has no management tag")
+            raise
+
+    def _record_refusal(self, request: Request, name: str, details: str = "") -> None:
+        audit, origin = self._context.directory.audit, origin_of(request, name)
+        audit.record("refusals", audit.new_entry(origin, "refused_login", details=details))
 
     def open_session(self, principal: Principal) -> Session:
         """Return a session for a user who has just logged in."""

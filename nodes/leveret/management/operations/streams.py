@@ -25,7 +25,7 @@ from .operation import Option, VhostArgument, VhostFilter, operation
 from .queues.leaders import call_queue_leader, find_queue
 from .replies import ClusterListing
 from .rows import JsonObject, Rows
-from .table import ErrorKind, OperationError
+from .table import ErrorKind, OperationError, current_origin
 
 if TYPE_CHECKING:
     from leveret.broker.connections.listener import ConnectedClient
@@ -88,7 +88,7 @@ async def delete_super_stream(
 ) -> ChangeOutcome:
     """Delete the super stream NAME with all its streams and messages."""
     await read_catalog_requiring(context, vhost=vhost)
-    topology = StreamTopology(context.directory, vhost)
+    topology = StreamTopology(context.directory, vhost, current_origin.get())
     with _translate_stream_errors():
         await topology.delete_super_stream(name, await topology.partitions(name))
     return ChangeOutcome(outcome="deleted")

@@ -14,6 +14,7 @@ import { Overview } from "./overview.js";
 import { ErrorMessage, Form, Name, pageUrl } from "./components.js";
 import { Links } from "./links.js";
 import { Policies } from "./policies.js";
+import { MajorityBanner } from "./problems.js";
 import { Processors } from "./processors.js";
 import { clearRecentMessages } from "./publish.js";
 import { Queue } from "./queue.js";
@@ -172,6 +173,7 @@ function Layout({ user, route }) {
     </header>
     <main id="main" ref=${main} tabindex="-1">
       <${OutageBanner} />
+      ${name !== "overview" && html`<${MajorityBanner} />`}
       <${Page} key=${route.names.join("/")} ...${route} user=${user} />
     </main>
     <${Toast} />`;

@@ -7,6 +7,7 @@ import { formatAgo, formatDateTime } from "./format.js";
 import { escapeHidden } from "./values.js";
 
 const POLL_INTERVAL_MS = 2000;
+const BANNER_INTERVAL_MS = 10000;
 
 /** Return the text and the URL of the link to the page that deals with a problem. */
 function linkOf({ kind, vhost, subject }) {
@@ -28,18 +29,30 @@ function Problem({ problem }) {
 }
 
 /** Polls on its own, because without a majority, the live updates wait for paths that time out. */
-export function Problems() {
+function useProblems(intervalMs) {
   const [response, setResponse] = useState({});
   useEffect(() => {
     let isShown = true;
     const load = async () => {
       if (!isShown) return;
       if (!document.hidden && getSelection().isCollapsed) setResponse(await get("/problems").then((data) => ({ data }), (error) => ({ error })));
-      setTimeout(load, POLL_INTERVAL_MS);
+      setTimeout(load, intervalMs);
     };
     load();
     return () => (isShown = false);
   }, []);
+  return response;
+}
+
+/** Explains why the other pages stay empty or outdated. */
+export function MajorityBanner() {
+  const problem = useProblems(BANNER_INTERVAL_MS).data?.find(({ kind }) => kind === "no_majority");
+  return problem && html`<div class="failure" role="alert"><strong>${escapeHidden(problem.text)}</strong>
+    <p>This page may be empty or outdated. <a href=${pageUrl(["overview"])}>See what to do</a></p></div>`;
+}
+
+export function Problems() {
+  const response = useProblems(POLL_INTERVAL_MS);
   return html`<section><h2>Needs attention</h2>
     <${Loaded} response=${response}>${(problems) => problems.length
       ? html`<ul class="attention">${problems.map((problem) => html`<${Problem} key=${`${problem.kind} ${problem.vhost} ${problem.subject}`} problem=${problem} />`)}</ul>`

@@ -5,7 +5,7 @@ A super stream is a direct exchange that is bound to several streams, its partit
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from leveret.actors import paced
@@ -200,10 +200,12 @@ class StreamTopology:
     async def _delete_stream(self, queue: Queue) -> None:
         state = self._directory.queue_state(queue.uid)
         count = None if state is None else state.live_count
-        await self._change_catalog(DeleteQueue(self._vhost, queue.name, queue.uid))
-        if self._origin is not None:
-            what = "delete_queue", self._vhost, f"queue={queue.name}", count
-            self._directory.audit.record(section_for(queue, count), self._origin, *what)
+        with ExitStack() as stack:
+            if self._origin is not None:
+                audit, details = self._directory.audit, f"queue={queue.name}"
+                entry = audit.new_entry(self._origin, "delete_queue", self._vhost, details, count)
+                stack.enter_context(audit.recording(section_for(queue, count), entry))
+            await self._change_catalog(DeleteQueue(self._vhost, queue.name, queue.uid))
 
     async def _change_catalog(self, command: Command[Any]) -> CommandResult[Any]:
         try:

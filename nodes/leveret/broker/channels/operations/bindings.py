@@ -16,7 +16,7 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.model import Binding
 
-from .audit import record_change
+from .audit import audited, delete_from_catalog
 from .names import (
     NO_ARGUMENTS,
     check_not_default_exchange,
@@ -148,10 +148,13 @@ async def _change_binding(
         binding.arguments,
     )
     try:
-        if (await change_catalog(channel, command)).outcome == "deleted":
+        if is_bind:
+            await change_catalog(channel, command)
+        else:
             queue = model.queue(vhost, destination) if kind == "queue" else None
             details = f"source={source} {kind}={destination} routing_key={routing_key}"
-            record_change(channel, "unbind", details, queue)
+            unbind = partial(delete_from_catalog, channel, command)
+            await audited(channel, unbind, "unbind", details, queue)
     except ChangeRefused as error:
         if error.refusal.kind != "not_found":
             raise

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from leveret.amqp import errors
@@ -23,7 +24,7 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.model import Exchange, Queue
 
-from .audit import record_change
+from .audit import audited, delete_from_catalog
 from .names import (
     NO_ARGUMENTS,
     RESERVED_PREFIX,
@@ -177,9 +178,8 @@ async def delete_exchange(channel: ChannelState, name: str, *, if_unused: bool =
             f"deletion of system exchange '{name}' in vhost '{vhost}' not allowed"
         )
     try:
-        done = await change_catalog(channel, DeleteExchange(vhost, name, if_unused))
-        if done.outcome == "deleted":
-            record_change(channel, "delete_exchange", f"exchange={name}")
+        delete = partial(delete_from_catalog, channel, DeleteExchange(vhost, name, if_unused))
+        await audited(channel, delete, "delete_exchange", f"exchange={name}")
     except ChangeRefused as error:
         if error.refusal.kind == "in_use":
             raise errors.precondition_failed(

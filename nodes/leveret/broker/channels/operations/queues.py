@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from msgspec.structs import asdict
@@ -26,7 +27,7 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.model import Queue
 
-from .audit import record_change
+from .audit import audited
 from .names import (
     NO_ARGUMENTS,
     RESERVED_PREFIX,
@@ -216,9 +217,12 @@ async def handle_queue_delete(
             if if_empty and counts.ready:
                 raise errors.precondition_failed(f"queue '{name}' in vhost '{vhost}' not empty")
             count = counts.ready
-        await delete_queue(channel, queue)
-        lost = 0 if counts is None else counts.ready + counts.unacked
-        record_change(channel, "delete_queue", f"queue={name}", queue, lost)
+
+        async def delete() -> int:
+            await delete_queue(channel, queue)
+            return 0 if counts is None else counts.ready + counts.unacked
+
+        await audited(channel, delete, "delete_queue", f"queue={name}", queue)
     return count
 
 
@@ -242,8 +246,8 @@ async def purge_queue(channel: ChannelState, name: str) -> int:
     check_queue_owner(channel, queue)
     if stream_arguments.is_stream(queue):
         raise stream_arguments.not_supported_error("queue.purge", queue)
-    count = await request_unless_deleted(channel, queue, Purge())
+    purge = partial(request_unless_deleted, channel, queue, Purge())
+    count = await audited(channel, purge, "purge_queue", f"queue={name}", queue)
     if count is None:
         raise no_queue_error(channel, name)
-    record_change(channel, "purge_queue", f"queue={name}", queue, count)
     return count

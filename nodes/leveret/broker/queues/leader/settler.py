@@ -15,6 +15,7 @@ from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.admission import ADMISSION_FORMAT
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.storage import DamagedEntry
+from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 
 from .annotations import MessageAnnotations
 from .dead_letterer import DeadLetterer
@@ -47,6 +48,7 @@ class Settler:
         self._messages = messages
         self._log = log
         self._context = context
+        self._holds_failed_calls = messages.features.name.startswith(FAILED_QUEUE_PREFIX)
         self.limit_exemption = LimitExemption(self._uid, log)
         self.annotations = MessageAnnotations(log, context)
         self.dead_letterer = DeadLetterer(
@@ -63,6 +65,8 @@ class Settler:
         """Dead-letter withdrawn messages, or drop them if there is no dead-letter exchange."""
         if not sequences:
             return
+        if self._holds_failed_calls and reason != "rejected":
+            self._context.dropped_calls[self._uid] += len(sequences)
         if self._messages.features.dead_letter_exchange is None:
             if self._uid not in self._context.recorder.untraced_queues:
                 self.prepare_removal_trace(sequences).report("dropped", reason)

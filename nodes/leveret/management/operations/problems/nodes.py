@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final
 
 from leveret.amqp.blocked import LOW_ON_DISK, LOW_ON_MEMORY
@@ -11,6 +12,7 @@ from leveret.management.operations.cluster.node import DAY_MS, node_name
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.problem_state import Problem
 from leveret.management.operations.repair import scrub_status
+from leveret.node.members.force_new_cluster import ForceNewCluster
 
 CRITICAL_EXPIRY_MS: Final = 7 * DAY_MS
 _ALARM_REMEDIES: Final = {
@@ -25,30 +27,46 @@ def cluster_problems(context: NodeContext) -> Iterator[Problem]:
     up = {me.node, *peers.up_nodes} - peers.silent_nodes
     voters = {group.group_id: set(group.status().voters) for group in context.groups}
     stuck = [n for n, nodes in voters.items() if nodes and 2 * len(nodes & up) <= len(nodes)]
+    is_surviving = False
     if stuck or context.alarms.has_lost_quorum:
         lost = sorted({node_name(context, node) for n in stuck for node in voters[n] - up})
         effect = "it can neither store nor deliver durable messages"
         if stuck and 0 not in stuck:
             effect = f"the queues of {len(stuck)} Raft groups stand still"
+        remedy = (
+            "Start the missing nodes with their data, or repair the network. Only if they are lost "
+            "for good, see `leveret ctl cluster survive --help`. Meanwhile, this list may lack the "
+            "problems of durable queues."
+        )
+        with suppress(OSError):
+            is_surviving = ForceNewCluster(context.disk).is_requested
         yield Problem(
             "no_majority",
             me.name,
             f"There is no majority: {me.name} cannot reach {', '.join(lost) or 'a leader'}, so "
             f"{effect}.",
-            "Start the missing nodes with their data, or repair the network. Only if they are lost "
-            "for good, see `leveret ctl cluster survive --help`.",
+            f"Restart {me.name} to finish `cluster survive`." if is_surviving else remedy,
             severity="critical",
         )
     for node in context.catalog.model.nodes():
-        if node.id not in up:
-            count = sum(node.id in nodes for nodes in voters.values())
-            yield Problem(
-                "node_down",
-                node.name,
-                f"Node {node.name} does not answer, so {count} Raft groups lack a replica.",
-                "Start it again, and it catches up on its own."
-                + ("" if stuck else " If it is lost for good, remove it, and add a new node."),
-            )
+        if node.id in up:
+            continue
+        count = sum(node.id in nodes for nodes in voters.values())
+        effect = f"so {count} Raft groups lack a replica" if count else "and has no votes"
+        remedy = (
+            "Start it again, and it catches up on its own. If it is running, its log says why it "
+            "cannot connect, such as an expired certificate."
+        )
+        if is_surviving or not count:
+            remedy = (
+                "After `cluster survive`, never start it with its old data: remove it with "
+                "`leveret ctl cluster remove`, and add a new node."
+            ) + ("" if is_surviving else " If nobody has run `survive`, just start it again.")
+        elif not stuck:
+            remedy += " If it is lost for good, remove it, and add a new node."
+        yield Problem(
+            "node_down", node.name, f"Node {node.name} does not answer, {effect}.", remedy
+        )
     if reason := blocked_moves_reason(context):
         yield Problem(
             "replicas_wait",

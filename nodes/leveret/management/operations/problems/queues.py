@@ -9,6 +9,7 @@ from typing import Final
 
 from leveret.actors import paced
 from leveret.amqp.delivery import Record
+from leveret.broker.announcements.audit import Origin
 from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.replicated.message_attributes import DELAY_HEADER
 from leveret.broker.queues.replicated.state import QueueState
@@ -24,6 +25,7 @@ from leveret.storage import StorageError
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 
 AGE_MAX_MS: Final = 600_000
+DROPS_SHOWN_MS: Final = 3_600_000
 RECENT_MS: Final = 60_000
 BACKLOG_MAX: Final = 1_000
 """A backlog up to this size is normal while consumers are busy."""
@@ -55,7 +57,29 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
             counted_until[queue.uid] = await _count_failures(context, queue, state)
     memory.oldest, memory.counted_until = oldest, counted_until
     memory.last_arrivals = {uid: one for uid, one in memory.last_arrivals.items() if uid in oldest}
-    return found
+    return [*found, *_drop_problems(context)]
+
+
+def _drop_problems(context: NodeContext) -> Iterator[Problem]:
+    """Report the failed calls that were dropped. The audit trail keeps the report for longer."""
+    directory, recent = context.directory, context.problems.recent_drops
+    audit, now_ms = directory.audit, directory.now_ms()
+    while directory.dropped_calls:
+        uid, count = directory.dropped_calls.popitem()
+        if (queue := context.catalog.model.queue_by_uid(uid)) is not None:
+            key = vhost, name = queue.vhost, queue.name.removeprefix(FAILED_QUEUE_PREFIX)
+            context.problems.dropped[key] += count
+            recent[key] = recent.get(key, (0, 0))[0] + count, now_ms
+            origin = Origin("", context.identity.name)
+            entry = audit.new_entry(origin, "drop_failed_calls", vhost, f"queue={name}", count)
+            audit.record("batches", entry)
+    for (vhost, name), (count, last_ms) in list(recent.items()):
+        if now_ms - last_ms > DROPS_SHOWN_MS:
+            del recent[vhost, name]
+            continue
+        text = f'Queue "{name}" has dropped {count:,} of its failed calls at a limit.'
+        remedy = "Only a back-up still has them. This entry disappears an hour after the last drop."
+        yield Problem("failed_calls_dropped", name, text, remedy, vhost)
 
 
 def _read(context: NodeContext, queue: Queue, sequence: int) -> tuple[Record, int] | None:

@@ -33,7 +33,7 @@ async def link_problems(context: NodeContext) -> list[Problem]:
             if link.type != "shovel":
                 name = f'The federation link of {link.type} "{link.name}" to "{link.upstream}"'
             text = f"{name} cannot forward messages: {link.reason or 'its destination blocks it'}"
-            remedy = "Check the brokers at both ends, or correct the link's definition."
+            remedy = "Check both ends. To correct the link, set it again with the same name."
             subject = f"{link.type} {link.name} {link.upstream}".strip()
             found.append(Problem("link", subject, text, remedy, link.vhost))
     return found
