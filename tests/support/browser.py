@@ -6,6 +6,7 @@ import os
 import shutil
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -61,12 +62,16 @@ class Visitor:
         self.driver.execute_script("location.hash = arguments[0]", place)
 
     def fill(self, **texts: str) -> None:
-        for name, text in texts.items():
+        def type_into(name: str, text: str) -> bool:
             # What stands behind an open dialog cannot be used.
             field = self.find(f"//*[@name='{name}'][ancestor::dialog or not(//dialog[@open])]")
             if field.tag_name != "select":
                 field.clear()
             field.send_keys(text)
+            return True
+
+        for name, text in texts.items():  # a dialog may still be opening or closing
+            self.until(partial(type_into, name, text), name)
 
     def click(self, text: str) -> None:
         """Press the last button or link of this text: a dialog stands behind its button."""
