@@ -17,7 +17,7 @@ from typing import Final, Literal, NamedTuple, get_args
 import msgspec
 import trio
 
-from leveret.actors import paced
+from leveret.actors import Latch, paced, require_task
 from leveret.catalog import Catalog
 from leveret.catalog.commands import AUDIT_FORMAT, AppendAudit
 from leveret.catalog.model import Queue
@@ -88,7 +88,7 @@ class AuditTrail:
         self._pending = {
             name: deque[AppendAudit](maxlen=AUDIT_SECTION_ENTRIES_MAX) for name in get_args(Section)
         }
-        self._in_flight: dict[trio.Event, AppendAudit] = {}
+        self._in_flight: dict[Latch, AppendAudit] = {}
         self._minute = 0
         self._this_minute, self._skipped = Counter[Section](), Counter[Section]()
         self._disk: Disk | None = None
@@ -173,15 +173,17 @@ class AuditTrail:
     async def wait_committed(self) -> bool:
         """Wait briefly until the catalog has this node's entries so far. Return whether it has."""
         self._flush(is_urgent=True)
-        with trio.move_on_after(COMMIT_TIMEOUT_S) as waiting:
-            for committed in list(self._in_flight):
-                await committed.wait()
-        return not waiting.cancelled_caught
+        deadline_s = trio.current_time() + COMMIT_TIMEOUT_S
+        for committed in list(self._in_flight):
+            if not await committed.wait(max(deadline_s - trio.current_time(), 0)):
+                return False
+        return True
 
     async def make_durable(self) -> None:
         """Wait until the entries so far would survive a crash."""
         if await self.wait_committed() or self._disk is None:
             return
+        await require_task()
         # A full or hanging disk must not stop the operator who is dealing with it.
         with trio.move_on_after(COMMIT_TIMEOUT_S), suppress(OSError, SyncFailed):
             async with self._file_lock:
@@ -209,12 +211,12 @@ class AuditTrail:
                 self._submit(AppendAudit(section, entries, AUDIT_SECTION_ENTRIES_MAX, replaced))
 
     def _submit(self, command: AppendAudit) -> None:
-        self._in_flight[committed := trio.Event()] = command
+        self._in_flight[committed := Latch()] = command
         self._catalog.submit(command, partial(self._on_committed, committed))
 
-    def _on_committed(self, committed: trio.Event, _: object) -> None:
+    def _on_committed(self, committed: Latch, _: object) -> None:
         del self._in_flight[committed]
-        committed.set()
+        committed.open()
         self._flush(is_urgent=True)
         if self._has_file and not self._in_flight and self._disk is not None:
             self._has_file = False
