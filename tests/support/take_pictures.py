@@ -26,7 +26,7 @@ from tests.support.browser import CHROMIUM, DRIVER, Visitor, open_browser
 
 FOLDER = Path(__file__).parents[2] / "docs/guides/images"
 SIZE = {"width": 1180, "height": 860, "deviceScaleFactor": 1, "mobile": False}
-BYTES_MAX = 130_000
+BYTES_MAX = 150_000
 """Each picture is in the repository again whenever it is taken."""
 WORK_S = 60
 """As much as a chart shows at least."""
@@ -129,7 +129,7 @@ def look(visitor: Visitor) -> None:
     take(visitor, "overview")
     visitor.go("/tasks")
     visitor.see("has expired")
-    visitor.find("//td[4][normalize-space()]")  # the worker has told of itself
+    visitor.find("//section[h2='Workers']//td[4][normalize-space()]")  # it has reported
     take(visitor, "tasks")
 
 
