@@ -89,8 +89,8 @@ async def test_one_disk_sync_stores_a_new_run_with_its_queue(
 @pytest.mark.parametrize(
     ("together", "budget"),
     [
-        (1, {"methods": 6, "entries": 9, "node tasks": 3}),
-        (32, {"methods": 6, "entries": 4.2, "node tasks": 3}),
+        (1, {"methods": 6, "entries": 9, "node tasks": 1}),
+        (32, {"methods": 6, "entries": 4.2, "node tasks": 1}),
     ],
 )
 async def test_a_run_of_one_step_stays_within_its_budget(

@@ -17,7 +17,7 @@ from typing import NamedTuple, TypeAlias
 import trio
 
 from leveret.actors import EagerTask, current_turn, require_task, tell
-from leveret.actors.pacing import Steps, run_one_slice, wait_for_slice
+from leveret.actors.pacing import BURST_STEPS_MAX, Steps, run_one_slice, wait_for_slice
 from leveret.amqp import errors
 from leveret.amqp.events import split_route
 from leveret.broker.clients.permissions import PermissionPending
@@ -189,8 +189,8 @@ class Channel(ChannelState):
         outcome = await self._capture_outcome(operation)
         if outcome is not None:
             await self.publish_handler.wait_for_responses()
-        if self._backlog:  # Let other clients have a turn between this one's requests.
-            await require_task()
+        if self._backlog and len(self._backlog) > BURST_STEPS_MAX:
+            await require_task()  # Other clients get a turn between this one's requests.
         with current_turn().join():
             tell(self.connection.ref, OperationDone(self, outcome))
 
