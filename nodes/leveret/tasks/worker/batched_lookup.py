@@ -7,12 +7,14 @@ check for each.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import Final, Generic, TypeVar
 
 import trio
 
-from leveret.client import ClientError, NotFound
+from leveret.client import Channel, ClientError, NotFound
+from leveret.tasks.endpoint.async_transport import AsyncTransport
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -22,6 +24,17 @@ BATCH_DELAY_S: Final = 0.01
 LOOKUP_TIMEOUT_S: Final = 30.0
 """How long a failing lookup is retried, for example while a queue has no leader."""
 RETRY_DELAY_S: Final = 0.5
+
+
+@contextmanager
+def lookup_channel(transport: AsyncTransport) -> Iterator[Channel]:
+    """Open and close a channel without waiting, because each round trip prolongs a failover."""
+    channel = transport.connection.channel()
+    channel._open_nowait()
+    try:
+        yield channel
+    finally:
+        transport.background.start_soon(channel.close)
 
 
 class _LookupBatch(Generic[T]):

@@ -20,11 +20,11 @@ from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import FINISHED_ATTEMPT_HEADER
 from leveret.tasks.endpoint import Endpoint
 from leveret.tasks.endpoint.async_transport import AsyncTransport
-from leveret.tasks.endpoint.operations import Operation
+from leveret.tasks.endpoint.operations import Operation, run_steps_async
 from leveret.tasks.endpoint.result_store import StoredMessages, await_earlier_results, read_stored
 from leveret.tasks.protocol.message import Request
 
-from .batched_lookup import BatchedLookup
+from .batched_lookup import BatchedLookup, lookup_channel
 
 REMEMBERED_TASKS_MAX: Final = 10_000
 """How many finished tasks the worker remembers. Beyond this, the oldest are dropped."""
@@ -107,8 +107,10 @@ class DuplicateFilter:
                 yield from await_earlier_results()
             return (yield from read_stored(sorted(ids), has_index=transport.has_stream_index))
 
+        with lookup_channel(transport) as channel:
+            stored = await run_steps_async(read(), channel)
         finished: dict[str, int] = {}
-        for id_, messages in (await transport.run_operation(read())).by_key.items():
+        for id_, messages in stored.by_key.items():
             attempts = (message.headers.get(FINISHED_ATTEMPT_HEADER) for message in messages)
             finished[id_] = max((one for one in attempts if isinstance(one, int)), default=-1)
         return finished

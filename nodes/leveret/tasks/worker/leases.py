@@ -20,7 +20,7 @@ from leveret.client import ClientError, Properties, Unroutable
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import LEASE_EXCHANGE
 
-from .batched_lookup import BatchedLookup
+from .batched_lookup import BatchedLookup, lookup_channel
 from .duplicates import attempt_key, is_generated_id
 
 if TYPE_CHECKING:
@@ -167,7 +167,7 @@ class Leases:
         The prefix is empty for a running task, and `_FINISHED_PREFIX` for a finished one.
         """
         routing_keys = [(prefix, key) for prefix in ("", _FINISHED_PREFIX) for key in keys]
-        async with self._transport.connection.channel() as channel:
+        with lookup_channel(self._transport) as channel:
             await channel.declare_exchange(LEASE_EXCHANGE)
             errors = await channel.publish_all(
                 (LEASE_EXCHANGE, prefix + key, Properties(), b"", True)
