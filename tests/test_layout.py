@@ -9,6 +9,7 @@ import re
 import sys
 import tomllib
 import zipfile
+from collections import defaultdict
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -245,6 +246,34 @@ def test_the_broker_runs_on_trio_only() -> None:
     users = [name(path) for path in PRODUCT if "asyncio" in top_level(path)]
 
     assert [] == [user for user in users if not user.startswith(libraries)]
+
+
+def test_operations_require_a_task_before_they_use_trio() -> None:
+    """Follow the awaits of eager tasks by name, so that rare paths are checked too."""
+    functions, pending = defaultdict(list), []
+    for folder in (
+        "*/leveret/broker",
+        "*/leveret/protocols/amqp091",
+        "*/leveret/catalog",
+        "*/leveret/actors",
+    ):
+        for path in ROOT.glob(f"{folder}/**/*.py"):
+            for node in ast.walk(ast.parse(path.read_text())):
+                if isinstance(node, ast.AsyncFunctionDef):
+                    functions[node.name].append(node)
+                    if path.parent.name == "operations" or path.name == "channel.py":
+                        pending.append(node.name)
+    del functions["wait"], functions["wait_idle"]  # a latch's, and one that only tasks call
+    offenders = []
+    while pending:
+        for function in functions.pop(pending.pop(), ()):
+            eager_part = ast.unparse(function).partition("await require_task()")[0]
+            pending += re.findall(r"await [\w.]*?(\w+)\(", eager_part)
+            if re.search(r"(await|with) trio\.|trio\.Event|async with", eager_part):
+                offenders.append(function.name)
+
+    assert "barrier" not in functions
+    assert [] == offenders
 
 
 def test_pysyncobj_is_the_text_that_the_guard_was_proved_on() -> None:
