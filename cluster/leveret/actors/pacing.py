@@ -309,16 +309,16 @@ class _PacedIterator:
 
     def __init__(self, items: Iterable[object]) -> None:
         self._items = iter(items)
-        self._started_s = trio.current_time()
+        self._started_s = _now_s()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> object:
-        took_s = trio.current_time() - self._started_s
+        took_s = _now_s() - self._started_s
         if took_s > SLICE_S:
             await wait_for_slice()
-            self._started_s = trio.current_time()
+            self._started_s = _now_s()
         for item in self._items:
             return item
         raise StopAsyncIteration
