@@ -1,6 +1,6 @@
 """Three large nodes lose one node, and get it back.
 
-    python tests/benchmarks/bench_large_cluster.py [--scale 1] [--keep FOLDER]
+    python tests/benchmarks/bench_large_cluster.py [--scale 1] [--keep FOLDER] [--other-state]
 
 At scale 1, they have 50,000 queues, 10,000 connections and five million messages. While it fills
 the nodes, it prints the memory that each kind of state takes. Then it kills node 3, whose clients
@@ -8,6 +8,8 @@ move to the others, and starts it again. Bystanders publish to every shard throu
 
 It fails if a confirm takes more than 3 s, if a message is missing, or if a group holds an election
 although its leader is running. A planned transfer of the leadership is no election.
+
+With `--other-state`, it only prints the memory of task results, workflow runs and MQTT sessions.
 """
 
 from __future__ import annotations
@@ -24,14 +26,22 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
+
+import trio
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from leveret.amqp import Method, Properties, spec
+from leveret.protocols.mqtt.packets import Connect
+from leveret.tasks import App
+from leveret.testing.tasks import worker
+from tests.protocols.mqtt import talk as mqtt
 from tests.support import crowds, nodes
 from tests.support.wire import BODY, HEADER, METHOD, frame
 
 QUEUES, CONNECTIONS, MESSAGES = 50_000, 10_000, 5_000_000
+RESULTS, RUNS, SESSIONS = 20_000, 4_000, 4_000
 SHARDS, BODY_BYTES, WINDOW = 8, 100, 1_000
 CONFIRM_MAX_S, WATCH_S, WEEK_MS = 3.0, 10, 7 * 86_400_000
 BACKLOGS = {
@@ -230,12 +240,58 @@ class Bench:
             print(f"  a turn of {duration_ms} ms: {place[:300]}", flush=True)
         verdicts.append(slowest_s <= CONFIRM_MAX_S and elected == needed)
 
-    def run(self) -> bool:
+    def start(self) -> None:
         for node in self.nodes:
             node.launch()
         for node in self.nodes:
             node.wait_ready()
         time.sleep(WATCH_S)  # The leaders spread over the nodes.
+
+    def add_other_state(self) -> bool:
+        port = nodes.free_port()
+        self.nodes[0].arguments += ["--set", f"mqtt.listen=127.0.0.1:{port}"]
+        for node in self.nodes:  # Traces have their own limit.
+            node.arguments += ["--set", "tracing.memory_bytes=0"]
+        self.start()
+        with self.adding("offline sessions", int(SESSIONS * self.scale)) as numbers:
+            for part in portions(numbers):
+                clients = {n: socket.create_connection(("127.0.0.1", port), 120) for n in part}
+                for n, client in clients.items():
+                    connect = Connect(4, f"device{n}", False, 600, "guest", b"guest")
+                    subscribe = crowds.WORKERS["mqtt-own-queue"][1](n)[1]
+                    client.sendall(mqtt.encode(connect) + subscribe.request)
+                for client in clients.values():
+                    with client, client.makefile("rb") as replies:
+                        assert replies.read(9).endswith(subscribe.reply)
+        trio.run(self.add_calls)
+        return True
+
+    async def add_calls(self) -> None:
+        app = App("size", backend="leveret://")
+
+        @app.task
+        async def task() -> str:
+            return "x" * BODY_BYTES
+
+        @app.workflow
+        async def workflow(flow: object) -> None:
+            pass
+
+        async def call(callee: Any) -> None:
+            await (await callee.send())
+
+        async with worker(app, f"amqp://guest:guest@127.0.0.1:{self.ports[0]}/"):
+            for kind, callee, count in ("results", task, RESULTS), ("runs", workflow, RUNS):
+                # The first half also pays for buffers, and for the actors of recent runs.
+                for half in "first", "further":
+                    with self.adding(f"{half} {kind}", int(count * self.scale / 2)) as numbers:
+                        for part in portions(numbers):
+                            async with trio.open_nursery() as nursery:
+                                for _ in part:
+                                    nursery.start_soon(call, callee)
+
+    def run(self) -> bool:
+        self.start()
         self.fill()
         queues, verdicts = [f"bystander{shard}" for shard in range(SHARDS)], []
         self.bystanders = [Bystander(port, queue) for port in self.ports[:2] for queue in queues]
@@ -259,13 +315,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--scale", type=float, default=1)
     parser.add_argument("--keep", type=Path, help="a new folder for the nodes' data and logs")
+    parser.add_argument("--other-state", action="store_true")
     options = parser.parse_args()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with tempfile.TemporaryDirectory() as temporary:
         (folder := options.keep or Path(temporary, "nodes")).mkdir()
         bench = Bench(folder, options.scale)
         try:
-            has_passed = bench.run()
+            has_passed = bench.add_other_state() if options.other_state else bench.run()
         finally:
             for node in bench.nodes:
                 node.kill()

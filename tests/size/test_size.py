@@ -7,7 +7,16 @@ from leveret.broker.queues.leader import timers
 from tests.size.finder import age_faults, size_faults
 from tests.size.kinds import KINDS
 
-IN_CI = ("acknowledged", "delayed", "groups", "entries", "queues", "backlogs", "consumers")
+IN_CI = (
+    "acknowledged",
+    "delayed",
+    "groups",
+    "entries",
+    "queues",
+    "backlogs",
+    "consumers",
+    "transactions",
+)
 """Counting lines is slow, so the other kinds' sizes are left to the soak tests."""
 
 
