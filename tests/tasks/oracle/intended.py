@@ -19,14 +19,17 @@ def differences(program: Program, celery: Answer, ours: Answer) -> Differences:
     return {
         key: (expected, found)
         for key, (expected, found) in pairs.items()
-        if expected != found and not _stays_pending(celery, key, found)
+        if expected != found and not _stays_pending(celery, ours, key)
     }
 
 
-def _stays_pending(celery: Answer, key: str, found: list[str]) -> bool:
+def _stays_pending(celery: Answer, ours: Answer, key: str) -> bool:
     """Return whether Leveret ends a call that will never run, and that Celery leaves PENDING."""
     number, kind = key.split(" ", 1)
     is_untouched = not {f"{number} sees", f"{number} states"} & set(celery)
+    found = ours.get(key, [])
+    if kind == "errback sees" and key not in celery and len(found) == 1:
+        return is_untouched and ours.get(f"{number} result") == ["FAILURE ChordError"]
     has_ended = all(one.startswith(("FAILURE", "REVOKED")) for one in found)
     return kind in {"states", "result"} and is_untouched and has_ended
 
