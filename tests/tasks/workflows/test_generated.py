@@ -48,6 +48,11 @@ def test_generated_workflows_keep_all_invariants():
     assert found_with(range(len(THEMES)), tries=3) is None
 
 
+@pytest.mark.parametrize("seed", [7310011, 8420030])
+def test_a_lost_task_is_noticed_although_two_workers_answer_queries(seed):
+    assert [] == list(failures(seed, tries=0))
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(0, 1000, 100))
 def test_many_generated_workflows_keep_all_invariants(first):

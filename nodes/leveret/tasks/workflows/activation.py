@@ -394,11 +394,16 @@ class WorkflowActivation:
         if self._worker.has_waiting_runs():
             return False
         # Nodes check only released runs for lost work, so frequent queries must not hold a run.
-        steps = () if self._was_queried else self._replay.scheduler.open_steps.values()
+        is_polled = self._was_queried or any(one.kind == records.QUERY for one, _ in self._wakeups)
+        steps = () if is_polled else self._replay.scheduler.open_steps.values()
         return (
             has_timer
             or any(step.kind in {"task", "workflow"} for step in steps)
-            or any(one.id and not self._history.has_record(one.id) for one, _ in self._wakeups)
+            # Another worker may have answered a query. If not, its wake-up comes again.
+            or any(
+                one.id and one.kind != records.QUERY and not self._history.has_record(one.id)
+                for one, _ in self._wakeups
+            )
         )
 
     async def _ack_spare_wakeups(self) -> None:

@@ -327,7 +327,7 @@ def _missing_record_delay_ms(history: History, wakeup: records.Record) -> int | 
     # Retry a query only briefly, because its record may be missing only because another worker
     # answered and deleted it.
     waits = (
-        MISSING_RECORD_DELAYS_MS[:2] if wakeup.kind == records.QUERY else MISSING_RECORD_DELAYS_MS
+        MISSING_RECORD_DELAYS_MS[:3] if wakeup.kind == records.QUERY else MISSING_RECORD_DELAYS_MS
     )
     if not wakeup.id or history.has_record(wakeup.id) or not 0 <= wakeup.tries < len(waits):
         return None

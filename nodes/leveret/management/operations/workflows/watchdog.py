@@ -92,6 +92,8 @@ class _Watch:
     wake_at_ms: float = math.inf
     missing_since_ms: int = 0
     """Since when the start record or a task has been missing, or 0."""
+    lost_task: tuple[str, str] | None = None
+    """The ID and the description of that task."""
 
 
 class RunWatchdog:
@@ -151,10 +153,10 @@ class RunWatchdog:
             if (watch.next_sequence, watch.live_count) != version:
                 old, watch = watch, _Watch(*version, watch.wakeup)
                 watches[uid] = watch
+                # Queries must not keep a run from being checked. They leave no records.
+                watch.missing_since_ms, watch.lost_task = old.missing_since_ms, old.lost_task
                 if watch.live_count != old.live_count:
                     continue
-                # Queries leave no records. They must not keep a run from being checked.
-                watch.missing_since_ms = old.missing_since_ms
             if not watch.is_read and trio.current_time() < read_until_s:
                 await self._read(queue, watch)
             if watch.wake_at_ms <= now_ms or watch.waits.tasks or watch.waits.children:
@@ -233,11 +235,12 @@ class RunWatchdog:
             for child, step in watch.waits.children:
                 if model.queue(queue.vhost, child) is None:
                     self._to_pause[queue] = f"{step}, which was deleted.\n{_RETRY_OR_CANCEL}"
-            lost = next((step for id_, step in watch.waits.tasks if id_ in missing), None)
-            watch.missing_since_ms = 0 if lost is None else watch.missing_since_ms or now_ms
+            lost = next((task for task in watch.waits.tasks if task[0] in missing), None)
+            if lost != watch.lost_task:
+                watch.missing_since_ms, watch.lost_task = now_ms if lost else 0, lost
             if lost is not None and now_ms >= watch.missing_since_ms + MISSING_GRACE_MS:
                 self._to_pause[queue] = (
-                    f"{lost}, which is neither in a queue nor running.\nIts message may have "
+                    f"{lost[1]}, which is neither in a queue nor running.\nIts message may have "
                     f"expired, or been purged or dead-lettered. {_RETRY_OR_CANCEL}"
                 )
 
