@@ -227,6 +227,15 @@ def test_a_group_gets_as_many_messages_per_turn_as_its_weight():
     assert "zzaaabaaabb" == lab.drain()
 
 
+def test_a_limit_does_not_cancel_a_groups_weight():
+    lab = GroupLab(limit=1)
+    lab.put("z")
+    lab.put("a" * 6, group_weight=3)
+    lab.put("bcde" * 3)
+
+    assert "aaabcdez" == "".join(sorted(lab.drain()[:8]))  # the first round
+
+
 def test_groups_take_turns_by_weight_for_a_consumer_with_a_selector():
     lab = GroupLab()
     lab.compile_selector = lambda _: lambda record: bytes(Record(record).body) != b"1"

@@ -353,6 +353,8 @@ class GroupScheduler:
             del group.line[group]
         if line is not None:
             line[group] = None
+            if group.served_in_turn:  # Its limit or rate has interrupted its turn.
+                line.move_to_end(group, last=False)
         group.line = line
 
     def _is_waiting(self, sequence: int) -> bool:
