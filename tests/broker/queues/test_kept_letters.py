@@ -168,3 +168,19 @@ async def test_a_dead_letter_that_waits_for_room_is_not_passed_on_at_each_attemp
 
         assert (await channel.declare_queue("overflow", passive=True)).message_count == 0
         assert await take(channel, "dead", 2) == {b"1", b"2"}
+
+
+async def test_a_retry_loop_of_two_full_queues_drains(autojump_clock: MockClock) -> None:
+    def forwarding(queue: str) -> dict[str, Value]:
+        route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": queue}
+        return {**KEEPS, **route, "x-max-length": 1}
+
+    async with broker() as b, connect(b.url) as connection, connection.channel() as channel:
+        await channel.declare_queue("work", arguments=forwarding("wait"))
+        await channel.declare_queue("wait", arguments=forwarding("work") | {"x-message-ttl": 5000})
+        for body in (b"1", b"2"):
+            await channel.publish(body, "work")
+            await reject(channel, "work", 1)
+            await trio.sleep(1)
+
+        assert await take(channel, "work", 2) == {b"1", b"2"}

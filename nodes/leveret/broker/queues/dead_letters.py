@@ -43,6 +43,7 @@ class DeadLetter(PublishBatch):
         "is_at_least_once",
         "is_unroutable",
         "owner",
+        "past_queues",
         "reason",
         "sequence",
         "source",
@@ -82,8 +83,8 @@ class DeadLetter(PublishBatch):
             mandatory=False,
             first_confirm=0,
         )
-        header, self.cc_keys, self.excluded_queues, has_death_history = _add_death_history(
-            record, features, reason, now_s
+        header, self.cc_keys, self.excluded_queues, has_death_history, self.past_queues = (
+            _add_death_history(record, features, reason, now_s)
         )
         # Names in a queue's arguments may be longer than a delivery allows.
         route = encode_route(truncate_shortstr(exchange), truncate_shortstr(self.routing_key))
@@ -189,6 +190,8 @@ class _DeathHeader(NamedTuple):
 
     Routing the message to one of these queues would be a cycle."""
     has_death_history: bool
+    past_queues: tuple[Value, ...] = ()
+    """The names of all queues that have ever dead-lettered the message."""
 
 
 def _add_death_history(
@@ -244,7 +247,10 @@ def _add_death_history(
         editor["x-death"] = cast("list[Value]", deaths)
         header = editor.encode()
         if len(header) <= HEADER_BYTES_MAX:
-            return _DeathHeader(header, cc_keys, frozenset(visited), has_death_history=True)
+            past = tuple([one.get("queue") for one in deaths])
+            return _DeathHeader(
+                header, cc_keys, frozenset(visited), has_death_history=True, past_queues=past
+            )
         deaths.pop()  # drop the oldest entry until the header fits
     return _DeathHeader(without_history, cc_keys, frozenset(visited), record.is_dead_letter)
 

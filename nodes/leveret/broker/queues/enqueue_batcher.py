@@ -107,9 +107,15 @@ class EnqueueBatcher:
         """Return whether the batch is a dead letter of this very queue.
 
         Like a requeued message, it needs no room. If it were refused, its ordered group would wait
-        for it, and so the queue might never have room again.
+        for it, and so the queue might never have room again. The same holds if it returns through
+        a queue in which it takes up room, because the two queues could wait for each other.
         """
-        return isinstance(batch, DeadLetterCopy) and batch.dead_letter.source == self._uid
+        if not isinstance(batch, DeadLetterCopy):
+            return False
+        letter = batch.dead_letter
+        return letter.source == self._uid or (
+            letter.is_at_least_once and batch.queue in letter.past_queues
+        )
 
     def _submit_batches(self, batches: list[PublishBatch]) -> None:
         features = self.features
