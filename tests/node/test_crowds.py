@@ -10,14 +10,14 @@ import gc
 import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import pairwise
 
 import pytest
 import trio
 
 from leveret.actors.pacing import BURST_STEPS_MAX
-from leveret.client import connect
+from leveret.client import Properties, connect
 from leveret.client.sockets import HOSTS_IN_MEMORY
 from tests.support import crowds
 from tests.support.http_api import Managed, managed
@@ -90,15 +90,54 @@ async def test_a_closed_connection_leaves_no_cycles(kind: str) -> None:
         await trio.sleep(10)
 
         assert here.parts[1].listener.connections == 0
-        gc.collect(1)
-        gc.set_debug(gc.DEBUG_SAVEALL)
-        gc.collect()
-        left = Counter(
-            type(one).__qualname__
-            for one in gc.garbage
-            if type(one).__module__.startswith(("leveret.broker.", "leveret.protocols."))
-        )
-    assert left == {}
+        assert old_objects_in_cycles() == {}
+
+
+@pytest.mark.usefixtures("manual_collections")
+async def test_a_changed_or_deleted_queue_leaves_no_cycles() -> None:
+    full = {"x-max-length": 9, "x-overflow": "reject-publish", "x-dead-letter-exchange": "none"}
+    stream = {"x-queue-type": "stream", "x-stream-compact": True}
+    kinds = [  # the arguments of a queue, and of its consumer
+        ({}, {}),
+        ({"x-group-by": "g", "x-group-rate": 1}, {}),
+        ({"x-max-priority": 3, "x-message-ttl": 10**6, "x-max-length-bytes": 99}, {}),
+        ({"x-single-active-consumer": True, "x-consumer-timeout": 10**6}, {}),
+        ({**full, "x-dead-letter-strategy": "at-least-once", "x-message-ttl": 0}, {}),
+        (stream, {"x-stream-offset": "first"}),
+        (stream, {"x-stream-key": "1"}),
+    ]
+    async with node_with_queues() as here, connect(here.cluster.url) as client:
+        await trio.sleep(2)  # The cluster agrees on its format.
+        async with client.channel() as channel, AsyncExitStack() as consumers:
+            for number, (arguments, options) in enumerate(kinds):
+                await channel.declare_queue(name := f"kind{number}", arguments=arguments)
+                for key in "1231":
+                    properties = Properties(correlation_id=key, headers={"g": key})
+                    await channel.publish(b"x", name, properties=properties)
+                await consumers.enter_async_context(
+                    channel.consume(name, prefetch=1, arguments=options)
+                )
+            await trio.sleep(1)
+            gc.collect()
+
+            policy = {"pattern": "kind1", "definition": {"group-limit": 1}}
+            await here.api.call("PUT", "/api/policies/%2F/ordered", policy)
+            for number in range(len(kinds)):
+                await channel.delete_queue(f"kind{number}")
+        await trio.sleep(10)
+
+        assert old_objects_in_cycles() == {}
+
+
+def old_objects_in_cycles() -> Counter[str]:
+    gc.collect(1)
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    gc.collect()
+    return Counter(
+        type(one).__qualname__
+        for one in gc.garbage
+        if type(one).__module__.startswith(("leveret.broker.", "leveret.protocols."))
+    )
 
 
 @pytest.mark.parametrize("kind", ["amqp091", "mqtt", "stream"])

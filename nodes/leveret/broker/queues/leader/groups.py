@@ -12,6 +12,7 @@ Spec: docs/decisions/0034-the-leader-schedules-message-groups.md.
 from __future__ import annotations
 
 import math
+import weakref
 from collections import OrderedDict
 from heapq import heappop, heappush
 from itertools import chain, islice
@@ -116,7 +117,7 @@ class GroupScheduler:
     """Lets the message groups of a queue take turns, within their limits."""
 
     def __init__(self, messages: TrackedMessages, settings: GroupSettings, log: QueueLog) -> None:
-        self._messages = messages
+        self._messages: TrackedMessages = weakref.proxy(messages)  # It owns this scheduler.
         self._settings = settings
         self._group_by = encode_group_name(settings.group_by)
         self._log = log
@@ -138,6 +139,13 @@ class GroupScheduler:
         """The line of the groups whose turn has come, but whose next message waits for the log."""
         self._timers: list[tuple[int, bytes]] = []
         """A heap of the times at which rate-limited groups may start their next message."""
+
+    def __del__(self) -> None:
+        """Break the cycles between lines and groups, which only a full collection would free."""
+        self._skipped.clear()
+        for turns in self._turns_by_priority.values():
+            turns.new.clear()
+            turns.old.clear()
 
     def scan(self, stop: int) -> None:
         """Add the next messages below `stop` to their groups, up to one step's worth."""
