@@ -294,6 +294,7 @@ class Bindings(Kind):
     async def use(self, numbers: range) -> None:
         channel = self.site.channel
         await for_each(numbers, lambda n: channel.publish(b"x", f"{n}.a", exchange="topics"))
+        await self.site.http("DELETE", f"bindings/%2F/e/topics/q/{QUEUE}/{numbers[-1]}.*")
         await channel.purge_queue(QUEUE)
 
     async def delete(self, numbers: range) -> None:

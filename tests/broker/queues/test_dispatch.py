@@ -671,3 +671,16 @@ def test_a_parked_consumer_gets_messages_once_it_has_credit(how: str) -> None:
         first.paused = False
         dispatcher.unpark(first)
     assert [*handed(dispatcher)] == [0]
+
+
+def test_a_new_priority_is_not_compared_with_all_others() -> None:
+    class Counted(int):
+        def __lt__(self, other: int) -> bool:
+            return int(self) < int(other)
+
+    dispatcher = new_dispatcher(queue_with(1))
+    for number in range(500):
+        dispatcher.add_consumer(consumer(number, priority=Counted(2 * number)))
+
+    assert calls_of(lambda: dispatcher.add_consumer(consumer(500, priority=Counted(333)))) < 50
+    assert {499: [1]} == handed(dispatcher)

@@ -17,6 +17,7 @@ from leveret.broker.queues.replicated.state import QueueState
 from tests.broker.alone import NODE
 from tests.broker.queues.test_group_model import GroupLab
 from tests.broker.queues.test_life_model import CONSUMER, Lab
+from tests.support.calls import calls_of
 
 DAY_MS = 86_400_000
 WEEK = str(7 * DAY_MS)
@@ -84,6 +85,15 @@ def test_messages_that_have_left_leave_nothing_behind(
         sizes.append(references_held(lab))
 
     assert sizes[1] < sizes[0] + STALE_ENTRIES_MIN
+
+
+def test_a_step_of_a_cancellation_does_not_pay_for_the_earlier_steps() -> None:
+    lab = GroupLab()
+    lab.put("a" * 500, delay=DAY_MS)
+    withdraw, timers = lab.lead.messages.withdraw_delayed, lab.lead.messages.timers
+    costs = [calls_of(lambda: withdraw(timers.next_delayed(10))) for _ in range(20)]
+
+    assert costs[-1] < 2 * costs[0]
 
 
 def test_a_message_that_expired_while_it_was_held_expires_when_it_comes_back() -> None:

@@ -424,7 +424,8 @@ async def unbind(context: NodeContext, vhost: str, binding: BindingFields) -> No
     """Delete a binding, if it exists."""
     source, kind, destination, routing_key, arguments = binding
     declared: Mapping[str, Any] = arguments
-    for one in context.catalog.model.bindings_to(vhost, cast("DestinationKind", kind), destination):
+    existing = context.catalog.model.bindings_to(vhost, cast("DestinationKind", kind), destination)
+    async for one in paced(list(existing)):
         # Use the stored arguments, because JSON doesn't preserve the AMQP types of numbers.
         is_same = (one.source, one.routing_key) == (source, routing_key)
         if is_same and arguments_as_json(one.arguments) == arguments:
@@ -461,11 +462,11 @@ async def _matching_bindings(
 
 async def _find_binding(call: ApiCall, vhost: str, properties_key: str) -> BindingInfo:
     found = await _matching_bindings(call, vhost, **_binding_ends_from_path(call))
-    infos = await map_cooperatively(found.rows, _binding_info)
-    keys = {_properties_key(one.routing_key, one.arguments): one for one in infos}
+    infos = paced(map(_binding_info, found.rows))
+    keys = {_properties_key(one.routing_key, one.arguments): one async for one in infos}
     if properties_key in keys:
         return keys[properties_key]
-    for key, one in keys.items():
+    async for key, one in paced(keys.items()):
         # Some tools don't URL-encode the key before they put it into the path.
         if properties_key in {unquote_plus(key), unquote(key)}:
             return one

@@ -6,6 +6,7 @@ messages comes from `order`. A new leader starts without consumers, so they have
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
@@ -39,9 +40,9 @@ class Dispatcher:
         self.messages = messages
         self._subscribed: dict[Consumer, None] = {}
         self._round_robins: dict[int, OrderedDict[Consumer, None]] = {}
-        """The subscribed consumers of each priority, in the order in which they are served.
-
-        The highest priority comes first."""
+        """The subscribed consumers of each priority, in the order in which they are served."""
+        self._priorities: list[int] = []
+        """The keys of `_round_robins`, in ascending order."""
         self.is_crowded = False
         """Whether the queue has had enough consumers to park some."""
         self._left_bytes = 0
@@ -72,7 +73,7 @@ class Dispatcher:
     def _join_round_robin(self, consumer: Consumer) -> None:
         if consumer.priority not in self._round_robins:
             self._round_robins[consumer.priority] = OrderedDict()
-            self._round_robins = dict(sorted(self._round_robins.items(), reverse=True))
+            insort(self._priorities, consumer.priority)
         self._round_robins[consumer.priority][consumer] = None
 
     def park_if_busy(self, consumer: Consumer) -> None:
@@ -100,6 +101,7 @@ class Dispatcher:
             del self._subscribed[consumer], self._round_robins[consumer.priority][consumer]
             if not self._round_robins[consumer.priority]:
                 del self._round_robins[consumer.priority]
+                del self._priorities[bisect_left(self._priorities, consumer.priority)]
         if consumer.selection is not None:
             self.messages.selections.release(consumer.selection)
             consumer.selection = None
@@ -293,10 +295,11 @@ class Dispatcher:
             for consumer in unparked:
                 self.unpark(consumer)
             unparked.clear()
+        round_robins = map(self._round_robins.__getitem__, reversed(self._priorities))
         if not self.messages.features.single_active_consumer:
-            return self._round_robins.values()
+            return round_robins
         active = self.single_active.active
-        if active not in next(iter(self._round_robins.values()), ()):
+        if active not in next(round_robins, ()):
             waiting = (one for one in self.consumers.values() if one in self._subscribed)
             active = self.single_active.choose_active(waiting, self.messages.now_ms)
         return () if active is None else ((active,),)

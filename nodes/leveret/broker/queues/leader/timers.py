@@ -116,6 +116,9 @@ class MessageTimers:
 
     def next_delayed(self, count: int) -> list[int]:
         """Return the `count` delayed messages that will be due first."""
+        # Otherwise each step of a cancellation would pass the timers of all earlier steps.
+        while self._delays and self._delays[0] & SEQUENCE_MASK not in self.delayed:
+            heappop(self._delays)
         waiting = (
             sequence
             for entry in in_order(self._delays)
