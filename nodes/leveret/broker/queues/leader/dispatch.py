@@ -26,8 +26,8 @@ MESSAGE_COST_BYTES: Final = 1024
 size."""
 
 PARKING_CONSUMERS_MIN: Final = 64
-"""In a round robin of this size, consumers without credit are parked, so that a round doesn't grow
-with the number of busy consumers."""
+"""Once a queue has this many consumers, those without credit are parked, so that a round doesn't
+grow with the number of busy consumers."""
 
 _window_bytes_of: Final = attrgetter("window_bytes")
 _unwritten_bytes_of: Final = attrgetter("unwritten_bytes")
@@ -77,10 +77,11 @@ class Dispatcher:
         self._round_robins[consumer.priority][consumer] = None
 
     def park_if_busy(self, consumer: Consumer) -> None:
-        """Take a consumer out of a large round robin if it has no credit."""
+        """Take a consumer out of the round robin of a crowded queue if it has no credit."""
         round_robin = self._round_robins.get(consumer.priority, ())
         if (
-            len(round_robin) >= PARKING_CONSUMERS_MIN
+            self.is_crowded
+            and len(round_robin) > 1
             and consumer in round_robin
             and not (consumer.available_credit() or self.messages.features.single_active_consumer)
         ):
@@ -195,7 +196,7 @@ class Dispatcher:
                     credits_left[consumer] = room
                     if len(credits_left) >= wanted:
                         break  # the others wouldn't get a message
-            if consumer_count >= PARKING_CONSUMERS_MIN:
+            if self.is_crowded:
                 for consumer in busy[: consumer_count - 1]:  # A round robin is never empty.
                     consumer.is_parked = True
                     del self._round_robins[consumer.priority][consumer]
