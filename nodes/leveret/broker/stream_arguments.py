@@ -25,6 +25,8 @@ OFFSET_ARGUMENT: Final = "x-stream-offset"
 """The consumer argument that sets the start offset in a stream.
 
 A delivery header of the same name carries the message's offset."""
+STREAM_ID_ARGUMENT: Final = "x-leveret-stream-id"
+"""The consumer argument that says to which stream the offset belongs."""
 
 FILTER_ARGUMENT: Final = "x-stream-filter"
 """The consumer argument that lists the filter values to receive."""

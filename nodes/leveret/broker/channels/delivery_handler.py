@@ -84,6 +84,15 @@ class DeliveryHandler:
                 self.deliver(message)
         self.flush_buffered()
 
+    def stream_start(self, tag: str) -> tuple[int, int] | None:
+        """Return a consumer's stream uid and first offset, if it reads a stream by offset."""
+        entry = self._consumers.get(tag)
+        if entry is None or (position := entry.consumer.stream) is None:
+            return None
+        if not position.is_resolved or position.key_query is not None:
+            return None
+        return entry.uid, position.initial_start[1] - 1
+
     def add_hidden_consumer(self, uid: int, consumer: LocalConsumer) -> None:
         """Keep a consumer attached whose deliveries don't pass through this channel.
 

@@ -12,6 +12,7 @@ from typing import Final
 from zlib import crc32
 
 from leveret.amqp import AmqpError, Method, spec
+from leveret.amqp.failover import split_stream_start
 from leveret.amqp.frames import FRAME_OVERHEAD
 from leveret.cli.chaos.observations import TEMPORARY, Activity
 from leveret.task_protocol.histories.records import is_history_queue
@@ -262,7 +263,8 @@ class ConnectionObserver:
             case spec.BasicGetEmpty():
                 del channel.requested[:1]
             case spec.BasicConsumeOk() if channel.requested:
-                channel.consumers[method.consumer_tag] = channel.requested.pop(0)
+                consumer_tag, _ = split_stream_start(method.consumer_tag)
+                channel.consumers[consumer_tag] = channel.requested.pop(0)
             case spec.BasicCancel():
                 queue, _ = channel.consumers.pop(method.consumer_tag, (None, False))
                 if queue:

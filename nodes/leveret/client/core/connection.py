@@ -136,6 +136,8 @@ class ConnectionCore:
     def is_buffer_full(self) -> bool:
         """Whether a no_ack consumer has buffered so many messages that reading should pause."""
         if self._buffer_may_be_full:
+            if self.state is not State.READY:
+                return False  # a reconnect must not wait for the program
             self._buffer_may_be_full = any(
                 consumer.is_full
                 for channel in self.channels.values()
@@ -250,9 +252,10 @@ class ConnectionCore:
                 ConnectionLost(f"{error}\nThe connection broke while the secret was being updated.")
             )
         self._secret_updates.clear()
+        tries_next_address = previous_state is State.SHAKING and self._has_several_addresses
         if (
             previous_state is State.CLOSING
-            or not self.wire.is_robust
+            or not (self.wire.is_robust or tries_next_address)
             or is_permanent_refusal(error)
         ):
             self.close_with_error(
@@ -501,6 +504,7 @@ class ConnectionCore:
             failover.QUICK_HEARTBEATS: self._has_quick_heartbeats,
             failover.CLIENT_ID: self.failover_id,
             failover.LOGIN_COUNT: self.login_count,
+            failover.STREAM_STARTS: self.wire.is_robust,
             ALARM_RESERVE: login.uses_alarm_reserve,
         }
         try:

@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Final
 
 from leveret.amqp import Delivery, spec
+from leveret.amqp.failover import STREAM_ID_ARGUMENT, split_stream_start
 from leveret.amqp.fields import Table, Value
 from leveret.client.errors import ClientError, ConsumerCancelled, NotFound, is_transient
 
@@ -62,10 +63,13 @@ class ConsumerCore:
         self.ready: deque[BaseMessage] = deque()
         self.on_message: Callable[[BaseMessage], None] = self.ready.append
         """The callback for each delivery. By default, it appends to `ready`."""
-        if self.reads_stream:
-            self.on_message = self._buffer_stream_message
+        self.reads_stream = False
+        """Whether the queue is known to be a stream, in which messages can't be requeued."""
+        if any(name.startswith("x-stream-") for name in arguments):
+            self.track_offsets()
         self._next_offset: int | None = None
-        """The offset after the last message received from a stream."""
+        """The offset at which a stream consumer resumes."""
+        self._stream_id: int | None = None
         self.notify: Callable[[], None] | None = None
         self.must_redeclare = False
         """Whether the queue was missing when the consumer last tried to resume."""
@@ -80,14 +84,33 @@ class ConsumerCore:
     @property
     def wire_arguments(self) -> Table:
         """The arguments to send with basic.consume."""
+        arguments = dict(self.arguments)
         if self.exclusive and self.has_started:
-            return {**self.arguments, _RESUMING_ARGUMENT: True}
-        return self.arguments
+            arguments[_RESUMING_ARGUMENT] = True
+        if self._next_offset is not None:
+            arguments[STREAM_OFFSET] = self._next_offset
+        if self._stream_id is not None:
+            arguments[STREAM_ID_ARGUMENT] = self._stream_id
+        return arguments
 
-    @property
-    def reads_stream(self) -> bool:
-        """Whether the queue is a stream, in which messages can't be requeued."""
-        return any(name.startswith("x-stream-") for name in self.arguments)
+    def track_offsets(self) -> None:
+        """Note that the queue is a stream."""
+        self.reads_stream = True
+        self.on_message = self._buffer_stream_message
+
+    def on_started(self, reply: object) -> None:
+        """Handle basic.consume-ok, in which Leveret says where a stream consumer starts."""
+        assert isinstance(reply, spec.BasicConsumeOk)
+        self._stream_id = None
+        if reply.consumer_tag != self.tag and (start := split_stream_start(reply.consumer_tag)[1]):
+            self._stream_id, self._next_offset = start
+            self.track_offsets()
+        self.started.succeed(None)
+
+    def on_cancelled_by_broker(self) -> None:
+        """Forget an offset that may belong to a deleted stream, unless the broker can tell."""
+        if self._stream_id is None:
+            self._next_offset = None
 
     def _buffer_stream_message(self, message: BaseMessage) -> None:
         offset = message.offset
@@ -120,12 +143,9 @@ class ConsumerCore:
 
         A stream consumer will resume at the first dropped message.
         """
-        if self.reads_stream:
-            offset = self.ready[0].offset if self.ready else self._next_offset
-            if offset is not None and self.ready and self.ready[0].is_end_marker:
-                offset += 1  # it has the offset of the message before it
-            if offset is not None:
-                self.arguments = {**self.arguments, STREAM_OFFSET: offset}
+        if self.reads_stream and self.ready and (offset := self.ready[0].offset) is not None:
+            # An end marker has the offset of the message before it.
+            self._next_offset = offset + 1 if self.ready[0].is_end_marker else offset
         self.ready.clear()
 
 
@@ -152,6 +172,10 @@ class ChannelConsumers:
 
     def add(self, consumer: ConsumerCore) -> None:
         """Start a consumer, now or when the channel is opened."""
+        # A delivery's offset header proves nothing: it may have been copied into another queue.
+        declaration = self._topology.queue_declaration(consumer.queue)
+        if declaration is not None and declaration.arguments.get("x-queue-type") == "stream":
+            consumer.track_offsets()
         previous = self.active.get(consumer.encoded_tag)
         if previous is not None and previous.cancel_call is not None:
             self._waiting_for_tag.append(consumer)
@@ -168,15 +192,16 @@ class ChannelConsumers:
         for consumer in self.active.values():
             self._send_consume(consumer)
 
-    def discard_buffered(self) -> None:
-        """Drop the buffered messages of all consumers."""
+    def on_channel_lost(self) -> None:
+        """Drop the buffered messages that the broker will redeliver."""
         for consumer in self.active.values():
-            consumer.discard_buffered()
+            if not consumer.no_ack:
+                consumer.discard_buffered()
 
     def finish_all(self, error: ClientError) -> None:
         """End all consumers with `error`."""
-        self.discard_buffered()
         for consumer in self.active.values():
+            consumer.discard_buffered()
             consumer.finish(error)
         self.active.clear()
 
@@ -212,7 +237,7 @@ class ChannelConsumers:
                 and bool(known.queue)
             )
             if call.error is None:
-                consumer.started.succeed(None)
+                consumer.on_started(call.result())
             elif isinstance(call.error, ClientError):
                 is_wanted = self.active.pop(consumer.encoded_tag, None) is consumer
                 may_retry = consumer.must_redeclare or is_transient(call.error)
@@ -293,6 +318,7 @@ class ChannelConsumers:
         """Restart a consumer, unless the channel was closed or reopened after `epoch` began."""
         is_same = self._settlements.epoch is epoch and not epoch.has_ended
         if is_same and consumer.encoded_tag in self.active:
+            consumer.on_cancelled_by_broker()
             self._send_consume(consumer)
 
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from leveret.amqp import Method, spec
+from leveret.amqp.failover import split_stream_start
 
 from .outcome import Outcome
 
@@ -96,13 +97,11 @@ class PendingCalls:
     def pop_for_reply(self, reply: Method) -> MethodCall | None:
         """Remove and return the call that `reply` answers, or None if there is none."""
         if isinstance(reply, spec.BasicConsumeOk | spec.BasicCancelOk):
+            tags = reply.consumer_tag, split_stream_start(reply.consumer_tag)[0]
             for call in self._consumer_calls:
                 method = call.method
                 assert isinstance(method, spec.BasicConsume | spec.BasicCancel)
-                if (
-                    isinstance(reply, call.reply_types)
-                    and method.consumer_tag == reply.consumer_tag
-                ):
+                if isinstance(reply, call.reply_types) and method.consumer_tag in tags:
                     self._consumer_calls.remove(call)
                     return call
             return None

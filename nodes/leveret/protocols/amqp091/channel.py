@@ -8,7 +8,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, ClassVar, Final, Protocol
 
 from leveret.actors.pacing import STEP_MESSAGES_MAX, run_one_slice
-from leveret.amqp import errors, spec
+from leveret.amqp import errors, failover, spec
 from leveret.amqp.delivery import encode_get_ok
 from leveret.amqp.events import Ack, Publish
 from leveret.amqp.method import Method
@@ -290,7 +290,12 @@ class Amqp091Channel(Channel):
         return partial(self._write_consume_ok, tag)
 
     def _write_consume_ok(self, tag: str) -> None:
-        self._write(spec.BasicConsumeOk(consumer_tag=tag))
+        reply_tag = tag
+        if self.connection.session.client_properties.get(failover.STREAM_STARTS) is True and (
+            start := self.delivery_handler.stream_start(tag)
+        ):
+            reply_tag = failover.add_stream_start(tag, failover.StreamStart(*start))
+        self._write(spec.BasicConsumeOk(consumer_tag=reply_tag))
         self.delivery_handler.start_deliveries(tag)
 
     async def _cancel(self, method: spec.BasicCancel) -> ReplyWriter:

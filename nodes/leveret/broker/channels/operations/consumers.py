@@ -26,6 +26,7 @@ from leveret.broker.queues.messages import (
 from leveret.broker.routing.exchange_types import FEDERATION_FORMAT
 from leveret.broker.stream_arguments import (
     OFFSET_ARGUMENT,
+    STREAM_ID_ARGUMENT,
     invalid_argument_error,
     is_stream,
     not_supported_error,
@@ -263,6 +264,8 @@ def _stream_position(
     start = parse_start_position(
         arguments, where=where, default="next" if query is None else "first"
     )
+    if arguments.get(STREAM_ID_ARGUMENT, queue.uid) != queue.uid:
+        start = ("first", 0)  # the offset belongs to a deleted stream of the same name
     return StreamPosition(start, parse_filter(arguments, where=where), query)
 
 
