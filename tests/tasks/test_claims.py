@@ -144,3 +144,22 @@ async def test_an_end_is_told_that_came_while_claims_began_anew(
 async def _within(scope, made, task_status):
     with scope:
         await made.run(task_status=task_status)
+
+
+async def test_a_worker_that_runs_its_prefetched_tasks_as_it_stops_runs_a_redelivered_one(
+    autojump_clock,
+):
+    app = Process("first", runs := []).app
+    async with cluster(1) as group, worker(app, group.url) as first:
+        first.drop_queue("celery")
+        await trio.sleep(1)
+        await app.call_async(app.tasks["long"].s())
+        async with connect(group.url) as connection, connection.channel() as channel:
+            assert await channel.get("celery") is not None
+        await first.add_queue(app.routes.queue("celery"))
+        await trio.sleep(0.5)
+        assert [] == runs
+        first.stop()
+        await trio.sleep(LONG_S + 1)
+
+    assert ["first", "end"] == runs

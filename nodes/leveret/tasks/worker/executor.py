@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import pickle
 from contextlib import nullcontext, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -298,8 +299,17 @@ class TaskExecutor:
         recoveries = self._transport.connection.recoveries
         if self._held_redeliveries.setdefault(attempt_key(request), recoveries) == recoveries:
             # Holding it lets the next message in, and a stalled worker would get them all.
-            is_stalled = self._worker.prefetch.is_stalled
-            await (trio.sleep if is_stalled else self._held_messages.hold_for)(REDELIVERY_GRACE_S)
+            wait = partial(trio.sleep_until, trio.current_time() + REDELIVERY_GRACE_S)
+            try:
+                await (
+                    wait()
+                    if self._worker.prefetch.is_stalled
+                    else self._held_messages.hold_until(wait)
+                )
+            except RequeueMessage:
+                if self._is_giving_back:
+                    raise
+                await wait()  # Run it like the other prefetched tasks, or it would be held again.
 
     def _delay_s(self, task: Task[..., Any, Any], request: Request, delivery: Message) -> float:
         """Return how long a task must wait: for its ETA, or because too many wait for permits."""
