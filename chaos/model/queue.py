@@ -313,7 +313,7 @@ class QueueModel:
         ]
         # A limited group is free only a moment after its consumer, so others may go first.
         is_limited = limit < math.inf or "group-rate" in self.settings
-        # Likewise, a filter may choose just before another consumer uncovers a group's message.
+        # A filter may also choose just before another consumer uncovers a group's message.
         is_limited |= bool(colour) and len(self.consumers) > 1
         rivals = (one for one in free if not (is_limited and self._group(one.message)))
         needed = max(map(self._priority, rivals), default=0)

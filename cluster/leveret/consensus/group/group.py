@@ -193,7 +193,7 @@ class Group(Actor[GroupMessage]):
         return view_payload(log.command_at(index, skip_cache=skip_cache), log.group_id, index)
 
     def repair_count(self) -> int:
-        """Return how many entries were repaired. What was skimmed before that may be wrong."""
+        """Return how many entries were repaired. Headers from earlier skims may be wrong."""
         return self.member.log.repair_count
 
     def skim_entry(self, index: int) -> EntryView:

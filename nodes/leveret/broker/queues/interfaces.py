@@ -94,7 +94,7 @@ class QueueLog(Protocol):
         """Return the bytes of log entry `entry`, which holds a live message."""
 
     def repair_count(self) -> int:
-        """Return how many entries were repaired. What was skimmed before that may be wrong."""
+        """Return how many entries were repaired. Headers from earlier skims may be wrong."""
 
     def skim(self, entry: int) -> EntryView:
         """Like `read`, but may read only the slices that are used, without a checksum."""

@@ -63,7 +63,7 @@ class ReplicatedGroup(Protocol):
         """Return the content of log entry `index`, which must hold a live message."""
 
     def repair_count(self) -> int:
-        """Return how many entries were repaired. What was skimmed before that may be wrong."""
+        """Return how many entries were repaired. Headers from earlier skims may be wrong."""
 
     def skim_entry(self, index: int) -> EntryView:
         """Like `read_entry`, but may read only the slices that are used, without a checksum."""
@@ -175,7 +175,7 @@ class Shard:
         return self._group.read_entry(entry, skip_cache=skip_cache)
 
     def repair_count(self) -> int:
-        """Return how many entries were repaired. What was skimmed before that may be wrong."""
+        """Return how many entries were repaired. Headers from earlier skims may be wrong."""
         return self._group.repair_count()
 
     def skim(self, entry: int) -> EntryView:
