@@ -238,6 +238,20 @@ async def test_the_end_of_a_queue_ends_its_subscription(client: Client, one: Clu
     assert b"x" == (await client.message()).body
 
 
+async def test_later_messages_can_be_acknowledged_after_a_timeout(
+    client: Client, autojump_clock
+) -> None:
+    options = {"ack": "client-individual", "x_consumer_timeout": 5000}
+    await client.done("SUBSCRIBE", destination="/queue/a", id=1, **options)
+    for _ in range(2):
+        await client.say("SEND", destination="/queue/a")
+        last = await client.message()
+        await trio.sleep(3)
+    assert "Server cancelled subscription" == (await client.hear()).headers["message"]
+
+    await client.done("ACK", id=last.headers["ack"])
+
+
 async def test_temporary_queues_go_with_their_client(client: Client, one: Cluster) -> None:
     await client.done("SEND", destination="/queue/a", reply_to="/temp-queue/b")
     await client.done("SUBSCRIBE", destination="/topic/a", id=1)

@@ -278,7 +278,7 @@ class StompConnection(OneChannelConnection[str]):
             raise StompError("Missing header", f'"{command}" must include the "{name}" header\n')
         match text.rsplit(MESSAGE_ID_SEPARATOR, 2):
             case [tag, session, number] if is_number(number):
-                subscription = self._subscriptions.by_tag.get(tag)
+                subscription = self._subscriptions.find_for_ack(tag)
             case _:
                 detail = f'"{command}" must include a valid "{name}" header\n'
                 raise StompError("Invalid header", detail)
@@ -293,7 +293,7 @@ class StompConnection(OneChannelConnection[str]):
 
     def on_cancel(self, channel: int, tag: str) -> None:
         """Tell the client that a subscription was cancelled, as when its queue is deleted."""
-        subscription = self._subscriptions.by_tag.pop(tag, None)
+        subscription = self._subscriptions.on_cancelled(tag)
         if subscription is not None:
             name = subscription.id if subscription.id is not None else tag.removeprefix("Q_")
             detail = (

@@ -194,10 +194,27 @@ class Subscriptions:
         self._get_channel = channel
         self.by_tag: dict[str, Subscription] = {}
         """The subscriptions, by consumer tag."""
+        self._cancelled: dict[str, Subscription] = {}
+        """The subscriptions that the broker has cancelled while they held messages."""
         self.reply_queues: dict[str, str] = {}
         """The real name of each reply queue, by the client's `/temp-queue/` name."""
         self._declared_queues: set[str] = set()
         """Queues that this connection has declared, and needn't declare again while they exist."""
+
+    def find_for_ack(self, tag: str) -> Subscription | None:
+        """Return the subscription whose messages the client may settle under this tag."""
+        return self.by_tag.get(tag) or self._cancelled.get(tag)
+
+    def on_cancelled(self, tag: str) -> Subscription | None:
+        """Remove and return a subscription. The client can still settle its messages."""
+        subscription = self.by_tag.pop(tag, None)
+        if subscription is not None:
+            self._cancelled[tag] = subscription
+            holders = self._get_channel().ack_handler.cancelled_consumers
+            if len(self._cancelled) > 2 * len(holders):
+                for unused in self._cancelled.keys() - {one.tag for one in holders}:
+                    del self._cancelled[unused]
+        return subscription
 
     def must_declare(self, destination: Destination) -> bool:
         """Return whether a queue has to be declared before it is used."""
