@@ -60,7 +60,9 @@ def comparable(program: Program, answer: Answer) -> Answer:
         if any(map(_reports_otherwise, calls_of(call))) or _reports_failure(call):
             continue
         # Only Leveret's callers store REVOKED, whether or not a worker ever would.
-        if call.get("skipped") == "revoked" and (not seen or call.get("task") == "ignored"):
+        # If the call has run, it has replaced another, and no worker has received its own ID.
+        is_received = seen and not any(line.startswith("run") for line in seen)
+        if call.get("skipped") == "revoked" and (not is_received or call.get("task") == "ignored"):
             continue
         # A retry may overtake the state RETRY. Either library may store a failure twice.
         others = [one for one in states if one != "RETRY"]
