@@ -82,10 +82,13 @@ class EnqueueBatcher:
         batches: list[PublishBatch] = []
         size = 0
         incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
+        awaits_credit = (
+            self.features.publish_limit
+            and self._awaits_format(ADMISSION_FORMAT)
+            and self._may_need_credit(incoming)
+        )
         for position, batch in enumerate(incoming):
-            if (self.features.publish_limit and self._awaits_format(ADMISSION_FORMAT)) or (
-                batch.has_attributes and not self._prepare_groups(batch.records)
-            ):
+            if awaits_credit or (batch.has_attributes and not self._prepare_groups(batch.records)):
                 self._actor_state.pending_publishes[:0] = incoming[position:]
                 self._context.after(FORMAT_POLL_INTERVAL_S, self._ref, ResumeWork())
                 break
@@ -102,6 +105,17 @@ class EnqueueBatcher:
                 batches, size = [], 0
         if batches:
             self._submit_batches(batches)
+
+    def _may_need_credit(self, batches: list[PublishBatch]) -> bool:
+        """Return whether these messages might fit only because a consumer takes some."""
+        leader, count_max = self._actor_state.leader, self.features.max_length
+        if leader is not None and not leader.subscribed_count:
+            return False
+        if count_max is None or self.features.max_length_bytes is not None:
+            return True
+        state = self._log.queue_state(self._uid)
+        count = sum(len(batch.records) for batch in batches)
+        return count + (0 if state is None else state.live_count) > count_max
 
     def _comes_back(self, batch: PublishBatch) -> bool:
         """Return whether the batch is a dead letter of this very queue.
