@@ -211,9 +211,8 @@ def test_what_is_missing_for_signing_is_named(farm, monkeypatch, settings, text)
         signed_app(farm, "ann", **settings)
 
 
-async def test_signed_values_keep_their_types(tmp_path, leveret_worker):
-    write_signer(tmp_path, "farm")
-    app = signed_app(tmp_path, "farm")
+async def test_signed_values_keep_their_types(farm, leveret_worker):
+    app = signed_app(farm, "farm")
 
     @app.task
     async def book(event: Event) -> Event:
