@@ -212,7 +212,7 @@ def test_what_is_missing_for_signing_is_named(farm, monkeypatch, settings, text)
 
 
 async def test_signed_values_keep_their_types(farm, leveret_worker):
-    app = signed_app(farm, "farm")
+    app = signed_app(farm, "ann")
 
     @app.task
     async def book(event: Event) -> Event:
