@@ -16,6 +16,7 @@ from chaos.model.clients import (
     StompClient,
     StreamProtocolClient,
 )
+from chaos.model.generate import DEAD_LETTER_FEATURE, DECLARED_FEATURES, QUEUE_FEATURES
 from chaos.model.observations import Observations, Violation
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import spec
@@ -25,6 +26,8 @@ from leveret.broker.stream_arguments import STREAM_ONLY_ARGUMENTS
 Table = dict[str, Any]
 STREAM = {"x-queue-type": "stream"}
 FREE_TEXTS = {"x-dead-letter-exchange", "x-dead-letter-routing-key", "x-group-by", "x-queue-type"}
+ALSO_FOR_STREAMS = {"max-length-bytes", "durability", "queue-leader-locator", "consumer-timeout"}
+"""RabbitMQ accepts the last one, so we do, too."""
 VALID = {bool: True, int: 1, float: 1.5, str: "1s"}
 
 
@@ -82,7 +85,12 @@ def accepted(
 @pytest.mark.parametrize("via", ["amqp", "amqp10", "stomp", "stream"])
 def test_a_declaration_with_nonsense_is_refused(via: str) -> None:
     nonsense = [{**STREAM, name: "?"} for name in QUEUE_ARGUMENT_TYPES if name not in FREE_TEXTS]
-    unsupported = [{**STREAM, name: 1} for name in ("x-message-ttl", "x-group-limit")]
+    unsupported = [
+        {**STREAM, f"x-{name}": values[0]}
+        for feature in (*QUEUE_FEATURES, *DECLARED_FEATURES, DEAD_LETTER_FEATURE)
+        for name, values in feature.items()
+        if name not in ALSO_FOR_STREAMS
+    ]
     if via != "stream":
         nonsense += [{name: "?"} for name in ("x-max-length", "x-overflow", "x-queue-type")]
         unsupported += [{name: VALID[QUEUE_ARGUMENT_TYPES[name]]} for name in STREAM_ONLY_ARGUMENTS]

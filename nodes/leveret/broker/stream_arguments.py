@@ -64,6 +64,10 @@ _UNSUPPORTED_STREAM_ARGUMENTS: Final = frozenset(
     {
         "x-dead-letter-exchange",
         "x-dead-letter-routing-key",
+        "x-dead-letter-strategy",
+        "x-delayed-retry-max",
+        "x-delayed-retry-min",
+        "x-delayed-retry-type",
         "x-delivery-limit",
         "x-expires",
         "x-group-by",
