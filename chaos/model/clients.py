@@ -69,6 +69,7 @@ def headers_of(message: Message, group_header: str) -> dict[str, Any]:
         "x-delay": message.delay_ms,
         "x-group-first": message.is_retry,
         "x-group-limit": message.group_limit,
+        "x-group-weight": message.group_weight,
         "x-stream-delete": message.is_tombstone,
         "colour": message.colour,
     }

@@ -155,11 +155,15 @@ class _Generator:
         used = {name for feature in features for name in feature}
         if is_quorum := "delivery-limit" in used or rng.random() < 0.1:
             arguments["queue-type"] = "quorum"
+        is_retry_loop = False
         if rng.random() < (0.9 if is_race else 0.7):
             # The other two keys lead back to the queue: directly, or through a second queue.
-            # With at-least-once, a dead letter in a cycle stays forever, as it should.
-            may_cycle = is_race and arguments.get("dead-letter-strategy") != "at-least-once"
-            key = rng.choice(("dead", "dead", "self", "detour")) if may_cycle else "dead"
+            keys = ["dead", "dead", "self", "detour"] if is_race else ["dead"]
+            if is_race and arguments.get("dead-letter-strategy") == "at-least-once":
+                # A dead letter in a cycle stays forever, as it should, unless it was rejected.
+                is_retry_loop = not used & {"message-ttl", "delivery-limit"} and rng.random() < 0.6
+                keys = ["self", "detour", "detour"] if is_retry_loop else ["dead"]
+            key = rng.choice(keys)
             arguments |= {"dead-letter-exchange": "amq.direct", "dead-letter-routing-key": key}
         has_groups = any(name.startswith("group-") for name in used) or rng.random() < 0.1
         if "dead-letter-exchange" not in arguments and not is_race:
@@ -173,8 +177,13 @@ class _Generator:
             ("delay_ms", (0, rng.choice(DELAYS_MS))),
             ("delay_ms", (rng.choice(DELAYS_MS),)),
             ("is_retry", (False, False, False, has_groups)),
+            ("group_weight", (0, 3 * has_groups)),
         ]
         self._fields = dict(self._some(optional, 0.2))
+        if is_retry_loop:
+            arguments["overflow"] = "reject-publish"
+            self._fields.pop("ttl_ms", None)
+            self._protocols.append("dead-letter")
         self._fields |= {"group": groups} if has_groups else {}
         self._fields |= {"priority": range(5)} if "max-priority" in arguments else {}
         self._protocols += self._some(["dead-letter", *["move"] * (not is_race)], 0.15)
@@ -253,6 +262,7 @@ class _Generator:
             rng.choice(("amqp", "amqp", "amqp10", "stomp")),
             "customer" if "group-by" in used else "x-message-group",
             is_race,
+            detour_length=rng.choice((0, 1, 3)) if is_retry_loop else 0,
             seed=self._seed,
         )
 

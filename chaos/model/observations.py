@@ -39,6 +39,7 @@ class Message(NamedTuple):
     is_tombstone: bool = False
     colour: str = ""
     """A header for consumers' filters."""
+    group_weight: int = 0
 
 
 class Delivery(NamedTuple):

@@ -139,7 +139,10 @@ class Run(ABC):
 
     async def _declare_neighbours(self, client: AmqpClient) -> None:
         """Declare the queues that get dead letters, and bind each with its name."""
-        back = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": QUEUE}
+        back: dict[str, Any] = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": QUEUE}
+        if length := self._script.detour_length:
+            back |= {"x-max-length": length, "x-overflow": "reject-publish"}
+            back["x-dead-letter-strategy"] = "at-least-once"
         tables: dict[str, Any] = {
             DEAD_LETTER_QUEUE: {},
             MOVED_QUEUE: {},

@@ -172,6 +172,7 @@ class Script(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     group_header: the header in which publishers name a message's group.
     is_race: whether each step starts without waiting for the earlier ones.
     has_small_steps: whether the broker treats a few messages or consumers like thousands.
+    detour_length: if set, the detour's queue has this limit, and keeps its dead letters.
     seed: decides the simulator's delays.
     """
 
@@ -183,6 +184,7 @@ class Script(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     group_header: str = "x-message-group"
     is_race: bool = False
     has_small_steps: bool = False
+    detour_length: int = 0
     seed: int = 0
 
     @property
