@@ -79,6 +79,8 @@ MAILBOX_MAX: Final = 1 << 22
 
 Flow control and prefetch limits keep mailboxes far smaller than this."""
 
+LOOP_QUEUES_MAX: Final = 32
+"""How many queues the search for a loop of dead letters visits."""
 DIRECTLY_ROUTED_QUEUES_MAX: Final = 16
 """A batch for more queues goes through its exchange's actor, which yields to other clients."""
 
@@ -463,6 +465,23 @@ class ActorDirectory:
         If it is stored, the dead letter's completion callback runs a second time.
         """
         return self.parking.park(vhost, letter)
+
+    def leads_back(self, target: QueueFeatures, letter: DeadLetter) -> bool:
+        """Return whether at-least-once queues would pass `letter` from `target` to its source."""
+        path, seen = [(target, letter.routing_key)], set[int]()
+        for features, old_key in path:
+            exchange, key = features.dead_letter_exchange, features.dead_letter_routing_key
+            router = None if exchange is None else self._routers.router(features.vhost, exchange)
+            if router is None or not features.dead_letters_at_least_once:
+                continue
+            key = old_key if key is None else key
+            for queue in router.route(key, partial(headers_of, letter.records[0])):
+                if queue.uid == letter.source:
+                    return True
+                if queue.uid not in seen and len(seen) < LOOP_QUEUES_MAX:
+                    seen.add(queue.uid)
+                    path.append((self.queue_features(queue), key))
+        return False
 
     def move_destination(self, source: int, uid: int) -> MoveDestination | None:
         """Return queue `uid` as the destination for messages moved from queue `source`.

@@ -170,17 +170,53 @@ async def test_a_dead_letter_that_waits_for_room_is_not_passed_on_at_each_attemp
         assert await take(channel, "dead", 2) == {b"1", b"2"}
 
 
-async def test_a_retry_loop_of_two_full_queues_drains(autojump_clock: MockClock) -> None:
-    def forwarding(queue: str) -> dict[str, Value]:
-        route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": queue}
-        return {**KEEPS, **route, "x-max-length": 1}
+def keeping_one(target: str) -> dict[str, Value]:
+    route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": target}
+    return {**KEEPS, **route, "x-max-length": 1}
 
+
+async def test_a_retry_loop_of_two_full_queues_drains(autojump_clock: MockClock) -> None:
     async with broker() as b, connect(b.url) as connection, connection.channel() as channel:
-        await channel.declare_queue("work", arguments=forwarding("wait"))
-        await channel.declare_queue("wait", arguments=forwarding("work") | {"x-message-ttl": 5000})
+        await channel.declare_queue("work", arguments=keeping_one("wait"))
+        await channel.declare_queue("wait", arguments=keeping_one("work") | {"x-message-ttl": 5000})
         for body in (b"1", b"2"):
             await channel.publish(body, "work")
             await reject(channel, "work", 1)
             await trio.sleep(1)
 
         assert await take(channel, "work", 2) == {b"1", b"2"}
+
+
+@pytest.mark.parametrize(("last_target", "moving_count"), [("a", 3), ("nowhere", 0)])
+async def test_full_queues_exceed_their_limits_only_if_they_wait_for_each_other(
+    last_target: str, moving_count: int, autojump_clock: MockClock
+) -> None:
+    targets = {"a": "b", "b": "c", "c": last_target}
+    async with broker() as b, connect(b.url) as connection, connection.channel() as channel:
+        for name, target in targets.items():
+            await channel.declare_queue(name, arguments=keeping_one(target))
+            await channel.publish(name.encode(), name)
+        for name in targets:
+            await (await channel.get(name)).reject()
+            await trio.sleep(0.2)
+        moved = []
+        for name in [*targets] * 4:
+            await trio.sleep(2)
+            if message := await channel.get(name):
+                moved.append(message.body)
+                await message.ack()
+
+        assert len(moved) == len(set(moved)) == moving_count
+
+
+async def test_a_rejected_retry_needs_room_in_the_next_queue(autojump_clock: MockClock) -> None:
+    async with broker() as b, connect(b.url) as connection, connection.channel() as channel:
+        await channel.declare_queue("work", arguments=keeping_one("dead"))
+        await channel.declare_queue("dead", arguments=keeping_one("") | {"x-group-limit": 1})
+        await channel.publish(b"old", "dead", headers={"x-message-group": "a"})
+        await channel.publish(b"new", "work", headers={"x-message-group": "a", "x-group-first": 1})
+        await reject(channel, "work", 1)
+        await trio.sleep(5)
+
+        assert (await channel.declare_queue("dead", passive=True)).message_count == 1
+        assert await take(channel, "dead", 1) == {b"old"}

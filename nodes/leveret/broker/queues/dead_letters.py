@@ -17,6 +17,7 @@ from leveret.amqp.fields import Long, Timestamp, Value, truncate_shortstr
 from leveret.broker.publishing.batch import ConnectionMessage, PublishBatch
 
 from .features import QueueFeatures
+from .group_headers import FIRST_HEADER
 from .replicated.message_attributes import DELAY_HEADER, read_delay_or_none
 
 DeadLetterReason = Literal["rejected", "expired", "maxlen", "delivery_limit"]
@@ -40,6 +41,7 @@ class DeadLetter(PublishBatch):
     __slots__ = (
         "cycle_count",
         "excluded_queues",
+        "has_waited",
         "is_at_least_once",
         "is_unroutable",
         "owner",
@@ -62,6 +64,7 @@ class DeadLetter(PublishBatch):
         now_s: int,
         owner: object = None,
         stored_in: frozenset[str] = frozenset(),
+        has_waited: bool = False,
     ) -> None:
         """Build the dead letter for message `sequence` of queue `source`.
 
@@ -69,6 +72,7 @@ class DeadLetter(PublishBatch):
         ref: the source queue's actor.
         owner: the object that counts this dead letter as in flight.
         stored_in: queues that already stored it in an earlier attempt.
+        has_waited: whether an earlier attempt has failed.
         """
         record = Record(data)
         exchange = features.dead_letter_exchange
@@ -99,6 +103,7 @@ class DeadLetter(PublishBatch):
         """Whether the source queue must keep the message until some queue has stored it."""
         self.stored_in_queues = stored_in
         self.excluded_queues |= stored_in
+        self.has_waited = has_waited
         self.source = source
         self.sequence = sequence
         self.reason: DeadLetterReason = reason
@@ -233,6 +238,8 @@ def _add_death_history(
     if features.dead_letter_routing_key is not None:
         editor.discard("CC")
         cc_keys = ()
+    if reason != "expired":  # An expired retry may have waited here on its way to its queue.
+        editor.discard(FIRST_HEADER)
     delay = read_delay_or_none(record.header)
     if delay is not None:
         # A negative value means that the delay has already passed.

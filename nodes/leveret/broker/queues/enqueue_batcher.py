@@ -92,7 +92,10 @@ class EnqueueBatcher:
                 self._actor_state.pending_publishes[:0] = incoming[position:]
                 self._context.after(FORMAT_POLL_INTERVAL_S, self._ref, ResumeWork())
                 break
-            if batch.is_queue_move or (self.features.publish_limit and self._comes_back(batch)):
+            if batch.is_queue_move or (
+                self.features.publish_limit
+                and (self._comes_back(batch) or self._is_circular(batch))
+            ):
                 if batches:
                     self._submit_batches(batches)
                     batches, size = [], 0
@@ -131,6 +134,15 @@ class EnqueueBatcher:
             letter.is_at_least_once and batch.queue in letter.past_queues
         )
 
+    def _is_circular(self, batch: PublishBatch) -> bool:
+        """Return whether the batch is a dead letter whose source this queue may be waiting for."""
+        return (
+            isinstance(batch, DeadLetterCopy)
+            and batch.dead_letter.is_at_least_once
+            and batch.dead_letter.has_waited
+            and self._context.leads_back(self.features, batch.dead_letter)
+        )
+
     def _submit_batches(self, batches: list[PublishBatch]) -> None:
         features = self.features
         records: list[bytes] = []
@@ -154,7 +166,7 @@ class EnqueueBatcher:
             if limit is None or not self._can_admit_singly():
                 command = machine.enqueue_with_attributes(*fields, limit)
             else:
-                kinds = self._read_kinds(records, is_move=batches[0].is_queue_move)
+                kinds = self._read_kinds(records, batches[0])
                 command = machine.admit(*fields, limit, kinds, self._log.term)
         elif is_deduplicated:
             command = machine.enqueue_deduplicated(self._uid, records, publisher_ranges(batches))
@@ -176,9 +188,11 @@ class EnqueueBatcher:
         else:
             self._log.submit(command, stored, durability)
 
-    def _read_kinds(self, records: list[bytes], *, is_move: bool) -> Kinds:
-        if is_move:
+    def _read_kinds(self, records: list[bytes], first: PublishBatch) -> Kinds:
+        if first.is_queue_move:
             return [MessageKind.MOVED] * len(records)
+        if self._is_circular(first):
+            return [MessageKind.CIRCULAR]
         state = self._log.queue_state(self._uid)
         is_turned_on = self._has_turned_groups_on or (
             state is not None and state.paused_groups is not None

@@ -14,6 +14,7 @@ from leveret.amqp.properties import APP_ID, Properties, find_header, flags
 GROUP_HEADER: Final = "x-message-group"
 """The default header for the group's name. It also turns groups on in a queue that has none."""
 GROUP_HEADER_ENCODED: Final = GROUP_HEADER.encode()
+FIRST_HEADER: Final = "x-group-first"
 FENCING_TOKEN_HEADER: Final = "x-fencing-token"  # noqa: S105 - not a secret
 """The header of an ordered delivery whose value rises with each delivery from its queue."""
 GROUP_ID: Final = "group-id"
@@ -78,7 +79,7 @@ def read_options(header: bytes) -> GroupOptions:
         rate=rate and max(rate, RATE_MIN),
         rate_threshold=math.ceil(_positive_number(header, b"x-group-rate-threshold")),
         weight=math.ceil(_positive_number(header, b"x-group-weight")) or 1,
-        is_first=_positive_number(header, b"x-group-first") > 0,
+        is_first=_positive_number(header, FIRST_HEADER.encode()) > 0,
     )
 
 

@@ -176,6 +176,9 @@ class QueueContext(Protocol):
         If it is stored, the dead letter is completed a second time.
         """
 
+    def leads_back(self, target: QueueFeatures, letter: DeadLetter) -> bool:
+        """Return whether at-least-once queues would pass `letter` from `target` to its source."""
+
     def move_destination(self, source: int, uid: int) -> MoveDestination | None:
         """Return queue `uid` as the destination for messages moved from queue `source`.
 

@@ -273,6 +273,7 @@ class DeadLetterer:
                         now_s=self._log.now_ms() // 1000,
                         owner=self,
                         stored_in=self._stored_in_queues.pop(sequence, frozenset()),
+                        has_waited=sequence in self._retrying,
                     )
                 if sequence not in self._retrying:
                     context.recorder.on_removed(

@@ -23,6 +23,10 @@ class MessageKind(IntEnum):
     """An operator moves it. It must not overtake a message that was refused."""
     RETRY = 2
     """It takes the place of a message that a consumer holds, so it needs no room."""
+    CIRCULAR = 3
+    """A dead letter that takes up room in a queue to which this queue's own dead letters lead.
+
+    It needs no room while those are waiting, because the queues would wait for each other."""
 
 
 Kinds = Sequence[int | tuple[int, int]]

@@ -103,8 +103,12 @@ class IncomingMessages:
             if queue.deduplication is not None and queue.deduplication.has(publisher, number):
                 continue
             kind = kinds[at]
+            needs_room = kind != MessageKind.RETRY and not (
+                kind == MessageKind.CIRCULAR
+                and 0 < queue.attribute("deadline", queue.first_sequence) < self._stamp_ms
+            )
             if (refused and kind == MessageKind.MOVED) or (
-                kind != MessageKind.RETRY and _is_full(queue, limit, bodies[at])
+                needs_room and _is_full(queue, limit, bodies[at])
             ):
                 refused.append(at)
                 continue
