@@ -257,8 +257,10 @@ class Ref(Generic[M_contra]):
         try:
             with self._turn.join() if is_eager else nullcontext():
                 self.tell(cast("M_contra", request))
-            if is_eager and request.is_answered:
-                return request.unwrap()
+            if is_eager:
+                self._turn.run_ready()
+                if request.is_answered:
+                    return request.unwrap()
             return await request.wait_for_reply(within_s)
         finally:
             self._pending_requests.pop(request, None)

@@ -52,6 +52,7 @@ class Turn:
 
     __slots__ = (
         "_end_callbacks",
+        "_message_count",
         "_now_s",
         "background_actors",
         "deferred_actors",
@@ -71,6 +72,7 @@ class Turn:
         self.background_actors: OrderedDict[RunnableActor, None] = OrderedDict()
         self._end_callbacks: dict[Callable[[], None], None] = {}
         self._now_s: float | None = None
+        self._message_count = 0
 
     def __enter__(self) -> None:
         assert not self.is_running, "an actor must not start a turn"
@@ -80,11 +82,11 @@ class Turn:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None
     ) -> None:
-        ready, count = self.ready_actors, 0
+        ready, self._message_count = self.ready_actors, 0
         try:
             while True:
-                while ready and count < MESSAGES_PER_TURN_MAX:
-                    count += ready.popleft().run_batch()
+                while ready and self._message_count < MESSAGES_PER_TURN_MAX:
+                    self._message_count += ready.popleft().run_batch()
                 if not self._end_callbacks:
                     break
                 callbacks, self._end_callbacks = self._end_callbacks, {}
@@ -94,6 +96,12 @@ class Turn:
             self.is_running = False
             while ready:
                 ready.popleft().wake()
+
+    def run_ready(self) -> None:
+        """Run the ready actors now. An eager task may call this, but an actor must not."""
+        ready = self.ready_actors
+        while ready and self._message_count < MESSAGES_PER_TURN_MAX:
+            self._message_count += ready.popleft().run_batch()
 
     def join(self) -> AbstractContextManager[None]:
         """Return a block that runs the actors at its end, unless a turn is running already."""

@@ -326,7 +326,7 @@ def check_equivalent_arguments(
     Raises:
         AmqpError: 406, naming the first argument that differs.
     """
-    for key in keys:
+    for key in filter({*requested, *current}.__contains__, keys):
         if is_equivalent_argument(key, requested, current):
             continue
         received, present = _describe_argument(requested, key), _describe_argument(current, key)

@@ -1,0 +1,43 @@
+"""Budgets for requests that change nothing, as averages over the nodes that a client may use."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+import trio
+
+from chaos.simulation.world import SimulatedCluster, run_simulated_cluster
+from leveret.amqp import Method, spec
+from leveret.transport import TransportConfig
+from tests.support.message_costs import Costs, open_at
+
+DECLARE = spec.QueueDeclare(queue="q", durable=True, arguments={"x-queue-type": "quorum"})
+GET = spec.BasicGet(queue="q")
+REQUESTS = 30
+
+
+@pytest.mark.parametrize(
+    ("method", "nodes", "calls_max", "sends_max"),
+    [(GET, 1, 185, 1), (GET, 3, 255, 2.6), (DECLARE, 1, 275, 1), (DECLARE, 3, 490, 5.4)],
+)
+def test_a_request_costs_no_more(
+    method: Method, nodes: int, calls_max: int, sends_max: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main(world: SimulatedCluster) -> Counter[str]:
+        world.start()
+        await trio.sleep(15)  # the leaders are spread
+        clients = [await open_at(world, node) for node in world.nodes]
+        for client in clients:
+            await client.call(DECLARE, spec.QueueDeclareOk)
+        await trio.sleep(1)
+        with (costs := Costs(world)).counting(monkeypatch):
+            for client in clients * (REQUESTS // nodes):
+                await client.call(method, Method)
+        return costs.totals.copy()
+
+    totals, _ = run_simulated_cluster(5, main, nodes=nodes, transport_config=TransportConfig())
+
+    assert totals["syncs"] == 0
+    assert totals["sends"] / REQUESTS <= sends_max
+    assert totals["calls"] / REQUESTS <= calls_max
