@@ -18,6 +18,7 @@ crash, lose their disks, leave and join.
 from __future__ import annotations
 
 import itertools
+import logging
 import random
 from collections import Counter
 from collections.abc import Callable
@@ -606,11 +607,15 @@ def run_seed(
     world = RaftSimulation(
         seed, guard=guard, fault_window_s=fault_window_s, has_placement=has_placement
     )
+    # Without a handler, Python would print each failure a second time, as a traceback.
+    logging.getLogger().addHandler(silent := logging.NullHandler())
     try:
         world.run()
     except (ConsensusError, StorageError, AssertionError, LookupError) as error:
         cause = error.__cause__ if isinstance(error, MachineFailed) else error
         raise SimulationFailed(f"{type(cause).__name__}: {cause}") from error
+    finally:
+        logging.getLogger().removeHandler(silent)
     counts = world.counts
     counts["applied"] = sum(map(len, world.applied_commands))
     counts["terms"] = world.invariants.term_count
