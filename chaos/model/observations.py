@@ -41,6 +41,10 @@ class Message(NamedTuple):
     """A header for consumers' filters."""
     group_weight: int = 0
 
+    def __repr__(self) -> str:
+        changed = (one for one in self._asdict().items() if one not in self._field_defaults.items())
+        return f"Message({', '.join(f'{name}={value!r}' for name, value in changed)})"
+
 
 class Delivery(NamedTuple):
     """A message as a consumer received it. The end marker of a look-up has the ID None."""
