@@ -210,6 +210,10 @@ class Catalog:
                 "nodes that are down"
             )
 
+    def call_when_current(self, callback: Callable[[], None]) -> None:
+        """Like `barrier`, but call back instead of waiting, however long it takes."""
+        self._group.barrier(callback)
+
     async def wait_applied_on_all(self) -> None:
         """Wait until all connected nodes have applied the catalog as far as this node.
 

@@ -167,6 +167,8 @@ class ActorDirectory:
         self.role_changes = PacedQueue(self._tell_role_changed)
         """The uids of the running queues that haven't yet been told of their shard's new leader."""
         self.logs = QueueLogs(
+            lapses=self.lapses,
+            catalog_barrier=catalog.call_when_current,
             node=node,
             boot=boot,
             links=links,

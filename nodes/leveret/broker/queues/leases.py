@@ -64,12 +64,14 @@ class LapseBarrier:
         lapses: LapseCounter,
         barrier: Callable[[Callable[[], None]], None],
         on_open: Callable[[], object],
+        *,
+        starts_closed: bool = False,
     ) -> None:
         """barrier: calls back once this node has applied all that the group has committed."""
         self._lapses = lapses
         self._barrier = barrier
         self._on_open = on_open
-        self._passed_count = lapses.count()
+        self._passed_count = -1 if starts_closed else lapses.count()
         self._is_waiting = False
 
     def is_closed(self) -> bool:

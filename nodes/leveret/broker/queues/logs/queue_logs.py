@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from leveret.broker.queues.interfaces import QueueLog
+from leveret.broker.queues.leases import LapseCounter
 from leveret.broker.queues.protocol import ApplyCommand, CommandApplied
 from leveret.broker.queues.replicated.machine import GONE, OK, Effect, ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
@@ -30,6 +31,8 @@ class QueueLogs:
         on_applied: Callable[[int, list[Effect]], None],
         now_ms: Callable[[], int],
         spill_store: SpillStore | None,
+        lapses: LapseCounter,
+        catalog_barrier: Callable[[Callable[[], None]], None],
     ) -> None:
         """Start without any shards.
 
@@ -44,6 +47,7 @@ class QueueLogs:
         self._role_listeners: list[Callable[[int, Shard], None]] = []
         self._now_ms = now_ms
         self._spill_store = spill_store
+        self._lapses, self._catalog_barrier = lapses, catalog_barrier
         self.shards: dict[int, Shard] = {}
         self._transient_logs: dict[int, LocalTransientLog | RemoteTransientLog] = {}
         """The logs of the transient queues that this node has used, by uid."""
@@ -55,6 +59,8 @@ class QueueLogs:
             machine,
             on_applied=self._on_applied,
             on_role_changed=partial(self._on_role_changed, shard_number),
+            lapses=self._lapses,
+            catalog_barrier=self._catalog_barrier,
         )
 
     def on_role_change(self, listener: Callable[[int, Shard], None]) -> None:

@@ -7,6 +7,7 @@ from itertools import filterfalse
 from typing import Protocol
 
 from leveret.actors.pacing import PacedQueue
+from leveret.broker.queues.leases import LapseBarrier, LapseCounter
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.model import CatalogModel
@@ -87,11 +88,14 @@ class Shard:
         *,
         on_applied: Callable[[int, list[machine.Effect]], None],
         on_role_changed: Callable[[Shard], None],
+        lapses: LapseCounter,
+        catalog_barrier: Callable[[Callable[[], None]], None],
     ) -> None:
         """Serve queues from `group`, which drives `shard_machine`.
 
         on_applied: called with each queue's uid and effects, only on the leader.
         on_role_changed: called when the group's leader changes or becomes known.
+        catalog_barrier: calls back once this node's catalog is up to date.
         """
         self._group = group
         # Both are called for every message, so avoid a wrapper method.
@@ -103,6 +107,12 @@ class Shard:
         """A counter that grows whenever this node's role or the group's leader changes."""
         self._watchers: dict[int, dict[Callable[[], None], None]] = {}
         self._watched_queues = shard_machine.queues
+        self._catalog_barrier = LapseBarrier(
+            lapses, catalog_barrier, self._on_catalog_current, starts_closed=True
+        )
+        self._may_lead = group.is_leader and not self._catalog_barrier.is_closed()
+        """False after a start or a lapse, until the catalog has caught up. With an outdated policy
+        or binding, a queue would drop messages."""
         shard_machine.take_effects()  # discard the effects of the replay at boot
         group.on_applied(self._on_applied)
         group.on_role_change(self._on_group_role_changed)
@@ -115,7 +125,7 @@ class Shard:
     @property
     def is_leader(self) -> bool:
         """Whether this node leads the shard's queues."""
-        return self._group.is_leader
+        return self._may_lead and self._group.is_leader
 
     @property
     def term(self) -> int:
@@ -193,7 +203,12 @@ class Shard:
         known = filter(model.next_queue_uid.__gt__, self._machine.queues)
         PacedQueue(self.drop_queue).extend(filterfalse(model.queue_uids().__contains__, known))
 
+    def _on_catalog_current(self) -> None:
+        if self._group.is_leader and not self._may_lead:
+            self._on_group_role_changed()
+
     def _on_group_role_changed(self) -> None:
+        self._may_lead = not self._catalog_barrier.is_closed()
         self.leader_epoch += 1
         self._on_role_changed(self)
         self._notify_watchers(self._watchers)
@@ -206,7 +221,7 @@ class Shard:
             self._watched_queues = self._machine.queues
             changed = self._watchers if is_replaced else dict.fromkeys(one.uid for one in effects)
             self._notify_watchers(changed)
-        if not effects or not self._group.is_leader:
+        if not (effects and self._may_lead and self._group.is_leader):
             return
         by_queue: dict[int, list[machine.Effect]] = {}
         for effect in effects:
