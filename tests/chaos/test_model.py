@@ -336,6 +336,43 @@ FAULTS_OF_THE_PAST = {
         nodes=3,
         is_race=True,
     ),
+    **{
+        f"held messages survive a new leader's steps with {limit}": script(
+            {**limit, **DEAD_LETTERS},
+            Consume("c", prefetch=20),
+            Consume("d", prefetch=20),
+            burst(40),
+            Fault("move-leader"),
+            nodes=3,
+            has_small_steps=True,
+        )
+        for limit in ({"message-ttl": 0}, {"max-length": 1})
+    },
+    **{
+        f"a restart doesn't bring an earlier policy back, seed {seed}": script(
+            {},
+            Consume("c"),
+            burst(3),
+            SetPolicy({"max-length": 0}),
+            burst(1, 4),
+            SetPolicy({}),
+            Fault("kill-all"),
+            nodes=3,
+            seed=seed,
+        )
+        for seed in range(4)
+    },
+    "a dead letter that returns through another queue needs no room": script(
+        {**DEAD_LETTERS, "dead-letter-routing-key": "detour", "overflow": "reject-publish"},
+        burst(1),
+        Wait(100),
+        SetPolicy({"max-length": 0}),
+        Wait(100),
+        Consume("c", answers=("reject", "ack")),
+        Wait(100),
+        is_race=True,
+    ),
+    "a burst with priorities overflows while dead letters leave": generate_script(1_403_505),
     "STOMP declares groups": script(
         {"group-by": "customer", "group-limit": 1, "group-rate": 0.6}, declared_via="stomp"
     ),

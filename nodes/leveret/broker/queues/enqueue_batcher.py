@@ -125,13 +125,10 @@ class EnqueueBatcher:
 
         Like a requeued message, it needs no room. If it were refused, its ordered group would wait
         for it, and so the queue might never have room again. The same holds if it returns through
-        a queue in which it takes up room, because the two queues could wait for each other.
+        another queue, as in a retry loop.
         """
-        if not isinstance(batch, DeadLetterCopy):
-            return False
-        letter = batch.dead_letter
-        return letter.source == self._uid or (
-            letter.is_at_least_once and batch.queue in letter.past_queues
+        return isinstance(batch, DeadLetterCopy) and (
+            batch.dead_letter.source == self._uid or batch.queue in batch.dead_letter.past_queues
         )
 
     def _is_circular(self, batch: PublishBatch) -> bool:

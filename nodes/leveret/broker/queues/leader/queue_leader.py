@@ -147,6 +147,8 @@ class QueueLeader(Leader):
         self._gets_awaiting_acks: list[tuple[list[int], Callable[[], None]]] = []
         """The basic.get requests that wait until the log has removed some acknowledged messages."""
         self._lapses = context.lapses
+        self._unfinished_claims = 0
+        """The consumers whose messages still look ready. These must not expire or overflow."""
         self._lapse_barrier = LapseBarrier(
             context.lapses, log.barrier, partial(tell, ref, ResumeWork())
         )
@@ -308,7 +310,8 @@ class QueueLeader(Leader):
             self.schedule_flush()
 
     def _expire_and_scan(self, now_ms: int) -> None:
-        self.settler.dead_letter_or_drop(self.messages.fire_timers(now_ms), "expired")
+        if not (self._unfinished_claims or self._claimed_sequences):
+            self.settler.dead_letter_or_drop(self.messages.fire_timers(now_ms), "expired")
         self.messages.scan_new_messages(now_ms)
 
     def _enforce_limits(self, now_ms: int) -> None:
@@ -321,7 +324,8 @@ class QueueLeader(Leader):
                 settler.dead_letter_or_drop(messages.fire_timers(now_ms), "expired")
             if messages.timers.needs_due_watermark:
                 self._deliverer.set_due_watermark()
-        if features.limit is None or messages.is_catching_up:
+        is_claiming = self._unfinished_claims or self._claimed_sequences
+        if features.limit is None or messages.is_catching_up or is_claiming:
             return
         if is_behind and messages.ready.count <= (features.max_length or 0) + BURST_MAX:
             return
@@ -511,9 +515,7 @@ class QueueLeader(Leader):
 
     def track_removal(self, sequences: Sequence[int]) -> Callable[[object], None]:
         """Note that the next command removes these messages. Return the callback for its reply."""
-        if self._features.publish_limit is None:
-            return lambda _: None
-        return self.settler.limit_exemption.track_removal(sequences)
+        return self.settler.track_removal(sequences)
 
     def awaits_removal(self, sequences: Sequence[int]) -> bool:
         """Return whether the next message of a group waits for the removal of one of these."""
@@ -660,10 +662,11 @@ class QueueLeader(Leader):
             consumer.selection = selections.acquire(message.selector, wants, self._log.read)
         self._timeouts.add_consumer(consumer, self.messages.now_ms)
         self.dispatcher.add_consumer(consumer, is_subscribed=message.is_subscribed)
+        self._unfinished_claims += 1
         self.incremental_work.run(
             partial(self.messages.claim_held, consumer),
             claims,
-            partial(self.dispatcher.park_if_busy, consumer),
+            partial(self._on_claimed, consumer),
         )
         # Requeue the messages that the consumer's channel no longer holds.
         if known is not None:
@@ -678,6 +681,10 @@ class QueueLeader(Leader):
             self._deliverer.advance_watermark(done)
         else:
             done()
+
+    def _on_claimed(self, consumer: Consumer) -> None:
+        self._unfinished_claims -= 1
+        self.dispatcher.park_if_busy(consumer)
 
     def _handle_count(self, node: int, message: protocol.GetCounts) -> None:
         # The reply renews a lease, so it must wait if another node may lead.

@@ -91,9 +91,17 @@ class Settler:
             self._messages.mark_settling(sequences)
         command = machine.settle(self._uid, to_ranges(sequences))
         durability = durability or self._messages.features.durability
-        is_limited = self._messages.features.publish_limit is not None
-        on_removed = self.limit_exemption.track_removal(sequences) if is_limited else lambda _: None
-        self._log.submit(command, on_removed, durability)
+        self._log.submit(command, self.track_removal(sequences), durability)
+
+    def track_removal(self, sequences: Sequence[int]) -> Callable[[object], None]:
+        """Note that the next command removes these messages. Return the callback for its reply."""
+        features = self._messages.features
+        if features.publish_limit is not None:
+            return self.limit_exemption.track_removal(sequences)
+        if features.max_length_bytes is not None:
+            # Until the effect arrives, their bytes would be subtracted twice.
+            return lambda _: self._messages.forget_sizes(sequences)
+        return lambda _: None
 
     def _purge_ranges(self, ranges: list[Range]) -> int:
         """Remove withdrawn messages without visiting each of them. Return their number."""

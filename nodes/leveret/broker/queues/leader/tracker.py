@@ -154,6 +154,11 @@ class MessageTracker:
                 self._unready_sizes.add((*self._holders, *self._settling, *self.timers.delayed))
         return self._unready_sizes.total_without(without)
 
+    def forget_sizes(self, sequences: Iterable[int]) -> None:
+        """Stop counting the bytes of messages that the log has removed."""
+        if self._unready_sizes is not None:
+            self._unready_sizes.remove(sequences)
+
     @property
     def unacked(self) -> int:
         """The number of unacknowledged messages."""
