@@ -91,7 +91,7 @@ def check_properties(
         expiration = properties.expiration
     if present & HEADERS and (_CC_NAME in header or _BCC_NAME in header):
         header, cc_keys = _extract_cc_keys(header)
-    has_attributes = may_have_attributes(header)
+    has_attributes = expiration is not None or may_have_attributes(header)
     if has_attributes:
         _check_expiration_and_delay(header, expiration)
     return CheckedProperties(header, has_attributes, cc_keys)

@@ -174,6 +174,7 @@ def mark_delay_elapsed(data: bytes | memoryview) -> bytes:
     return record.with_other(editor.encode())
 
 
+@lru_cache(maxsize=256)
 def parse_expiration(text: str) -> int:
     """Parse the `expiration` property into a TTL in milliseconds.
 
