@@ -15,7 +15,7 @@ import lzma
 import sys
 import zlib
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import date, datetime, time
 from decimal import Decimal
 from functools import cache
@@ -240,7 +240,6 @@ def _raw_encode(value: object) -> bytes:
 
 _SERIALIZERS: Final[dict[str, Serializer]] = {}
 _SERIALIZERS_BY_CONTENT_TYPE: Final[dict[str, Serializer]] = {}
-_TAGGED_CONTENT_TYPES: Final[set[str]] = set()
 
 
 def register(serializer: Serializer) -> None:
@@ -252,10 +251,11 @@ def register(serializer: Serializer) -> None:
         >>> encode("hare", "loud").body
         b'HARE'
     """
+    replaced = _SERIALIZERS_BY_CONTENT_TYPE.get(serializer.content_type)
+    if replaced is not None and replaced.needs_tags:  # a program's own JSON is plain data, too
+        serializer = replace(serializer, needs_tags=True)
     _SERIALIZERS[serializer.name] = serializer
     _SERIALIZERS_BY_CONTENT_TYPE[serializer.content_type] = serializer
-    if serializer.needs_tags:
-        _TAGGED_CONTENT_TYPES.add(serializer.content_type)
 
 
 for _known in (
@@ -324,7 +324,8 @@ def type_headers(value: object, encoded: EncodedBody) -> dict[str, str]:
     Raises:
         TypeError, ValueError: the tags can't be written.
     """
-    if is_builtin(value) or encoded.content_type not in _TAGGED_CONTENT_TYPES:
+    serializer = _SERIALIZERS_BY_CONTENT_TYPE.get(encoded.content_type)
+    if serializer is None or not serializer.needs_tags or is_builtin(value):
         return {}
     tag = tagged.tag_to_send(value, tuple(_CUSTOM_ENCODERS))
     return {} if tag is None else {TYPES_HEADER: write_header(tag, encoded.body)}
