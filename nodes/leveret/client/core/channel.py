@@ -124,7 +124,7 @@ class ChannelCore:
             self._send_call(
                 MethodCall(spec.ConfirmSelect(), spec.ConfirmSelectOk, is_internal=True)
             )
-        self.consumers.restart_all()
+        self.consumers.restart_all(is_leveret=removes_duplicates)
         self.confirm_window.resend_all()
         waiting, self._calls_awaiting_open = self._calls_awaiting_open, deque()
         for call in waiting:

@@ -161,6 +161,8 @@ class ChannelConsumers:
         self.active: dict[bytes, ConsumerCore] = {}
         self.qos: spec.BasicQos | None = None
         """The channel-wide prefetch limit, if one is set."""
+        self._sent_prefetch: int | None = None
+        """The limit that the broker gives to the next consumer, if it is known."""
         self._recently_cancelled: dict[bytes, ConsumerCore] = {}
         """Recently cancelled consumers, for which deliveries may still arrive."""
         self._waiting_for_tag: list[ConsumerCore] = []
@@ -184,8 +186,9 @@ class ChannelConsumers:
         if self._settlements.is_channel_open:
             self._send_consume(consumer)
 
-    def restart_all(self) -> None:
+    def restart_all(self, *, is_leveret: bool) -> None:
         """Restore the prefetch limit and all consumers, after the channel was reopened."""
+        self._sent_prefetch = 0 if is_leveret else None  # RabbitMQ has a setting for the default.
         self._recently_cancelled.clear()
         if self.qos is not None:
             self._send_call(MethodCall(self.qos, spec.BasicQosOk, is_internal=True))
@@ -209,10 +212,11 @@ class ChannelConsumers:
         if consumer.must_redeclare:
             for declaration in self._topology.queue_with_bindings(consumer.queue):
                 self._send_call(MethodCall(declaration, DECLARATION_REPLIES, is_internal=True))
-        if not consumer.no_ack:
+        if not consumer.no_ack and (self.qos or consumer.prefetch != self._sent_prefetch):
             # basic.qos applies to the consumers that are started after it.
             qos = spec.BasicQos(prefetch_count=consumer.prefetch)
             self._send_call(MethodCall(qos, spec.BasicQosOk, is_internal=True))
+            self._sent_prefetch = consumer.prefetch
             if self.qos is not None and self.qos.prefetch_count:
                 # The per-consumer basic.qos has reset the channel-wide limit, so set that limit
                 # again.
