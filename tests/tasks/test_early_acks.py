@@ -152,3 +152,21 @@ async def test_short_tasks_share_a_request_only_if_nothing_waits_for_it(
     assert began_s == channel.requests[0][0]
     assert 100 == sum(count for _, count in channel.requests)
     assert len(channel.requests) in request_counts
+
+
+@pytest.mark.parametrize(("gap_s", "batch_size"), [(0.4 * COLLECT_S, 3), (2 * COLLECT_S, 1)])
+async def test_lone_tasks_share_a_request_only_in_quick_succession(
+    autojump_clock, gap_s, batch_size
+):
+    channel, began_s = SlowChannel(), []
+    async with trio.open_nursery() as nursery:
+        batcher = EarlyAckBatcher(channel, nursery, ())
+        for number in range(31):
+            began_s.append(trio.current_time())
+            batcher.ack(number, is_urgent=False, spare_prefetch=100)
+            await trio.sleep(gap_s)
+
+    assert [1] + [batch_size] * (30 // batch_size) == [count for _, count in channel.requests]
+    sent_s = [at_s for at_s, count in channel.requests for _ in range(count)]
+    longest_wait_s = max(sent - began for sent, began in zip(sent_s, began_s, strict=True))
+    assert pytest.approx(COLLECT_S if batch_size > 1 else 0) == longest_wait_s

@@ -31,6 +31,13 @@ def told(monkeypatch):
     )
     told = []
     publish, publish_all = Channel.publish, Channel.publish_all
+    publish_now = Channel.publish_now
+
+    def note_now(self, *arguments, **options):
+        is_sent = publish_now(self, *arguments, **options)
+        if is_sent and trio.lowlevel.in_trio_task():
+            told.append("caller")
+        return is_sent
 
     async def note(self, body, routing_key="", **options):
         if body and routing_key.startswith(DIRECT_REPLY_QUEUE):
@@ -44,6 +51,7 @@ def told(monkeypatch):
 
     monkeypatch.setattr(Channel, "publish", note)
     monkeypatch.setattr(Channel, "publish_all", note_all)
+    monkeypatch.setattr(Channel, "publish_now", note_now)
     return told
 
 

@@ -180,10 +180,11 @@ class DirectReplySender:
             return
         channel, address = route
         self.journal_result(request, result)
-        with suppress(ClientError):
-            await channel.publish(
-                result.body, address, properties=_reply_properties(result.properties)
-            )
+        properties = _reply_properties(result.properties)
+        # Writing at once saves a pass through the event loop.
+        if not channel.publish_now(result.body, address, properties=properties):
+            with suppress(ClientError):
+                await channel.publish(result.body, address, properties=properties)
         # Waiting results are unacknowledged, so don't let them use up the prefetch.
         if self._waiting_count >= self._prefetch.extra_count // 2:
             self._release_waiting()

@@ -10,6 +10,7 @@ because a request costs the worker and the broker more than such a task.
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -21,7 +22,8 @@ if TYPE_CHECKING:
     from leveret.client import Channel, Message
 
 COLLECT_S: Final = 0.005
-"""How long acknowledgements that no task waits for may be collected after the previous request."""
+"""How long acknowledgements that no task waits for may be collected, if the previous request was
+answered less than this long ago."""
 
 
 class _AckBatch:
@@ -30,6 +32,7 @@ class _AckBatch:
         self.outcomes: list[bool | None] = []
         self.answered = trio.Event()
         self.is_due = trio.Event()
+        self.began_s = 0.0
 
     async def outcome(self, index: int) -> bool | None:
         if not self.answered.is_set():
@@ -49,19 +52,25 @@ class EarlyAckBatcher:
         self._nursery = nursery
         self._next_batch = _AckBatch()
         self._is_sending = False
+        self._answered_s = -math.inf
 
-    def ack(self, message: Message, *, is_urgent: bool) -> Callable[[], Awaitable[bool | None]]:
+    def ack(
+        self, message: Message, *, is_urgent: bool, spare_prefetch: int = 0
+    ) -> Callable[[], Awaitable[bool | None]]:
         """Acknowledge a message, and return a function that waits for the broker's answer.
 
         The answer is True if the task may start here, False if another worker may have the message,
         or None if the connection broke first.
 
         is_urgent: the task waits for the answer before it starts.
+        spare_prefetch: how many acknowledgements may be collected even if no task waits for a slot.
         """
         batch, index = self._next_batch, len(self._next_batch.messages)
         batch.messages.append(message)
+        if not index:
+            batch.began_s = trio.current_time()
         # The broker sends more tasks only after an acknowledgement, so don't run out of them.
-        if is_urgent or len(batch.messages) >= len(self._waiting_tasks):
+        if is_urgent or len(batch.messages) >= max(len(self._waiting_tasks), spare_prefetch):
             batch.is_due.set()
         if not self._is_sending:
             self._is_sending = True
@@ -69,12 +78,12 @@ class EarlyAckBatcher:
         return partial(batch.outcome, index)
 
     async def _send_batches(self) -> None:
-        while self._next_batch.messages:
-            batch, self._next_batch = self._next_batch, _AckBatch()
-            sent_s = trio.current_time()
+        while (batch := self._next_batch).messages:
+            if not batch.is_due.is_set() and batch.began_s < self._answered_s + COLLECT_S:
+                with trio.move_on_at(batch.began_s + COLLECT_S):
+                    await batch.is_due.wait()
+            self._next_batch = _AckBatch()
             batch.outcomes = await self._channel.ack_confirmed(batch.messages)
+            self._answered_s = trio.current_time()
             batch.answered.set()
-            if self._waiting_tasks and not self._next_batch.is_due.is_set():
-                with trio.move_on_at(sent_s + COLLECT_S):
-                    await self._next_batch.is_due.wait()
         self._is_sending = False

@@ -578,7 +578,11 @@ class TaskExecutor:
                 if not facts.acks_late:
                     # A task in our own process could crash it before the acknowledgement is sent.
                     if in_child and not facts.starts_after_confirm:
-                        attempt.early_ack = self._early_acks.ack(attempt.delivery, is_urgent=False)
+                        attempt.early_ack = self._early_acks.ack(
+                            attempt.delivery,
+                            is_urgent=False,
+                            spare_prefetch=self._spare_prefetch(request),
+                        )
                     else:
                         await self._ack_early(request, attempt.delivery)
                 outcome = await self._run_in_pool(
@@ -644,6 +648,14 @@ class TaskExecutor:
         if hooks:
             await thread_pool.run_sync_in_thread(finish_request_hooks, hooks, outcome, limits)
         return outcome
+
+    def _spare_prefetch(self, request: Request) -> int:
+        """Return how many early acknowledgements can wait without delaying any task."""
+        if request.callbacks or request.chain or request.chord:  # they wait for the answer
+            return 0
+        prefetch = self._worker.prefetch
+        granted = self._worker.prefetch_count - prefetch.concurrency - prefetch.held_count
+        return min(granted, prefetch.short_task_count) // 2
 
     async def _ack_early(self, request: Request, delivery: Message) -> None:
         """Acknowledge a message and wait for confirmation, so no other worker can start it.
