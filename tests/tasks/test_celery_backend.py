@@ -163,6 +163,20 @@ def test_a_chord_waits_for_its_size_and_for_added_parts_and_counts_a_rerun_once(
     assert [list("abcd")] == bodies
 
 
+@pytest.mark.parametrize(("hinted_group", "look_ups"), [("group", 1), ("another", 3)])
+def test_only_the_last_part_looks_up_the_layout(backend, bodies, hinted_group, look_ups):
+    body, members = part(0).chord, [backend.app.AsyncResult(f"part-{n}") for n in range(3)]
+    backend.apply_chord((hinted_group, members), body)
+    start_chord(backend, 3)
+    read = ChordQueue._read_layout
+    with patch.object(ChordQueue, "_read_layout", autospec=True, side_effect=read) as reads:
+        for request in map(part, range(3)):
+            request.chord = body
+            backend.mark_as_done(request.id, request.group_index, request)
+
+    assert ([[0, 1, 2]], look_ups) == (bodies, reads.call_count)
+
+
 def test_tasks_with_the_same_id_are_separate_parts(backend, bodies):
     start_chord(backend, 2)
     for index, value in ((1, "b"), (1, "b"), (0, "a")):

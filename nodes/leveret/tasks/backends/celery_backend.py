@@ -20,7 +20,7 @@ from celery import signals, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
 from celery.exceptions import ChordError, ImproperlyConfigured
-from celery.result import GroupResult, ResultSet, result_from_tuple
+from celery.result import AsyncResult, GroupResult, ResultSet, result_from_tuple
 from kombu import serialization
 from kombu.exceptions import OperationalError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
@@ -37,6 +37,7 @@ from leveret.tasks import exceptions
 from leveret.tasks.calls.chord_queue import (
     CHORD_STREAM_RETENTION_S,
     HAS_LAYOUT_FIELD,
+    SIZE_MIN_FIELD,
     TASK_ID_HEADER,
     ChordQueue,
     CompleteHeader,
@@ -438,7 +439,8 @@ class LeveretBackend(KeyValueStoreBackend):
     def apply_chord(self, header_result_args: Any, body: Any, **_: object) -> None:
         group_id, members = header_result_args
         # Don't read a generated header, because its tasks are sent while it is generated.
-        is_nested = type(members) is list and any(isinstance(one, GroupResult) for one in members)
+        known = members if type(members) is list else []
+        is_nested = any(isinstance(one, GroupResult) for one in known)
         nesting = _nested_ids(members) if is_nested else None
         for id_, count in Counter(_flatten(nesting or [])).items():
             if count > 1:
@@ -451,6 +453,7 @@ class LeveretBackend(KeyValueStoreBackend):
         self._store_layout(group_id, nesting=nesting)
         if isinstance(body, dict):
             body[HAS_LAYOUT_FIELD] = True
+            body[SIZE_MIN_FIELD] = {group_id: sum(isinstance(one, AsyncResult) for one in known)}
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         self._store_layout(group_id, size=chord_size)

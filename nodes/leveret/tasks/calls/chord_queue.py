@@ -44,6 +44,9 @@ CHORD_STREAM_RETENTION_S: Final = 30 * 86_400
 HAS_LAYOUT_FIELD: Final = "has_layout"
 """Marks the body of a chord whose layout was stored before its first task was sent. Earlier
 releases stored nothing until the last task."""
+SIZE_MIN_FIELD: Final = "size_min"
+"""In the body of a chord that Celery has started: a lower bound of its size, by group ID. Workers
+look up the layout only when the queue has that many parts."""
 GROUP_INDEX_HEADER: Final = "index"
 TASK_ID_HEADER: Final = "task-id"
 FAILED_HEADER: Final = "failed"
@@ -175,9 +178,12 @@ class ChordQueue:
                 break
         if size is not None:
             return
+        length = yield from self._length()
+        if length is None or length < body.get(SIZE_MIN_FIELD, {}).get(self.group_id, 0):
+            return
         layout = yield from self._read_layout()
         if "size" in layout:  # otherwise the last task hasn't been sent yet
-            yield from self._complete_if_full(layout, on_complete)
+            yield from self._complete_if_full(layout, length, on_complete)
         elif not layout and body.get(HAS_LAYOUT_FIELD):
             reason = (
                 f"the chord {self.group_id} cannot finish, because the stream {CHORD_STREAM}, "
@@ -207,17 +213,20 @@ class ChordQueue:
         options = {"body": part.body, "properties": part.properties, "mandatory": True}
         yield "publish", {"routing_key": self.name, **options}
 
-    def _length(self) -> Operation[int]:
-        queue = yield "declare_queue", {"name": self.name, "passive": True}
+    def _length(self) -> Operation[int | None]:
+        """Return the number of parts that no worker is reading, or None if the chord has ended."""
+        try:
+            queue = yield "declare_queue", {"name": self.name, "passive": True}
+        except NotFound:
+            return None
         return int(queue.message_count)
 
     def _lock(self, prefetch: int) -> Operation[Any]:
         options = {"exclusive": True, "prefetch": prefetch, "timeout_s": PART_TIMEOUT_S}
         return (yield CONSUME_STEP, {"queue": self.name, **options})
 
-    def _read_all(self) -> Operation[tuple[Any, list[Any]]]:
+    def _read(self, length: int) -> Operation[tuple[Any, list[Any]]]:
         """Lock the queue, and return the consumer and the messages. They stay unacknowledged."""
-        length = yield from self._length()
         deliveries, messages = (yield from self._lock(prefetch=0)), list[Any]()
         while len(messages) < length:
             message = yield RECEIVE_STEP, {"deliveries": deliveries}
@@ -236,8 +245,10 @@ class ChordQueue:
         self, own: Part, size: int, on_complete: Callable[[CompleteHeader], object]
     ) -> Operation[bool]:
         """Complete the chord if the queue has all other parts. Return whether it is finished."""
+        if (length := (yield from self._length())) is None:
+            return True
         try:
-            deliveries, messages = yield from self._read_all()
+            deliveries, messages = yield from self._read(length)
         except NotFound:
             return True
         except _LOCK_ERRORS:
@@ -288,7 +299,10 @@ class ChordQueue:
         return layout
 
     def _complete_if_full(
-        self, layout: Mapping[str, Any], on_complete: Callable[[CompleteHeader], object]
+        self,
+        layout: Mapping[str, Any],
+        length: int | None,
+        on_complete: Callable[[CompleteHeader], object],
     ) -> Operation[None]:
         """Complete the chord if the queue has all its parts.
 
@@ -296,31 +310,32 @@ class ChordQueue:
         parts were missing, that worker must therefore check whether any have arrived meanwhile.
         """
         read_count = checks = 0
-        while checks < REQUEUE_CHECKS_MAX:
-            try:
-                length = yield from self._length()
-            except NotFound:
-                return
+        while length is not None and checks < REQUEUE_CHECKS_MAX:
             if length == read_count or (not read_count and length < layout["size"]):
                 return
+            count = 0
             if length > read_count:
-                steps = self._complete_from_queue(layout, on_complete)
+                steps = self._complete_from_queue(layout, length, on_complete)
                 count = yield self.transport.run_operation, {"steps": steps}
                 if count is None:
                     return
-                if count > read_count:
-                    read_count, checks = count, 0
-                    continue
             else:
                 checks += 1
-            yield SLEEP_STEP, {"seconds": RETRY_DELAY_S}
+            if count > read_count:
+                read_count, checks = count, 0
+            else:
+                yield SLEEP_STEP, {"seconds": RETRY_DELAY_S}
+            length = yield from self._length()
 
     def _complete_from_queue(
-        self, layout: Mapping[str, Any], on_complete: Callable[[CompleteHeader], object]
+        self,
+        layout: Mapping[str, Any],
+        length: int,
+        on_complete: Callable[[CompleteHeader], object],
     ) -> Operation[int | None]:
         """Complete the chord and return None, or else return how many messages were read."""
         try:
-            deliveries, messages = yield from self._read_all()
+            deliveries, messages = yield from self._read(length)
         except NotFound:
             return None
         except _LOCK_ERRORS:
