@@ -9,6 +9,9 @@ takes from its start to its first result. The contenders take turns, and each fi
 of its runs. Celery has its default pool, prefork, and two processes; it runs on RabbitMQ and on
 Redis, if their servers and the package redis are installed, and on a Leveret node. "leveret,
 prefork" runs the same program after `install_as_celery()`. The last lines compare us with Celery.
+
+"chords" calls one chord of three tasks at a time, and its figures are for a whole chord. The last
+two contenders get their tasks from a Leveret node, and store their results in it or in Redis.
 """
 
 from __future__ import annotations
@@ -53,13 +56,12 @@ if os.environ["SIDE"] == "as_celery":
     from leveret.tasks import install_as_celery
     install_as_celery()
 if os.environ["SIDE"] == "leveret":
-    from leveret.tasks import Celery, group
+    from leveret.tasks import Celery, chord, group
 else:
-    from celery import Celery, group
+    from celery import Celery, chord, group
 
-url = os.environ["BROKER"]
-app = Celery("bench", broker=url, backend=url if url.startswith("redis") else "rpc://")
-app.conf.task_default_queue = os.environ["SIDE"]
+app = Celery("bench", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
+app.conf.task_default_queue = os.environ["NAME"]
 
 @app.task
 def noop():
@@ -73,15 +75,18 @@ def silent():
 CALLER = """
 import json, sys, time, warnings
 warnings.simplefilter("ignore")
-from bench_app import app, group, noop, silent
+from bench_app import app, chord, group, noop, silent
 
-def one(count):
+def one(count, call=noop.delay):
     times = []
     for _ in range(count):
         begun = time.perf_counter()
-        noop.delay().get(timeout=60)
+        call().get(timeout=60)
         times.append(time.perf_counter() - begun)
     return times
+
+def chords(count):
+    return one(count, lambda: chord([noop.s() for _ in range(3)])(noop.si()))
 
 def many(count):
     calls = [group(noop.s() for _ in range(100)).apply_async() for _ in range(count // 100)]
@@ -109,14 +114,17 @@ WORKERS = {
     AS_CELERY: ["leveret.cli.main", "worker", "-A", "bench_app", "-l", "warning", "-c", "2"],
     CELERY: ["celery", "-A", "bench_app", "worker", "-c", "2", "-P", "prefork"],
 }
+RPC = "rpc://"
 CONTENDERS = {
-    "leveret": (LEVERET, "leveret"),
-    "leveret, prefork": (AS_CELERY, "leveret"),
-    "celery, RabbitMQ": (CELERY, "rabbitmq"),
-    "celery, Redis": (CELERY, "redis"),
-    "celery, Leveret": (CELERY, "leveret"),
+    "leveret": (LEVERET, "leveret", RPC),
+    "leveret, prefork": (AS_CELERY, "leveret", RPC),
+    "celery, RabbitMQ": (CELERY, "rabbitmq", RPC),
+    "celery, Redis": (CELERY, "redis", "redis"),
+    "celery, Leveret": (CELERY, "leveret", RPC),
+    "celery, leveret://": (CELERY, "leveret", "leveret://"),
+    "celery, Leveret, Redis": (CELERY, "leveret", "redis"),
 }
-"""Whose library, and which broker."""
+"""Whose library, which broker, and the result backend: a URL, or a server."""
 
 
 class Broker(NamedTuple):
@@ -179,21 +187,28 @@ def start_broker(kind: str, folder: Path, stack: ExitStack) -> Broker | None:
 
 @contextmanager
 def running(
-    side: str, folder: Path, url: str
+    side: str, folder: Path, url: str, backend: str
 ) -> Iterator[tuple[subprocess.Popen[str], int, float]]:
     """A caller, the process of its worker, and seconds from the start to the first results."""
+    name = f"{side}-{backend.partition(':')[0]}"
     environment = {
         **os.environ,
         "SIDE": side,
+        "NAME": name,
         "BROKER": url,
+        "BACKEND": backend,
         "C_FORCE_ROOT": "1",
         "PYTHONPATH": os.pathsep.join(
-            [str(folder), *(str(ROOT / n) for n in ("cluster", "nodes"))]
+            [
+                str(folder),
+                *(str(ROOT / n) for n in ("cluster", "nodes")),
+                *os.environ.get("PYTHONPATH", "").split(os.pathsep),
+            ]
         ),
     }
     begun = time.perf_counter()
     with (folder / f"{side}.log").open("ab") as log, ExitStack() as stack:
-        command = [sys.executable, "-m", *WORKERS[side], "-n", f"{side}@bench"]
+        command = [sys.executable, "-m", *WORKERS[side], "-n", f"{name}@bench"]
         worker = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
         stack.callback(worker.wait)
         stack.callback(worker.terminate)
@@ -237,37 +252,42 @@ def main() -> None:
     parser.add_argument("--only", choices=CONTENDERS, action="append")
     options = parser.parse_args()
     runs = [("many", options.count), ("without", options.count)]
-    runs += [("one", options.count // 10)] * TURNS
+    runs += [("one", options.count // 10)] * TURNS + [("chords", options.count // 20)]
     found: dict[tuple[str, str], list[Figures]] = {}
     starts: dict[str, list[float]] = {}
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         (folder / "bench_app.py").write_text(APP)
         names = options.only or list(CONTENDERS)
-        kinds = dict.fromkeys(CONTENDERS[name][1] for name in names)
+        kinds = dict.fromkeys(
+            one for name in names for one in CONTENDERS[name][1:] if ":" not in one
+        )
         brokers = {kind: start_broker(kind, folder, stack) for kind in kinds}
         for _ in range(options.rounds):
             with ExitStack() as started:
                 measures = {}
                 for name in names:
-                    side, kind = CONTENDERS[name]
-                    if (broker := brokers[kind]) is not None:
+                    side, kind, backend = CONTENDERS[name]
+                    broker, store = brokers[kind], brokers.get(backend, Broker(backend, 0))
+                    if broker is not None and store is not None:
                         caller, worker, start_s = started.enter_context(
-                            running(side, folder, broker.url)
+                            running(side, folder, broker.url, store.url)
                         )
                         starts.setdefault(name, []).append(start_s)
                         measures[name] = partial(measure, caller, worker, broker.pid)
                 for (what, count), name in product(runs, measures):
+                    if what == "chords" and CONTENDERS[name][::2] == (CELERY, RPC):
+                        continue  # Celery has no chords with this backend
                     found.setdefault((what, name), []).append(measures[name](what, count))
     columns = ("tasks/s", "caller µs", "worker µs", "broker µs", "p50 ms", "p99 ms")
-    print(f"{'':26}" + "".join(f"{column:>11}" for column in (*columns, "start s")))
+    print(f"{'':32}" + "".join(f"{column:>11}" for column in (*columns, "start s")))
     medians = {
         key: Figures(*(statistics.median(values) for values in zip(*rounds, strict=True)))
         for key, rounds in found.items()
     }
     for (what, name), row in sorted(medians.items()):
         values = (*row, statistics.median(starts[name]))
-        print(f"{what:8}{name:18}" + "".join(f"{value:11,.1f}" for value in values))
+        print(f"{what:8}{name:24}" + "".join(f"{value:11,.1f}" for value in values))
     theirs = [name for name in starts if CONTENDERS[name][0] == CELERY]
     for ours, name in product([one for one in starts if one not in theirs], theirs):
         time_to_result = medians["one", ours].p50 / medians["one", name].p50
