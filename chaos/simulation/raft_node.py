@@ -256,7 +256,7 @@ class SimulatedNode:
         self.groups = [Group(member, self.heartbeats) for member in members]
         for group, mailbox in zip(self.groups, self._mailboxes, strict=True):
             group.ref = cast("Ref[GroupMessage]", mailbox)
-            _step_coroutine(group.start())
+            group.start()
         for machine in self.machines:
             machine.has_started = True
 

@@ -81,7 +81,7 @@ async def test_a_crash_fails_the_requests_in_hand_and_keeps_those_queued() -> No
     gate = trio.Event()
 
     class Late(Doubler):
-        async def start(self) -> None:
+        async def flush(self) -> None:
             await gate.wait()
 
     answers: dict[int, object] = {}

@@ -8,7 +8,15 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from leveret.actors import Actor, ActorObserver, ActorStopped, Request, Supervisor, supervise
+from leveret.actors import (
+    Actor,
+    ActorObserver,
+    ActorStopped,
+    Request,
+    Supervisor,
+    current_turn,
+    supervise,
+)
 
 
 class Bug(Exception):
@@ -95,7 +103,7 @@ async def test_an_error_outside_receive_counts_as_a_crash_too(place: str) -> Non
             tries.append("make")
             self.fail("make")
 
-        async def start(self) -> None:
+        def start(self) -> None:
             self.fail("start")
 
         def receive(self, message: str) -> None:
@@ -343,3 +351,19 @@ async def test_the_probe_sees_a_life_in_order() -> None:
             ref.tell(message)
 
     assert diary.lines == ["started", "crashed: a bug", "started", "batch of 2", "stopped"]
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+async def test_an_actor_that_is_spawned_in_a_turn_works_in_that_turn(
+    lines: list[str], crashes: bool
+) -> None:
+    async with supervise() as supervisor:
+        with current_turn():
+            ref = supervisor.spawn(lambda: Fragile(lines), "fragile")
+            ref.tell("a")
+        with current_turn():
+            ref.tell("crash" if crashes else "b")
+        assert ["made", "0 a"] + ["0 b"] * (not crashes) == lines
+        ref.tell("c")
+
+    assert (["made", "1 c"] if crashes else ["0 b", "0 c"]) == lines[2:]

@@ -10,7 +10,7 @@ lost whole when they break, and the two ends notice at different times) and the 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from functools import partial
 from random import Random
 from typing import Any, cast
@@ -69,15 +69,6 @@ class Mailbox:
         return list(self.queue)
 
 
-def run_now(coroutine: Coroutine[object, object, None]) -> None:
-    """Run a coroutine that awaits nothing."""
-    try:
-        coroutine.send(None)
-    except StopIteration:
-        return
-    raise AssertionError("it waits")
-
-
 class Node:
     """A node: its view of the log, its links, its actor (a `QueueLog`, a `QueueContext`)."""
 
@@ -105,7 +96,7 @@ class Node:
             UID, features=self.features, log=self, context=self, actor_state=self.desk
         )
         actor.ref = cast("Ref[QueueMessage]", self.mailbox)
-        run_now(cast("Coroutine[object, object, None]", actor.start()))
+        actor.start()
         return actor
 
     # QueueLog

@@ -37,7 +37,7 @@ class Actor(Generic[M_contra]):
     is_urgent: ClassVar[bool] = False
     """Whether the actor must run soon, however many other actors have work."""
 
-    async def start(self) -> None:
+    def start(self) -> None:
         """Recover the actor's state before the first message. An error counts as a crash."""
 
     def receive(self, message: M_contra) -> None:

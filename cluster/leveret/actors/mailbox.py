@@ -20,6 +20,8 @@ from leveret.actors.ref import ActorStopped, Ref, _PendingRequest
 # µs per message.
 BATCH_MESSAGES_MAX: Final = 256
 HIGH_WATERMARK: Final = 4_096
+START_WEIGHT: Final = 16
+"""The cost of starting an actor, measured in messages."""
 
 M = TypeVar("M")
 
@@ -31,7 +33,9 @@ class Mailbox(Ref[M]):
         "_actor",
         "_batch_size",
         "_batch_started_s",
+        "_create",
         "_error",
+        "_instance",
         "_observer",
         "_pending_flush",
     )
@@ -50,19 +54,40 @@ class Mailbox(Ref[M]):
         is_timed = observer is not None and type(observer).on_batch is not ActorObserver.on_batch
         self._observer = observer if is_timed else None
         self._actor: Actor[M] | None = None  # None while the actor can't receive messages
+        self._instance: Actor[M] | None = None
+        self._create: Callable[[], Actor[M]] | None = None  # set until the actor has started
         # The coroutine that `flush` returned, which the actor's own task has to await.
         self._pending_flush: Coroutine[Any, Any, None] | None = None
         self._error: Exception | None = None
         self._batch_size = 0
         self._batch_started_s = 0.0
 
-    async def serve(self, actor: Actor[M]) -> None:
-        """Deliver messages to `actor` until the mailbox is closed and drained.
+    def start_soon(self, create: Callable[[], Actor[M]]) -> None:
+        """Let `create` start an actor: later in the running turn, or else in `serve`."""
+        self._create = create
+        if self._turn.is_running:
+            self._turn.ready_actors.append(self)
+
+    def _start(self) -> int:
+        create, self._create = self._create, None
+        if create is None:
+            return 0
+        try:
+            self._actor = self._instance = create()
+        except Exception as error:  # noqa: BLE001 - it is raised in the actor's own task
+            self._error = error
+        else:
+            self._is_urgent, self._is_idle = self._actor.is_urgent, not self._queue
+        return START_WEIGHT
+
+    async def serve(self) -> None:
+        """Deliver messages to the actor of `start_soon`, until the mailbox is closed and drained.
 
         Raises:
             Exception: any error that the actor raised.
         """
-        self._actor, self._is_urgent = actor, actor.is_urgent
+        self._start()
+        self._is_idle = False
         try:
             while True:
                 if self._error is not None:
@@ -71,7 +96,7 @@ class Mailbox(Ref[M]):
                     pending_flush, self._pending_flush = self._pending_flush, None
                     await pending_flush
                     self._on_flushed()
-                    self._actor = actor
+                    self._actor = self._instance
                 elif self._queue:
                     # A busy mailbox yields to other tasks once per batch.
                     await trio.lowlevel.checkpoint()
@@ -91,7 +116,7 @@ class Mailbox(Ref[M]):
                         with self._turn:
                             self._turn.ready_actors.append(self)
         finally:
-            self._actor = self._error = self._pending_flush = None
+            self._actor = self._instance = self._error = self._pending_flush = None
             self._is_idle = False
 
     def _abort(self, _raise_cancel: RaiseCancelT) -> Abort:
@@ -103,7 +128,8 @@ class Mailbox(Ref[M]):
         """Handle one batch of messages, and return its cost, measured in messages."""
         actor, queue = self._actor, self._queue
         if actor is None:
-            return 0
+            weight = self._start()
+            return weight + self.run_batch() if weight and queue else weight
         count = weight = len(queue)
         if count > self._peak_queued_count:  # noqa: PLR1730 - no call for what is rare
             self._peak_queued_count = count

@@ -74,6 +74,7 @@ class Supervisor:
             name, high_watermark=high_watermark, limit=limit, observer=self._observer
         )
         self._children[mailbox] = None
+        mailbox.start_soon(partial(self._start_instance, mailbox, factory))
         self._nursery.start_soon(
             self._run_with_restarts, mailbox, factory, fallback, is_fatal, name=name
         )
@@ -110,7 +111,7 @@ class Supervisor:
         try:
             while True:
                 try:
-                    await mailbox.serve(await self._start_instance(mailbox, factory))
+                    await mailbox.serve()
                 except Exception as error:
                     if is_fatal(error):
                         error.add_note(f"{mailbox.name} was not restarted after this error")
@@ -125,6 +126,7 @@ class Supervisor:
                         # Avoid a busy loop if the fallback crashes at once.
                         await trio.lowlevel.checkpoint()
                     if not mailbox.is_drained():
+                        mailbox.start_soon(partial(self._start_instance, mailbox, factory))
                         continue
                 return
         finally:
@@ -132,12 +134,8 @@ class Supervisor:
             del self._children[mailbox]
             self._observer.on_stopped(mailbox)
 
-    async def _start_instance(
-        self, mailbox: Mailbox[M], factory: Callable[[], Actor[M]]
-    ) -> Actor[M]:
-        actor = factory()
-        actor.ref = mailbox
-        await actor.start()
+    def _start_instance(self, mailbox: Mailbox[M], factory: Callable[[], Actor[M]]) -> Actor[M]:
+        actor = _start_actor(mailbox, factory())
         self._observer.on_started(mailbox)
         return actor
 
@@ -156,6 +154,12 @@ class Supervisor:
             )
         self._observer.on_crashed(mailbox, error)
         return is_exceeded
+
+
+def _start_actor(mailbox: Mailbox[M], actor: Actor[M]) -> Actor[M]:
+    actor.ref = mailbox
+    actor.start()
+    return actor
 
 
 def _report_crash(mailbox: Mailbox[M], error: Exception, action: str) -> None:
@@ -177,9 +181,8 @@ def _report_crash(mailbox: Mailbox[M], error: Exception, action: str) -> None:
 async def run_unsupervised(mailbox: Mailbox[M], actor: Actor[M]) -> bool:
     """Run an actor in the caller's task, without restarts. Return False if it has crashed."""
     try:
-        actor.ref = mailbox
-        await actor.start()
-        await mailbox.serve(actor)
+        mailbox.start_soon(partial(_start_actor, mailbox, actor))
+        await mailbox.serve()
     except Exception as error:  # noqa: BLE001 - it is logged
         _report_crash(mailbox, error, "stop")
         return False

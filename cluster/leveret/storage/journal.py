@@ -436,7 +436,11 @@ class Journal:
                 self._long_write_requested.set()
         if self._written_count == self.durable_count:
             return True
-        if barrier.expects_second_write and barrier.applies_before_sync and not is_syncing:
+        if (
+            barrier.expects_second_write
+            and barrier.applies_before_sync
+            and not (is_syncing or barrier.has_waiters)
+        ):
             self._postpone_sync()
         elif not is_syncing:
             if not active.start_sync():

@@ -58,6 +58,11 @@ class SyncBarrier:
         self._waiters: deque[tuple[int, Callable[[], None]]] = deque()
         self._call_at_turn_end = call_at_turn_end
 
+    @property
+    def has_waiters(self) -> bool:
+        """Whether any output waits for a sync."""
+        return bool(self._waiters)
+
     def call_when_durable(
         self, callback: Callable[[], None], *, before_others: bool = False
     ) -> None:

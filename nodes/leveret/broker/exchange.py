@@ -119,7 +119,7 @@ class ExchangeActor(Actor[PublishBatch]):
         """The iterator that resumes routing the current sub-batch, or None if routing isn't
         paused."""
 
-    async def start(self) -> None:
+    def start(self) -> None:
         """Reject the batch that was being routed when the previous actor crashed.
 
         Its publisher is still waiting for a confirm.

@@ -121,7 +121,7 @@ class ProcessorActor(InProcessChannel):
         They are held back while the processor's buffer is full."""
         self.is_stopping = False
 
-    async def start(self) -> None:
+    def start(self) -> None:
         """Become the queue's consumer."""
         # If this actor is restarting after a crash, detach the consumer that it left behind.
         self.context.directory.forget_connection(self.ref)

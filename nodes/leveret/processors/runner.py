@@ -346,7 +346,7 @@ class _HaltedProcessor(Actor[object]):
         self._directory = directory
         running.stats.waits_for = f"the processor keeps crashing: {error!r}"
 
-    async def start(self) -> None:
+    def start(self) -> None:
         """Detach from the queue, so that another consumer can remove the bad message."""
         self._directory.forget_connection(self.ref)
 

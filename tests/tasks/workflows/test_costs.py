@@ -6,12 +6,10 @@ from collections import Counter
 import pytest
 import trio
 
-from leveret.broker.connections.connection import ConnectionActor
 from leveret.client import Channel
-from leveret.client.core.wire import Wire
-from leveret.consensus.state.applier import EntryApplier
 from leveret.tasks.workflows import wakeup_consumer
 from leveret.tasks.workflows.activation import WorkflowActivation
+from tests.tasks.costs import check_budget
 
 
 @pytest.fixture
@@ -89,41 +87,15 @@ async def test_one_disk_sync_stores_a_new_run_with_its_queue(
 @pytest.mark.parametrize(
     ("together", "budget"),
     [
-        (1, {"methods": 6, "entries": 9, "node tasks": 1}),
-        (32, {"methods": 6, "entries": 4.2, "node tasks": 1}),
+        (1, {"methods": 5, "entries": 8.5, "syncs": 6.5, "node tasks": 0}),
+        (32, {"methods": 5, "entries": 3, "syncs": 1.6, "node tasks": 1}),
     ],
 )
 async def test_a_run_of_one_step_stays_within_its_budget(
-    app, short, leveret_worker, monkeypatch, autojump_clock, together, budget
+    app, short, leveret_worker, autojump_clock, together, budget
 ):
-    counts = Counter()
-
-    def count(owner, name, label):
-        original = getattr(owner, name)
-
-        def counted(*args, **kwargs):
-            counts[label] += 1
-            return original(*args, **kwargs)
-
-        monkeypatch.setattr(owner, name, counted)
-
     async def start_and_wait():
         await (await short.send())
 
-    async def run_round():
-        async with trio.open_nursery() as nursery:
-            for _ in range(together):
-                nursery.start_soon(start_and_wait)
-        await trio.sleep(0.01)
-
     async with leveret_worker(app):
-        await trio.sleep(5)  # until the node has agreed on its format
-        await run_round()
-        count(Wire, "write", "methods")
-        count(EntryApplier, "apply", "entries")
-        count(ConnectionActor, "start_background", "node tasks")
-        for _ in range(5):
-            await run_round()
-        each = {label: total / (5 * together) for label, total in counts.items()}
-
-    assert all(each[label] <= limit for label, limit in budget.items()), each
+        await check_budget(start_and_wait, budget, together=together)

@@ -367,7 +367,7 @@ class Group(Actor[GroupMessage]):
 
     # The `Actor` interface.
 
-    async def start(self) -> None:
+    def start(self) -> None:
         self._was_started = True
         self.wake()
 

@@ -241,7 +241,7 @@ class ConnectionActor(Actor[object], Generic[C]):
 
     # Actor methods
 
-    async def start(self) -> None:
+    def start(self) -> None:
         """Start sending and expecting heartbeats, if the client wants them."""
         if self.session.heartbeat_s:
             self._monitor_heartbeats(self.session.heartbeat_s / 2, sends_heartbeats=True)

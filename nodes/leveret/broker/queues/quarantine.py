@@ -55,7 +55,7 @@ class QuarantinedQueue(Actor[QueueMessage]):
         self._actor_state = actor_state
         self._restart = restart
 
-    async def start(self) -> None:
+    def start(self) -> None:
         """Fail the queue's consumers and pending publishes, and notify the other nodes."""
         log.error(
             "quarantined a queue that keeps crashing, so clients cannot use it for now. The node "

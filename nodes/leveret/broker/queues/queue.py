@@ -158,7 +158,7 @@ class QueueActor(Actor[QueueMessage]):
         """The node whose link last went down, and the term in which it did."""
         self._leader_handoff = LeaderHandoff(log, actor_state, self._send_to_leader)
 
-    async def start(self) -> None:
+    def start(self) -> None:
         """Set up the actor, and start the leader if this node leads the queue.
 
         The actor can't rely on a `RoleChanged` message arriving later.

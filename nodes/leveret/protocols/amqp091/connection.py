@@ -55,9 +55,9 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
 
     # Failover and alarms
 
-    async def start(self) -> None:
+    def start(self) -> None:
         """Start the heartbeats, and replace the client's earlier connection."""
-        await super().start()
+        super().start()
         session = self.session
         if session.client_properties.get(failover.QUICK_HEARTBEATS) is True:
             self._send_heartbeats(

@@ -163,7 +163,7 @@ class Amqp10Connection(OneChannelConnection[None]):
         self._on_work_error: Callable[[Amqp10Error], None] = self._close_with_error
         """The error callback of the background work that is currently running."""
 
-    async def start(self) -> None:
+    def start(self) -> None:
         """Do nothing, because heartbeats start only when the client's `open` is handled."""
 
     def receive(self, message: object) -> None:

@@ -107,7 +107,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         self._will: Will | None = None
         self._has_sent_connack = False
 
-    async def start(self) -> None:
+    def start(self) -> None:
         """Start watching for a client that is silent for 1.5 keep-alive intervals."""
         if self.session.heartbeat_s:
             self._monitor_heartbeats(self.session.heartbeat_s / CHECKS_PER_KEEP_ALIVE)

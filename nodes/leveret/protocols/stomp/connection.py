@@ -70,7 +70,7 @@ class StompConnection(OneChannelConnection[str]):
         """The `receipt` header of the frame whose background work is running."""
         self._transactions = Transactions(self.flow)
 
-    async def start(self) -> None:
+    def start(self) -> None:
         """Do nothing, because heart-beats start only when CONNECTED is sent."""
 
     # Input from the client

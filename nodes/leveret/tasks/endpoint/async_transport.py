@@ -180,8 +180,12 @@ class AsyncTransport:
         Raises:
             ClientError: the operation failed.
         """
-        async with self.connection.channel() as channel:
+        channel = self.connection.channel()
+        channel._open_nowait()  # shares a round trip with the first step
+        try:
             return await run_steps_async(steps, channel)
+        finally:
+            await channel.close()
 
     async def run_operation_with_timeout(self, steps: KeyOperation, timeout_s: float) -> str | None:
         """Run a multi-step operation within `timeout_s`, and return its result.

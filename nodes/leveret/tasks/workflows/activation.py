@@ -13,14 +13,16 @@ from __future__ import annotations
 import logging
 import math
 import zlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import trio
 from outcome import Error, Outcome
 
+from leveret.amqp import spec
 from leveret.client import ClientError
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.records import Record
@@ -199,7 +201,7 @@ class WorkflowActivation:
             await self._answer_queries()
             return handled
         if history.may_be_listed and (self._pause_error is None or history.forced_cancel):
-            await self._set_listed_state(None)
+            await self._remove_from_lists(records.STATE_PAUSED, records.FAILURE, records.CANCELLED)
             await self._writer.write(Record(records.RESUMED))
         if self._pause_error is None:
             handled_wakeups = await self._execute_steps()
@@ -460,22 +462,21 @@ class WorkflowActivation:
 
     # Pausing and finishing a run
 
-    async def _set_listed_state(self, state: str | None) -> None:
-        """Update the bindings through which the run is listed by state. None means running."""
-        channel, name = self.reader.channel, self._workflow.name
-        if state is None:
-            for old in (records.STATE_PAUSED, records.FAILURE, records.CANCELLED):
-                await channel.unbind_queue(
-                    self._history_queue, records.listing_exchange_name(name, old)
-                )
-            return
-        try:
-            await channel.bind_queue(
-                self._history_queue, records.listing_exchange_name(name, state)
-            )
-        finally:
-            # Otherwise the client would bind the queue again after each reconnect.
-            channel.forget_queue(self._history_queue)
+    async def _remove_from_lists(self, *old_states: str) -> None:
+        """Remove the bindings through which the run is listed in these states."""
+        for state in old_states:
+            exchange = records.listing_exchange_name(self._workflow.name, state)
+            await self.reader.channel.unbind_queue(self._history_queue, exchange)
+
+    def _start_listing(self, state: str) -> Callable[[], Awaitable[object]]:
+        """Bind the run to the list of `state`. Return a function that waits for the broker."""
+        channel, queue = self.reader.channel, self._history_queue
+        exchange = records.listing_exchange_name(self._workflow.name, state)
+        bind = channel._core.call(spec.QueueBind(queue=queue, exchange=exchange), spec.QueueBindOk)
+        topology = channel._core.topology
+        # Otherwise the client would bind the queue again after each reconnect.
+        bind.on_done = lambda _: topology.forget_queue(queue)
+        return partial(channel._run_call, lambda: bind)
 
     async def _pause(self, error: BaseException) -> list[DeliveredRecord]:
         """Pause the run, record why, and schedule a retry in case the code gets fixed."""
@@ -498,10 +499,8 @@ class WorkflowActivation:
             body = reason.encode(errors="replace")
             await self._writer.write(Record(records.PAUSED, name=type(error).__name__, body=body))
         if self._history.retry_count or self._history.reopen_count:  # it may be listed as ended
-            for state in (records.FAILURE, records.CANCELLED):
-                ended = records.listing_exchange_name(self._workflow.name, state)
-                await self.reader.channel.unbind_queue(self._history_queue, ended)
-        await self._set_listed_state(records.STATE_PAUSED)
+            await self._remove_from_lists(records.FAILURE, records.CANCELLED)
+        await self._start_listing(records.STATE_PAUSED)()
         await self._answer_queries()
         return handled_wakeups
 
@@ -570,10 +569,11 @@ class WorkflowActivation:
     async def _report_end(self, meta: TaskMeta) -> None:
         history = self._history
         assert history.start is not None
+        wait_until_listed = self._start_listing(history.state)  # shares a sync with the result
         for request in list(history.pending_requests.values()):
             await self._reply_with_outcome(request, meta)
         self._worker.leave_batch(self._history_queue)  # the caller may start its next run now
-        await self._set_listed_state(history.state)
+        await wait_until_listed()
         expiry = Record(records.EXPIRE, epoch=history.epoch, request=history.start.id)
         expiry.after = history.reopen_count
         await self._writer.wake_at(expiry, messages.now_ms() + int(self._workflow.keep_s * 1000))

@@ -27,7 +27,7 @@ from .names import (
     resolve_queue_name,
     strip_newlines,
 )
-from .requests import change_catalog, ensure_event_exchange, sync_catalog
+from .requests import change_catalog, ensure_event_exchange, share_sync_if_history, sync_catalog
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -149,6 +149,7 @@ async def _change_binding(
     )
     try:
         if is_bind:
+            share_sync_if_history(channel, destination)
             await change_catalog(channel, command)
         else:
             queue = model.queue(vhost, destination) if kind == "queue" else None

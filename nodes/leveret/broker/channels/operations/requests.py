@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 import trio
 
-from leveret.actors import ActorStopped, Latch, current_turn, require_task
+from leveret.actors import ActorStopped, Latch, current_turn
 from leveret.amqp import errors
 from leveret.broker.announcements.event_exchange import (
     DECLARE_EVENT_EXCHANGE,
@@ -148,6 +148,15 @@ async def change_catalog(
     return result
 
 
+def share_sync_if_history(channel: ChannelState, queue: str) -> None:
+    """On a single node, let the next change of the catalog share its sync with a message.
+
+    A workflow run's history is declared along with its start, and bound along with its result.
+    """
+    if is_history_queue(queue):
+        channel.services.sync_barrier.expects_second_write = True
+
+
 async def submit_queue_declaration(
     channel: ChannelState, command: DeclareQueue
 ) -> CommandResult[Queue]:
@@ -159,11 +168,6 @@ async def submit_queue_declaration(
     await channel.services.catalog.wait_for_format(command)
     answers: list[CommandResult[Queue] | Refusal] = []
     answered = Latch()
-    # A workflow's start message follows the declaration of its history. On a single node, one disk
-    # sync stores the queue and both copies of that message, if the queue's actor runs by then.
-    starts_run = is_history_queue(command.name)
-    if starts_run:
-        await require_task()
 
     def on_result(answer: CommandResult[Queue] | Refusal) -> None:
         # If the command was submitted twice, the result may be `exists` even though this command
@@ -172,20 +176,14 @@ async def submit_queue_declaration(
             queue = cast("Queue", answer.entity)
             if queue.exclusive and owns_queue(channel, queue):
                 channel.connection.exclusive_queues.add(queue)
-        if isinstance(answer, CommandResult) and starts_run:
-            channel.services.directory.queue(cast("Queue", answer.entity).uid)
         answers.append(answer)
         answered.open()
 
     catalog = channel.services.catalog
     with current_turn().join():  # A single-node cluster replies within this event loop iteration.
-        channel.services.sync_barrier.expects_second_write = starts_run
+        share_sync_if_history(channel, command.name)
         catalog.submit(command, on_result, channel.connection.session.user)
-    if answers and starts_run:
-        # Let the actor start. Its task may run after this one in the next event loop iteration.
-        await trio.lowlevel.cancel_shielded_checkpoint()
-        await trio.lowlevel.cancel_shielded_checkpoint()
-    elif not answers:
+    if not answers:
         await answered.wait(REQUEST_TIMEOUT_S)
     if not answers:
         raise no_majority_error()

@@ -16,10 +16,11 @@ from typing import Final, NamedTuple
 
 from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.amqp.delivery import Record
-from leveret.broker.queues.interfaces import QueueLog, read_record
+from leveret.broker.queues.interfaces import QueueContext, QueueLog, read_record
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.admission import Presumed
 from leveret.broker.queues.replicated.state import QueueState
+from leveret.consensus import Durability
 
 BURST_MAX: Final = 20_000
 """How far a burst may exceed a length limit while it is on its way to idle consumers."""
@@ -102,7 +103,8 @@ class _Report(NamedTuple):
 class LimitExemption:
     """Replicates how many messages and bytes don't count toward a queue's length limit."""
 
-    def __init__(self, uid: int, log: QueueLog) -> None:
+    def __init__(self, uid: int, log: QueueLog, context: QueueContext) -> None:
+        self._context = context
         self._uid = uid
         self._log = log
         self._pending_update: _Report | None = None
@@ -150,7 +152,9 @@ class LimitExemption:
                 if credit is None
                 else machine.report_room(self._uid, *report, self._log.term)
             )
-            self._log.submit(command, partial(self._on_applied, report))
+            # Only another node's publishes could overtake a report that waits for the next entry.
+            durability = Durability.SYNCED if self._context.peers() else Durability.SYNCED_DEFERRED
+            self._log.submit(command, partial(self._on_applied, report), durability)
 
     def _on_applied(self, report: _Report, _: object) -> None:
         if self._pending_update is report:

@@ -49,7 +49,7 @@ class Settler:
         self._log = log
         self._context = context
         self._holds_failed_calls = messages.features.name.startswith(FAILED_QUEUE_PREFIX)
-        self.limit_exemption = LimitExemption(self._uid, log)
+        self.limit_exemption = LimitExemption(self._uid, log, context)
         self.annotations = MessageAnnotations(log, context)
         self.dead_letterer = DeadLetterer(
             messages.state,

@@ -195,7 +195,7 @@ class Shard:
     def drop_queue(self, uid: int) -> None:
         """Remove a deleted queue's messages, if this node leads the shard."""
         if self.is_leader:
-            self.submit(machine.drop_queue(uid), _ignore)
+            self.submit(machine.drop_queue(uid), _ignore, Durability.SYNCED_DEFERRED)
 
     def drop_deleted_queues(self, model: CatalogModel) -> None:
         """Drop the queues that the catalog deleted while this shard had no leader."""
