@@ -145,7 +145,7 @@ async def test_behind_a_publish_that_no_leader_takes_nothing_waits_for_ever(
 ) -> None:
     async with lab() as node:
         client = await with_messages(node, 1)
-        client.says(1, spec.QueueDeclare(queue="other"))
+        client.says(1, spec.QueueDeclare(queue="other", durable=True))
         await client.hears()
         node.shard_group.hold()
 
