@@ -155,7 +155,11 @@ class QueueModel:
             require(fits or unsure, f"message {message.id} was accepted beyond the limit")
         else:
             counted = self._counted()
-            largest = sorted({*counted, *unsure}, key=lambda one: -one.size)[: len(counted)]
+            # One by one, a consumer might have taken a message that has expired instead.
+            taken = [one for one in unsure if one in self._delivered and one.ttl_ms != 0]
+            expired = [one for one in unsure if one not in self._delivered and one.ttl_ms == 0]
+            count = len(counted) + min(len(taken), len(expired))
+            largest = sorted({*counted, *unsure}, key=lambda one: -one.size)[:count]
             fits = not self._exceeds_limit([*largest, message])
             require(not fits, f"message {message.id} was refused, although it fits")
             if overflow == "reject-publish-dlx" and self.target == "open":  # It isn't stored.

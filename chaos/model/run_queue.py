@@ -35,6 +35,8 @@ STEP_MS: Final = 350
 """A step starts only if no timer fires within this time."""
 RETRY_MS: Final = 1_100
 """Within this time, a queue sends a refused dead letter again."""
+DETOUR_BURST_MAX: Final = 30
+"""In small steps, more dead letters could still be on their way when the clients are quiet."""
 GETTER: Final = "get"
 DRAIN_TIMERS_MAX: Final = 40
 
@@ -141,6 +143,8 @@ class QueueRun(Run):
             step = replace(step, via="amqp")  # These don't say clearly which message was refused.
         elif step.via == "move" and {"max-length", "max-length-bytes"} & model.settings.keys():
             step = replace(step, via="amqp")  # A move stops at the limit.
+        elif step.via == "dead-letter" and self._script.has_small_steps:
+            step = replace(step, messages=step.messages[:DETOUR_BURST_MAX])
         model.now_ms, count = await self._publish(step)
         await self._wait_until_quiet()
         if step.via != "rollback":
