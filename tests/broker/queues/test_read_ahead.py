@@ -147,6 +147,19 @@ async def test_what_a_leaving_consumer_was_not_shown_is_not_marked(
         assert all(event.method.redelivered for event in got[:3])
 
 
+async def test_what_a_consumer_requeues_just_before_it_leaves_is_marked(
+    autojump_clock: MockClock,
+) -> None:
+    async with reading() as (_, client, reader):
+        reader.says("requeue in order", NUMBER, reader.held[:1], True)
+        reader.says("seen", NUMBER, [])
+        reader.says("detach", NUMBER)
+        client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
+        got = [e for e in await client.hears() if isinstance(e, ContentReceived)]
+
+        assert [0] == [at for at, event in enumerate(got) if event.method.redelivered]
+
+
 async def test_a_client_gets_no_more_than_its_prefetch_and_the_rest_goes_back_unseen() -> None:
     async with lab() as node:
         await node.change(DeclareQueue("/", "q", True, False, False, b"", 1, 1, 0))

@@ -41,6 +41,7 @@ class Consumer:
         "activation_stamp",
         "attachment",
         "default_timeout_ms",
+        "deferred_requeues",
         "exclusive",
         "held_messages",
         "is_parked",
@@ -117,6 +118,8 @@ class Consumer:
         self.seen_by_client: set[int] | None = None
         """The unacknowledged messages that reached the client. Reported just before the consumer
         detaches."""
+        self.deferred_requeues: list[int] = []
+        """The held messages that the client has requeued, and that wait for a recall."""
 
     @property
     def read_ahead_count(self) -> int:

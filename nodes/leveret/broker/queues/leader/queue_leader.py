@@ -412,6 +412,11 @@ class QueueLeader(Leader):
         else:
             self.messages.requeue(consumer, sequences, delivered=delivered)
 
+    def _requeue_deferred(self, consumer: Consumer) -> None:
+        sequences, consumer.deferred_requeues = consumer.deferred_requeues, []
+        if sequences:
+            self.incremental_work.run(partial(self._requeue, consumer, delivered=True), sequences)
+
     def _release_successor(self) -> None:
         self._requeues_before_successor -= 1
 
@@ -535,14 +540,13 @@ class QueueLeader(Leader):
                 self.release_acked(node, message.sequences)
             case protocol.Requeue():
                 consumer = self.dispatcher.consumers.get((node, message.consumer))
-                if consumer is not None:
+                if consumer is not None and isinstance(message, protocol.RequeueInOrder):
+                    consumer.deferred_requeues += message.sequences
+                    self._read_ahead.recall_before_requeue(consumer)
+                    self._deliverer.call_after_recall(partial(self._requeue_deferred, consumer))
+                elif consumer is not None:
                     requeue = partial(self._requeue, consumer, delivered=message.delivered)
-                    run = partial(self.incremental_work.run, requeue, message.sequences)
-                    if isinstance(message, protocol.RequeueInOrder):
-                        self._read_ahead.recall_before_requeue(consumer)
-                        self._deliverer.call_after_recall(run)
-                    else:
-                        run()
+                    self.incremental_work.run(requeue, message.sequences)
             case protocol.SeenByClient():
                 consumer = self.dispatcher.consumers.get((node, message.consumer))
                 if consumer is not None:
@@ -797,6 +801,8 @@ class QueueLeader(Leader):
                 self.incremental_work.run(requeue, held[:count])
                 self.incremental_work.run(partial(self.messages.requeue, consumer), held[count:])
             else:
+                # The client has seen these too, although it no longer holds them.
+                self._requeue_deferred(consumer)
 
                 def requeue_part(part: Sequence[int]) -> None:
                     unseen = [s for s in part if s not in seen]
