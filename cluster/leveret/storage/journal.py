@@ -23,7 +23,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -96,6 +96,7 @@ class Journal:
 
     appended_count: the number of records buffered so far.
     durable_count: the number of records that would survive a power loss.
+    sync_count: the number of finished syncs.
     is_blocked: the disk is full, so publishers must wait and leave the reserve for
         acknowledgements.
     sealed_segment_sizes: the size in bytes of each finished segment.
@@ -112,6 +113,7 @@ class Journal:
         self.segment_bytes = config.segment_bytes
         self.appended_count = 0
         self.durable_count = 0
+        self.sync_count = 0
         self.is_blocked = not self._reserve.is_allocated
         self.sealed_segment_sizes: dict[int, int] = {}
         self.cache = CommandCache(config.cache_bytes)
@@ -122,8 +124,9 @@ class Journal:
         self._logs: dict[int, GroupLog] = {}
         # The logs written since the last sync, in order.
         self._unsynced_logs: dict[GroupLog, None] = {}
-        # The changes to write, in order. Each is a list of records that is written atomically.
-        self._buffered_changes: deque[Sequence[JournalRecord]] = deque()
+        # The changes to write, in order. Each is some records that are written atomically, and
+        # their encoded size.
+        self._buffered_changes: deque[tuple[Sequence[JournalRecord], int]] = deque()
         self._buffered_bytes = 0
         self._is_writing_in_thread = False
         self._long_write_requested = trio.Event()
@@ -275,8 +278,9 @@ class Journal:
 
     def buffer(self, records: Sequence[JournalRecord]) -> None:
         """Queue the records of one change, to be written atomically."""
-        self._buffered_changes.append(records)
-        self._buffered_bytes += _encoded_size(records)
+        size = _encoded_size(records)
+        self._buffered_changes.append((records, size))
+        self._buffered_bytes += size
         self.appended_count += len(records)
         if self._idle_scope is None or (
             self._syncing_count > self.durable_count and not self.sync_barrier.applies_before_sync
@@ -359,16 +363,22 @@ class Journal:
     # The following methods write and sync the records.
 
     async def _write_and_sync(self) -> None:
-        while self._error is None:
-            # A cancelled `run` may have left records that are written but not synced.
-            if self._written_count > self.durable_count:
-                assert self._active_segment is not None
-                self._syncing_count = self._written_count
-                await self._sync(self._active_segment.sync)
-            elif self._buffered_changes and not self._is_writing_in_thread:
-                await self._write_next_flush()
-            else:
-                await self._wait_idle()
+        try:
+            while self._error is None:
+                # A cancelled `run` may have left records that are written but not synced.
+                if self._written_count > self.durable_count:
+                    assert self._active_segment is not None
+                    self._syncing_count = self._written_count
+                    await self._active_segment.sync()
+                    with self._turn:
+                        self._on_synced()
+                elif self._buffered_changes and not self._is_writing_in_thread:
+                    await self._write_next_flush()
+                else:
+                    await self._wait_idle()
+        except SyncFailed as error:
+            self._error = error
+            self._sync_waiters.unpark_all()
         raise self._error
 
     async def _wait_idle(self) -> None:
@@ -380,7 +390,9 @@ class Journal:
                     await trio.sleep_forever()
                 else:
                     while True:
-                        await self._sync(active.wait_synced)
+                        await active.wait_synced()
+                        with self._turn:
+                            self._on_synced()
         finally:
             self._idle_scope, self.sync_barrier.is_sync_postponed = None, False
 
@@ -527,9 +539,9 @@ class Journal:
         offsets: list[int],
     ) -> None:
         for _ in range(changes):
-            change = self._buffered_changes.popleft()
+            change, size = self._buffered_changes.popleft()
             self._written_count += len(change)
-            self._buffered_bytes -= _encoded_size(change)
+            self._buffered_bytes -= size
         first = len(opening_records)
         for record, offset in zip(records[first:], offsets[first:], strict=True):
             if record.kind == RecordKind.DROP:
@@ -552,9 +564,7 @@ class Journal:
             return True
         # The segment is still empty, so the reserve file replaces it.
         needed_bytes = (
-            FLUSH_HEADER_BYTES
-            + _encoded_size(self._opening_records())
-            + _encoded_size(self._buffered_changes[0])
+            FLUSH_HEADER_BYTES + _encoded_size(self._opening_records()) + self._next_change_bytes
         )
         if not self._has_reserve(needed_bytes + self._commit_records_bytes()):
             return False
@@ -571,7 +581,7 @@ class Journal:
         active = self._active_segment
         if active is not None and self._next_change_fits(active):
             return active, ()
-        size = _encoded_size(self._buffered_changes[0]) + self._commit_records_bytes()
+        size = self._next_change_bytes + self._commit_records_bytes()
         opening_records = self._opening_records()
         if active is None or active.durable_bytes:
             active = self._create_segment(
@@ -586,11 +596,15 @@ class Journal:
             self._last_segment_number = active.number
         return active, opening_records
 
+    @property
+    def _next_change_bytes(self) -> int:
+        return self._buffered_changes[0][1]
+
     def _next_change_fits(self, active: ActiveSegment) -> bool:
         """Return whether the next change fits into a segment that is already in use."""
         room = active.free_bytes - len(self._logs) * HEADER_BYTES
         return active.durable_bytes > 0 and (
-            self._buffered_bytes <= room or _encoded_size(self._buffered_changes[0]) <= room
+            self._buffered_bytes <= room or self._next_change_bytes <= room
         )
 
     def _opening_records(self) -> list[JournalRecord]:
@@ -642,15 +656,15 @@ class Journal:
         if (
             len(self._buffered_changes) == 1
         ):  # the first change is always included, whatever its size
-            records += self._buffered_changes[0]
+            records += self._buffered_changes[0][0]
             changes = 1
         else:
             room = min(
                 active.free_bytes - _encoded_size(opening_records), self._config.flush_bytes_max
             )
             size = self._commit_records_bytes()
-            for change in self._buffered_changes:
-                size += _encoded_size(change)
+            for change, change_bytes in self._buffered_changes:
+                size += change_bytes
                 if changes and size > room:
                     break
                 records += change
@@ -666,17 +680,6 @@ class Journal:
     def _commit_records_bytes(self) -> int:
         return len(self._logs) * HEADER_BYTES
 
-    async def _sync(self, sync: Callable[[], Awaitable[None]]) -> None:
-        """Await `sync`, then mark its records as durable and notify the listeners."""
-        try:
-            await sync()
-        except SyncFailed as error:
-            self._error = error
-            self._sync_waiters.unpark_all()
-            raise
-        with self._turn:
-            self._on_synced()
-
     def _poll_sync(self) -> None:
         """Check without blocking whether the current sync has finished, or start it."""
         active = self._active_segment
@@ -688,6 +691,7 @@ class Journal:
 
     def _on_synced(self) -> None:
         self.durable_count = self._syncing_count
+        self.sync_count += 1
         if self._end_marker.last_written.segment != self._last_segment_number:
             self._update_end_marker()
         self._sync_waiters.unpark_all()

@@ -21,7 +21,6 @@ import struct
 import sys
 import tempfile
 import threading
-from contextlib import suppress
 from typing import Protocol
 
 import outcome
@@ -162,9 +161,11 @@ class KernelSyncer:
         try:
             while self._started_id not in self._results:
                 await trio.lowlevel.wait_readable(self._started_eventfd)
-                with suppress(BlockingIOError):  # `poll_finished` may have read it first
+                try:
                     os.eventfd_read(self._started_eventfd)
-                    self._collect_results()
+                except BlockingIOError:
+                    continue  # `poll_finished` has read it first
+                self._collect_results()
             result = self._results.pop(self._started_id)
         finally:
             # Don't mistake the result of an abandoned sync for that of the next one.

@@ -363,7 +363,7 @@ class RaftMember:
         # function calls.
         if engine.role_changed or self.leader_hint is not None or self.applier.was_replayed:
             self._check_role_change()
-        if self.outbox.has_unsent:
+        if self.outbox.pending_bytes and self.outbox.has_unsent:
             if (
                 engine.is_only_voter
                 and self.log.sync_barrier.is_closed
@@ -522,7 +522,7 @@ class RaftMember:
         ):
             self.blocked_submitters.unpark_all()
         if has_new_entries and (
-            self.outbox.can_make_batch
+            (self.outbox.pending_bytes and self.outbox.can_make_batch)
             or (self.submissions.proposals.size_bytes and not self.holds_proposals)
         ):
             # Commands that were held back by the limit on entries in flight can be sent now.

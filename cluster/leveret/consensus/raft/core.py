@@ -148,6 +148,7 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # the base class is unt
         # Python call.
         self.__getCurrentLogIndex = partial(attrgetter("last_index"), log)
         self.__getEntries = journal.entries
+        self.__sendNextNodeIdx = transport.respond_to_append
         # PySyncObj starts an election only if at least one node is connected.
         self.__connectedNodes.add(node)
 
@@ -157,6 +158,8 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # the base class is unt
 
     # Disable the steps that the engine does itself.
     _checkCommandsToApply = __applyLogEntries = __sendAppendEntries = __tryLogCompaction = bool
+    # A disabled timer needs no new random timeout for each append.
+    __generateRaftTimeout = DISABLED_TIMEOUT_S.__float__
 
     term: int = fast_property("_SyncObj__raftCurrentTerm")
     leader: NodeId | None = fast_property("_SyncObj__raftLeader")

@@ -323,8 +323,10 @@ class RaftEngine:
         if kind is Heartbeat or kind is HeartbeatResponse:
             return
         if core.is_leader:
-            self._needs_advance |= (
-                self.transferring_to is not None or self._replication.can_make_progress()
+            self._needs_advance = (
+                self._needs_advance
+                or self.transferring_to is not None
+                or self._replication.can_make_progress()
             )
         if role != (core.leader, core.term):
             self.role_changed = True

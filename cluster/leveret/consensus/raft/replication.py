@@ -204,7 +204,8 @@ class Replication:
         if message.is_success:
             if index > follower.match_index:
                 follower.match_index = index
-                self.report_match_to_core(peer)
+                if index > self.core.commit_index:  # The slower followers decide nothing.
+                    self.report_match_to_core(peer)
         elif message.is_reset and self._is_fresh_rejection(message, follower):
             follower.resume_after(index)
 

@@ -146,13 +146,11 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
     # The following methods handle the messages that PySyncObj sends.
 
     def send(self, node: CoreNode, message: CoreMessage) -> None:
-        """Translate a message from PySyncObj, and hold it until the journal is synced."""
+        """Translate a vote or vote request, and hold it until the journal is synced."""
         peer = NodeId(int(node))
         if peer not in self.links.connected_nodes:
             return
         match message["type"]:
-            case "next_node_idx":
-                self._respond_to_append(peer, message)
             case "request_vote":
                 last = message["last_log_index"], message["last_log_term"]
                 self._send_after_sync(
@@ -187,17 +185,24 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
         self._outgoing.clear()
         return taken
 
-    def _respond_to_append(self, peer: NodeId, message: CoreMessage) -> None:
+    def respond_to_append(
+        self,
+        peer: NodeId,
+        *,
+        success: bool,
+        reset: bool = False,
+        nextNodeIdx: int = 0,  # noqa: N803 - PySyncObj's name
+    ) -> None:
         """Send PySyncObj's response to an append, with a corrected `next_index`."""
         if not self._replying_to_sequence:
             return
-        next_index, is_reset = message["next_node_idx"], message["reset"]
+        next_index = nextNodeIdx or self._log.last_index + 1
         if self._matched_index is not None:
             next_index = self._matched_index + 1
-        elif is_reset and next_index <= self._log.last_index:
+        elif reset and next_index <= self._log.last_index:
             next_index = self._conflict_start(next_index)
         reply = AppendEntriesResponse(
-            self.core.term, self._replying_to_sequence, next_index, message["success"], is_reset
+            self.core.term, self._replying_to_sequence, next_index, success, reset
         )
         if self._response_filter.should_send(peer, reply, self.core.now_s):
             self._send_after_sync(peer, reply)

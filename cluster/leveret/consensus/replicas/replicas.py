@@ -371,7 +371,7 @@ class Replicas:
         if parsed is None:
             return
         group, message = parsed
-        is_fetch = isinstance(message, FetchSnapshot | FetchEntries)
+        is_fetch = isinstance(message, (FetchSnapshot, FetchEntries))
         if is_fetch and self._throttle.is_throttled_replica(group.group_id, sender):
             self._throttle.queue_fetch(group.group_id, PeerMessage(sender, message))
         else:

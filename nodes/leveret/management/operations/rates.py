@@ -66,14 +66,12 @@ class NodeRateMeter:
         self._queues_created = 0
         self._queues_deleted = 0
         self._journal = journal
-        self._journal_syncs = 0
         self._commit_latencies_s: dict[int, float] = {}
         self._samples: deque[tuple[float, Totals]] = deque(maxlen=WINDOW_POLLS + 1)
         self.history: deque[NodeSample] = deque(maxlen=HISTORY_SLOTS_MAX)
         self.depth_history: deque[tuple[int, list[GroupDepth]]] = deque(maxlen=HISTORY_SLOTS_MAX)
         """The message counts by Raft group for each time slot."""
         catalog.on_change(self._on_catalog_change)
-        journal.on_durable(self._on_sync)
 
     async def run(
         self, now_ms: Callable[[], int], get_depths: Callable[[], Awaitable[list[GroupDepth]]]
@@ -114,7 +112,7 @@ class NodeRateMeter:
             "queues_created": self._queues_created,
             "queues_deleted": self._queues_deleted,
             "journal_records": self._journal.durable_count,
-            "journal_syncs": self._journal_syncs,
+            "journal_syncs": self._journal.sync_count,
         }
         counters = self._counters
         return Totals(
@@ -133,9 +131,6 @@ class NodeRateMeter:
                 for name in _COUNTER_NAMES
             }
         )
-
-    def _on_sync(self) -> None:
-        self._journal_syncs += 1
 
     def _on_catalog_change(self, event: Event) -> None:
         match event:
