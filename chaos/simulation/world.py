@@ -649,5 +649,7 @@ REDUCED_CONSTANTS: Final = {
     "order.WATERMARK_MARGIN": 6,
     "stream_leader.STEP_ROWS_MAX": 8,
     "key_indexer.BATCH_MESSAGES_MAX": 4,
+    "buffers.ATTACHMENT_BYTES_MIN": 200,
+    "delivery_sender.ATTACHMENT_BYTES_MIN": 200,
 }
 """The constants of Leveret that the simulation lowers, so that short runs reach rare code paths."""

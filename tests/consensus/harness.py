@@ -15,6 +15,7 @@ from leveret.consensus.raft.links import MemberLinks
 from leveret.consensus.raft.replication import Replication
 from leveret.consensus.raft.safety_guard import SafetyGuard
 from leveret.transport import NodeId
+from tests.support.links import carried
 
 
 class Member:
@@ -105,7 +106,7 @@ class Cluster:
 
     def sent(self, source: int, target: int, message: Message) -> None:
         if frozenset((source, target)) in self.up:
-            group, same = parse(to_wire(0, message))
+            group, same = parse(carried(to_wire(0, message)))
             assert (group, same) == (0, message)
             self.wire.setdefault((source, target), deque()).append(message)
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 import trio
 
 from leveret.transport import NodeId
+from tests.support.links import carried
 
 
 class Mail:
@@ -22,7 +23,7 @@ class Mail:
         self.down_handlers: list[Callable[[NodeId], None]] = []
 
     def send(self, node: NodeId, channel: str, payload: object) -> bool:
-        return self._net.transmit(self.node, node, channel, payload)
+        return self._net.transmit(self.node, node, channel, carried(payload))
 
     def take_active_nodes(self, now_s: float) -> list[NodeId]:
         """Return no node, so that only whole heartbeats count."""

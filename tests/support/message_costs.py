@@ -13,6 +13,7 @@ from contextvars import Context, copy_context
 from functools import partial
 from types import FrameType
 from typing import NamedTuple
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -21,7 +22,13 @@ from trio._core import _run
 from chaos.simulation.client import SimulationClient
 from chaos.simulation.network import SimulatedSocket
 from chaos.simulation.process import CURRENT_PROCESS
-from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster, wait_until
+from chaos.simulation.world import (
+    AMQP_PORT,
+    REDUCED_CONSTANTS,
+    SimulatedCluster,
+    run_simulated_cluster,
+    wait_until,
+)
 from leveret.amqp import Ack, ContentReceived, Properties, spec
 from leveret.broker.connections.listener import Listener
 from leveret.protocols.amqp091.connection import AMQP
@@ -243,7 +250,9 @@ def costs_of_a_message(
                 await publish(publishers[0], queue, share, confirmed=SETTLED)
         return costs
 
-    with ExitStack() as sockets:
+    # Real nodes don't send such small bodies as attachments.
+    constants = {key: value for key, value in REDUCED_CONSTANTS.items() if "ATTACH" not in key}
+    with ExitStack() as sockets, patch.dict(REDUCED_CONSTANTS, constants, clear=True):
         costs, _ = run_simulated_cluster(
             5, main, nodes=nodes, snapshot_entries=100_000, transport_config=TransportConfig()
         )

@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from leveret.transport import FrameError
+from leveret.transport import BufferList, FrameError
 from leveret.transport.framing import (
     KEEPALIVE_FRAME,
     LENGTH_PREFIX,
     FrameDecoder,
-    append_fragment,
-    append_frame,
+    FrameEncoder,
     decode_body,
+    fragment_header,
 )
 
 LIMIT = 4096
@@ -49,10 +49,8 @@ def in_parts(stream: int, message: tuple[str, object], part_bytes: int) -> list[
     body = memoryview(encode(message))[LENGTH_PREFIX.size :]
     parts = []
     for start in range(0, len(body), part_bytes):
-        out = bytearray()
-        is_last = start + part_bytes >= len(body)
-        append_fragment(out, stream, body[start : start + part_bytes], is_last=is_last)
-        parts.append(bytes(out))
+        part, is_last = body[start : start + part_bytes], start + part_bytes >= len(body)
+        parts.append(fragment_header(stream, len(part), is_last=is_last) + part)
     return parts
 
 
@@ -66,11 +64,23 @@ def fed_in_pieces(cutter: FrameDecoder, data: bytes, cuts: list[int]) -> list[tu
     return got
 
 
-def encode(*parts: tuple[str, object]) -> bytes:
-    out = bytearray()
-    for channel, payload in parts:
-        append_frame(out, channel, payload, frame_max_bytes=1 << 20)
-    return bytes(out)
+def with_attachments(value: object) -> object:
+    """Turn each byte string of an even length into an attachment."""
+    if isinstance(value, tuple):
+        return tuple(map(with_attachments, value))
+    if isinstance(value, dict):
+        return {key: with_attachments(item) for key, item in value.items()}
+    if isinstance(value, bytes) and len(value) % 2 == 0:
+        return BufferList((value[:3], memoryview(value)[3:]), len(value))
+    return value
+
+
+def encode(*sent: tuple[str, object], can_attach: bool = True) -> bytes:
+    encoder, out = FrameEncoder(frame_max_bytes=1 << 20, can_attach=can_attach), []
+    for channel, payload in sent:
+        parts, size = encoder.encode(channel, with_attachments(payload))
+        out += (LENGTH_PREFIX.pack(size), *parts)
+    return b"".join(out)
 
 
 @given(messages, st.lists(st.integers(1, 60), min_size=1))
@@ -126,9 +136,7 @@ def test_streams_that_never_end_are_refused_together(size: int) -> None:
 
     with pytest.raises(FrameError, match=r"incomplete messages \(\d+\).* limit of 16384 bytes"):
         for stream in range(100):
-            out = bytearray()
-            append_fragment(out, stream, memoryview(bytes(size)), is_last=False)
-            cutter.feed(bytes(out))
+            cutter.feed(fragment_header(stream, size, is_last=False) + bytes(size))
 
 
 @given(st.lists(st.binary(max_size=80), max_size=6))
@@ -235,10 +243,81 @@ def test_an_announced_length_takes_no_memory_before_its_bytes_come() -> None:
 
 
 @pytest.mark.parametrize("payload", [object(), 2**64, "\ud800", bytes(LIMIT)])
-def test_a_payload_that_cannot_be_sent_leaves_the_queue_as_it_was(payload: object) -> None:
-    out = bytearray(encode(("a", 1)))
+def test_a_payload_that_cannot_be_sent_leaves_the_encoder_as_it_was(payload: object) -> None:
+    encoder = FrameEncoder(frame_max_bytes=LIMIT, can_attach=True)
+    before = encoder.encode("a", 1)
 
     with pytest.raises(FrameError, match="'b'"):
-        append_frame(out, "b", (1, payload), frame_max_bytes=LIMIT)
+        encoder.encode("b", (with_attachments(b"xy"), payload))
 
-    assert encode(("a", 1)) == out
+    assert before == encoder.encode("a", 1)
+
+
+@given(payloads)
+def test_an_older_node_gets_attachments_as_plain_messagepack(payload: object) -> None:
+    assert msgpack.packb(["a", payload]) == encode(("a", payload), can_attach=False)[4:]
+
+
+def sections(*parts: bytes) -> bytes:
+    return b"\xc1" + b"".join(LENGTH_PREFIX.pack(len(part)) + part for part in parts)
+
+
+ENVELOPE = msgpack.packb(["a", msgpack.ExtType(0, b"")])
+
+
+def test_an_attachment_follows_its_envelope() -> None:
+    assert sections(ENVELOPE, b"xy") == encode(("a", b"xy"))[4:]
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        ENVELOPE,
+        sections(),
+        sections(ENVELOPE),
+        sections(ENVELOPE, b"xy")[:-1],
+        sections(ENVELOPE, b"xy", b""),
+        sections(ENVELOPE) + b"\xff\xff\xff\xff",
+        sections(sections(ENVELOPE, b"xy")),
+    ],
+)
+def test_attachments_must_match_their_envelope(body: bytes) -> None:
+    with pytest.raises(FrameError):
+        decoder(LIMIT).feed(LENGTH_PREFIX.pack(len(body)) + body)
+
+
+@pytest.mark.parametrize(
+    ("size", "count", "padding"), [(1, 1, 0), (1, 20, 0), (5_000, 1, 50_000), (5_000, 1, 4_000)]
+)
+def test_an_incomplete_frame_takes_at_most_twice_its_size(
+    size: int, count: int, padding: int
+) -> None:
+    fragments = (fragment_header(1, size, is_last=False) + bytes(size)) * count
+    other, cutter = encode(("a", "x" * padding)), decoder(1 << 24)
+    tracemalloc.start()
+    try:
+        for _ in range(500):
+            cutter.feed(fragments + other)
+        kept, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert kept < 2 * cutter.buffered_bytes + 10_000
+
+
+@pytest.mark.parametrize("part_bytes", [100_000, 1 << 20])
+def test_an_attachment_is_copied_only_once(part_bytes: int) -> None:
+    body = random.Random(1).randbytes(1_000_000)
+    data = b"".join(in_parts(1, ("a", body), part_bytes))
+    chunks = [data[start : start + 70_000] for start in range(0, len(data), 70_000)]
+    encoder, cutter = FrameEncoder(frame_max_bytes=1 << 20, can_attach=True), decoder(1 << 20)
+    tracemalloc.start()
+    try:
+        sent = encoder.encode("a", with_attachments(body))
+        got = [message for chunk in chunks for message in cutter.feed(chunk)]
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert [("a", body)] == got
+    assert peak < 1.1 * sent[1]

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import dataclasses
+import random
 import tracemalloc
 
+import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from leveret.transport import TransportConfig
+from leveret.actors import current_turn
+from leveret.transport import TransportConfig, attach_if_large
 from leveret.transport.link import DISPATCH_MESSAGES_MAX
 
-from .support import ONE, TWO, Node, pair
+from .support import MEMBERS, ONE, TWO, Node, identity, pair, start
 from .virtual import WINDOW_BYTES, Net
 
 IN_PARTS = TransportConfig(unfragmented_bytes_max=4096, fragment_bytes=1024)
@@ -206,3 +209,27 @@ async def test_what_waits_behind_a_large_message_keeps_nothing_else_in_memory(
 
         assert after - before < 3 * 100 * 10_100
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(("sender_format", "receiver_format"), [(7, 7), (7, 6), (7, 1), (6, 7)])
+async def test_large_bodies_cross_real_sockets_and_are_attached_only_if_both_nodes_can(
+    sender_format: int, receiver_format: int
+) -> None:
+    rng = random.Random(1)
+    bodies = [rng.randbytes(size) for size in (70_000, 5, 900_000, 5_000_000, 0, 70_001)]
+    first = Node(identity(1, newest_format=receiver_format))
+    async with trio.open_nursery() as nursery:
+        members = MEMBERS | {ONE: await start(nursery, first)}
+        second = Node(identity(2, newest_format=sender_format), members=members)
+        await start(nursery, second)
+        await second.heard("up", ONE)
+
+        with current_turn():
+            for body in bodies:
+                second.peers.send(ONE, "test", attach_if_large(body))
+            is_attached = any(part is bodies[0] for part in second.peers._links[ONE]._batch)
+        await first.heard(TWO, bodies[-1])
+        nursery.cancel_scope.cancel()
+
+    assert [(TWO, body) for body in bodies] == first.events[1 : 1 + len(bodies)]
+    assert is_attached == (sender_format == receiver_format)

@@ -135,7 +135,7 @@ async def test_large_messages_pass_a_relay_whole_and_within_its_window(
 
         assert bodies == m.received(1, 2)
         assert most < 1.1 * TUNNEL_WINDOW_BYTES
-        assert len(m.nodes[2].peers._links[ONE]._resend_buffer.unacked_data()) < 100
+        assert m.nodes[2].peers._links[ONE]._resend_buffer.size < 100
 
 
 async def test_a_forgotten_connection_is_replaced_without_loss_and_without_a_relay(

@@ -29,7 +29,7 @@ from leveret.consensus.membership import (
 )
 from leveret.storage import EntryView, NewerFormat
 from leveret.storage.sparse import SPARSE_MAGIC, SparseEntry
-from leveret.transport import NodeId
+from leveret.transport import BufferList, NodeId
 
 NO_OP = b"\x01"
 """The entry that PySyncObj appends at the start of each term, and at index 1 of every log."""
@@ -59,25 +59,10 @@ JOIN_BYTES_MAX = 16 * 1024
 """Up to this size, copying a command is cheaper than keeping its parts."""
 
 
-class BufferList:
-    """A large command or batch body in several parts, which only `frame_entry` copies together."""
-
-    __slots__ = ("_size", "parts")
-
-    def __init__(self, parts: Sequence[bytes], size: int) -> None:
-        self.parts, self._size = parts, size
-
-    def __len__(self) -> int:
-        return self._size
-
-    def __bytes__(self) -> bytes:
-        return b"".join(self.parts)
-
-
 Command = bytes | BufferList
 
 
-def join_lazily(parts: Sequence[bytes], size: int) -> Command:
+def join_lazily(parts: Sequence[bytes | memoryview], size: int) -> Command:
     """Return the concatenation of `parts`, which have `size` bytes in all."""
     return b"".join(parts) if size <= JOIN_BYTES_MAX else BufferList(parts, size)
 
@@ -177,7 +162,7 @@ def parse_configuration_entry(command: bytes) -> Configuration:
 
 def encode_commands(commands: Iterable[Command]) -> Command:
     """Encode commands as the body of a batch."""
-    parts: list[bytes] = []
+    parts: list[bytes | memoryview] = []
     total = 0
     for command in commands:
         size = len(command)

@@ -29,7 +29,7 @@ acknowledgements; nodes report to new leaders; resumed and relayed links; key in
 requeues that recall read-ahead messages; the audit trail, and the users of events;
 labels of messages, moves and joined messages; the plan of a move, and its shovels' keys;
 sparse entries; read requests with a term; counts that include delayed messages;
-paused replicas on full disks; announced pauses."""
+paused replicas on full disks; announced pauses; attachments of frames."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ accepted from the network.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, NamedTuple, cast
+from typing import Annotated, Any, NamedTuple
 
 from msgspec import Meta, ValidationError, convert
 
@@ -16,6 +16,7 @@ from leveret.consensus.entries import is_valid_entry
 from leveret.consensus.errors import BadEntry, BadMessage
 from leveret.consensus.membership import decode_configuration
 from leveret.storage.sparse import is_sparse
+from leveret.transport import attach_if_large
 
 INDEX_MAX = (1 << 63) - 1
 
@@ -38,7 +39,7 @@ class AppendEntries(NamedTuple):
 
     term: NonNegativeInt
     sequence: NonNegativeInt
-    previous_index: NonNegativeInt
+    previous_index: PositiveInt
     previous_term: NonNegativeInt
     commit_index: NonNegativeInt
     safe_index: NonNegativeInt
@@ -53,7 +54,7 @@ class AppendEntriesResponse(NamedTuple):
 
     term: NonNegativeInt
     sequence: NonNegativeInt
-    next_index: NonNegativeInt
+    next_index: PositiveInt
     is_success: bool
     is_reset: bool
 
@@ -206,7 +207,7 @@ class SubmitBatch(NamedTuple):
     """Forwards a batch of commands to the leader.
 
     It has three type numbers on the wire, because `required_format` was added in format 2 and
-    `apply_before_commit` in format 4.
+    `apply_before_commit` in format 4. On the sender's side, a large `body` is a `BufferList`.
     """
 
     boot: NonNegativeInt
@@ -361,6 +362,11 @@ _SUBMIT_DEFAULTS = {_TYPE_NUMBERS[SubmitBatch]: (1, False), _SUBMIT_WITH_FORMAT:
 
 def to_wire(group: int, message: Message) -> tuple[object, ...]:
     """Return the flat tuple that the transport sends: group, type number and fields."""
+    if isinstance(message, AppendEntries):
+        entries = []
+        for term, command in message.entries:
+            entries.append((term, attach_if_large(command)))
+        return (group, _TYPE_NUMBERS[AppendEntries], *message[:-1], tuple(entries))
     if isinstance(message, SubmitBatch):
         if message.apply_before_commit:
             return (group, _SUBMIT_SPECULATIVE, *message)
@@ -370,91 +376,52 @@ def to_wire(group: int, message: Message) -> tuple[object, ...]:
     return (group, _TYPE_NUMBERS[type(message)], *message)
 
 
-def _check_non_negative_ints(values: tuple[object, ...]) -> tuple[int, ...]:
-    for value in values:
-        if type(value) is not int or not 0 <= value <= INDEX_MAX:
-            raise BadMessage("a number in a Raft message is missing or out of range")
-    return cast("tuple[int, ...]", values)
-
-
-def _parse_entries(value: object) -> tuple[tuple[int, bytes], ...]:
-    if type(value) is not tuple:
-        raise BadMessage("a Raft message is invalid: its log entries are not a list")
-    previous_term = 0
-    for entry in value:
-        if type(entry) is not tuple or len(entry) != 2:
-            raise BadMessage(
-                "a log entry in a Raft message is malformed: expected a term and a command"
-            )
-        term, command = entry
-        if type(term) is not int or not 0 <= term <= INDEX_MAX:
-            raise BadMessage("the term of a log entry in a Raft message is not a valid number")
-        if term < previous_term:
-            raise BadMessage(
-                "a log entry in a Raft message has a lower term than the entry before it"
-            )
-        previous_term = term
-        if type(command) is not bytes or not is_valid_entry(command):
-            raise BadMessage("a log entry in a Raft message does not have Leveret's format")
-    return value
-
-
-def _parse_append(fields: tuple[object, ...]) -> AppendEntries:
-    term, sequence, previous_index, previous_term, commit_index, safe_index = (
-        _check_non_negative_ints(fields[:6])
-    )
-    entries = _parse_entries(fields[6])
-    if previous_index < 1 or previous_term > term:
-        raise BadMessage(
-            "a Raft message is invalid: it gives an impossible index or term for the previous log "
-            "entry"
-        )
-    if entries and (entries[0][0] < previous_term or entries[-1][0] > term):
-        raise BadMessage("a Raft message is invalid: one of its log entries has an impossible term")
-    return AppendEntries(
-        term, sequence, previous_index, previous_term, commit_index, safe_index, entries
-    )
-
-
-def _parse_append_response(fields: tuple[object, ...]) -> AppendEntriesResponse:
-    term, sequence, next_index = _check_non_negative_ints(fields[:3])
-    is_success, is_reset = fields[3:]
-    if type(is_success) is not bool or type(is_reset) is not bool:
-        raise BadMessage(
-            "a Raft reply is invalid: one of its boolean fields is neither true nor false"
-        )
-    if next_index < 1 or (is_success and is_reset):
-        raise BadMessage("the fields of a Raft reply contradict each other")
-    return AppendEntriesResponse(term, sequence, next_index, is_success, is_reset)
-
-
-_Parser = Callable[[tuple[object, ...]], Message]
-_FAST_PARSERS: dict[type[Message], tuple[int, _Parser]] = {
-    AppendEntries: (7, _parse_append),
-    AppendEntriesResponse: (5, _parse_append_response),
-}
-"""Hand-written parsers for the most frequent messages. The generic parser takes 50% longer."""
-
 _TYPES_BY_NUMBER: dict[object, type[Message]] = {
     number: kind for kind, number in _TYPE_NUMBERS.items()
 }
 _TYPES_BY_NUMBER[_SUBMIT_WITH_FORMAT] = _TYPES_BY_NUMBER[_SUBMIT_SPECULATIVE] = SubmitBatch
 
 
-def _validate_message(message: Message) -> None:
-    """Check the rules that field types can't express; raise `BadMessage` or `BadEntry`."""
-    match message:
-        case SnapshotChunk(size=size, offset=offset, data=part):
-            if offset + len(part) > size or (not part and size):
-                raise BadMessage(
-                    "received an invalid snapshot chunk: the chunk is either empty or longer than "
-                    "the whole snapshot"
-                )
-        case EntriesChunk(entries):
-            if not all(is_valid_entry(one) or is_sparse(one) for _, _, one in entries):
-                raise BadMessage("a log entry in a Raft message has a malformed command")
-        case LeaderAnnouncement(configuration=configuration):
-            decode_configuration(configuration)
+def _check_append(message: AppendEntries) -> None:
+    previous_term = message.previous_term
+    for term, command in message.entries:
+        if term < previous_term:
+            raise BadMessage(
+                "a log entry in a Raft message has a lower term than the entry before it"
+            )
+        previous_term = term
+        if not is_valid_entry(command):
+            raise BadMessage("a log entry in a Raft message does not have Leveret's format")
+    if previous_term > message.term:
+        raise BadMessage("a log entry in a Raft message has a higher term than its leader")
+
+
+def _check_append_response(message: AppendEntriesResponse) -> None:
+    if message.is_success and message.is_reset:
+        raise BadMessage("the fields of a Raft reply contradict each other")
+
+
+def _check_snapshot_chunk(chunk: SnapshotChunk) -> None:
+    if chunk.offset + len(chunk.data) > chunk.size or (not chunk.data and chunk.size):
+        raise BadMessage(
+            "received an invalid snapshot chunk: the chunk is either empty or longer than the "
+            "whole snapshot"
+        )
+
+
+def _check_entries_chunk(chunk: EntriesChunk) -> None:
+    if not all(is_valid_entry(one) or is_sparse(one) for _, _, one in chunk.entries):
+        raise BadMessage("a log entry in a Raft message has a malformed command")
+
+
+_CHECKS: dict[type[Message], Callable[[Any], object]] = {
+    AppendEntries: _check_append,
+    AppendEntriesResponse: _check_append_response,
+    SnapshotChunk: _check_snapshot_chunk,
+    EntriesChunk: _check_entries_chunk,
+    LeaderAnnouncement: lambda message: decode_configuration(message.configuration),
+}
+"""The rules that field types can't express. They raise `BadMessage` or `BadEntry`."""
 
 
 def parse(payload: object) -> tuple[int, Message]:
@@ -465,23 +432,19 @@ def parse(payload: object) -> tuple[int, Message]:
     """
     if type(payload) is not tuple or len(payload) < 2:
         raise BadMessage("the data does not have the form of a Raft message")
-    group, type_number = _check_non_negative_ints(payload[:2])
+    group, type_number = payload[:2]
+    if type(group) is not int or type(type_number) is not int or not 0 <= group <= INDEX_MAX:
+        raise BadMessage("the group or type of a Raft message is not a valid number")
     kind = _TYPES_BY_NUMBER.get(type_number)
     if kind is None:
         raise BadMessage(f"a Raft message has the unknown type {type_number}")
-    fields = payload[2:]
-    if kind in _FAST_PARSERS:
-        size, parser = _FAST_PARSERS[kind]
-        if len(fields) != size:
-            raise BadMessage(
-                f"a Raft message of type {type_number} has the wrong number of fields: "
-                f"{len(fields)}"
-            )
-        return group, parser(fields)
-    fields += _SUBMIT_DEFAULTS.get(type_number, ())
+    if kind is AppendEntries and type(payload[-1]) is not tuple:
+        raise BadMessage("a Raft message is invalid: its log entries are not a list")
+    fields = payload[2:] + _SUBMIT_DEFAULTS.get(type_number, ())
     try:
         message = convert(fields, kind, builtin_types=(bytes,))
-        _validate_message(message)
+        if kind in _CHECKS:
+            _CHECKS[kind](message)
     except (ValidationError, BadEntry) as error:
         raise BadMessage(str(error)) from error
     return group, message

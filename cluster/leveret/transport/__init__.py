@@ -3,6 +3,7 @@
 Other packages use the links only through `Peers`.
 """
 
+from .buffers import ATTACHMENT_BYTES_MIN, BufferList, attach_if_large
 from .config import TransportConfig
 from .errors import FrameError, HandshakeRefused, TransportError
 from .identity import Address, Identity, NodeId
@@ -19,7 +20,9 @@ from .security import (
 from .sockets import SocketFactory, receive, send_now
 
 __all__ = [
+    "ATTACHMENT_BYTES_MIN",
     "Address",
+    "BufferList",
     "CertificateAuthority",
     "ClusterCredentials",
     "FrameError",
@@ -35,6 +38,7 @@ __all__ = [
     "TlsFiles",
     "TransportConfig",
     "TransportError",
+    "attach_if_large",
     "create_cluster_credentials",
     "join_cluster",
     "new_token",

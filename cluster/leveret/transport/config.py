@@ -85,7 +85,7 @@ class TransportConfig:
     receive_bytes: int = 256 * KIB
     """The size of one `recv`: a few hundred small messages, or four bodies of 64 KiB.
 
-    If a `recv` returns this many bytes, the next one asks for up to four times as many."""
+    If a `recv` returns at least a quarter of this, the next one asks for four times as much."""
 
     def __post_init__(self) -> None:
         assert 64 <= self.hello_max_bytes <= self.frame_max_bytes <= FRAME_BYTES_MAX

@@ -8,29 +8,34 @@ Large frames are split into fragments, so that other frames can pass between the
 `<I` length with `FRAGMENT_FLAG`, a `<I` stream number, and a piece of the body.
 `LAST_FRAGMENT_FLAG` ends the stream. Streams may be interleaved.
 
-Encoding uses msgspec, whose `encode_into` copies a body only once and is about twice as fast as
-msgpack. Decoding uses msgpack, because it has size limits and returns tuples.
+A `BufferList` in a payload travels as an *attachment*, which the sender doesn't copy and the
+receiver copies once. Such a body is the byte 0xC1, which MessagePack never uses, and then sections
+of a `<I` length and bytes. The first section is the MessagePack, with an empty extension value in
+place of each attachment. The other sections are the attachments.
+
+Encoding uses msgspec, which is about twice as fast as msgpack. Decoding uses msgpack, because it
+has size limits and returns tuples.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
-from typing import cast
+from collections.abc import Callable, Sequence
 
 import msgpack
 import msgspec
 
+from .buffers import PART_BYTES_MIN, Buffer, BufferList, BufferQueue
 from .errors import FrameError
 
 __all__ = [
     "FRAME_BYTES_MAX",
     "KEEPALIVE_FRAME",
     "FrameDecoder",
-    "append_fragment",
-    "append_frame",
+    "FrameEncoder",
     "body_size",
     "decode_body",
+    "fragment_header",
 ]
 
 ChannelMessage = tuple[str, object]
@@ -41,58 +46,92 @@ KEEPALIVE_FRAME = LENGTH_PREFIX.pack(0)
 FRAGMENT_FLAG, LAST_FRAGMENT_FLAG = 1 << 31, 1 << 30
 FRAME_BYTES_MAX = LAST_FRAGMENT_FLAG - 1
 _FRAGMENT_HEADER = struct.Struct("<II")
-_STREAM_OVERHEAD_BYTES = 256  # the memory that a stream needs besides its bytes
+_STREAM_OVERHEAD_BYTES = 512  # the memory that a stream needs besides its bytes
 
 CONTAINER_ITEMS_MAX = 131_072
 """The maximum number of items in one decoded array or map. The decoder allocates eight bytes per
 announced item in advance, so the frame's size is used as a limit too."""
 
-_encoder = msgspec.msgpack.Encoder()
+_ATTACHMENTS_MARKER = b"\xc1"
+_PLACEHOLDER = msgspec.msgpack.Ext(0, b"")
 
 
-def append_frame(out: bytearray, channel: str, payload: object, *, frame_max_bytes: int) -> None:
-    """Append the frame of one message to `out`; on an error, `out` is unchanged.
+class FrameEncoder:
+    """Encodes the bodies of frames.
 
-    Raises:
-        FrameError: MessagePack cannot hold the payload, or it exceeds `frame_max_bytes`.
+    can_attach: whether the receiver knows attachments. If not, they are copied into the payload.
     """
-    start = len(out)
-    out += KEEPALIVE_FRAME  # room for the length
-    try:
-        _encoder.encode_into((channel, payload), out, -1)
-    except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        del out[start:]
-        raise FrameError(
-            f"a message between nodes ({channel!r}) cannot be written as MessagePack: {error}"
-        ) from error
-    size = len(out) - start - 4
-    if size > frame_max_bytes:
-        del out[start:]
-        raise FrameError(
-            f"a message between nodes ({channel!r}) has {size} bytes, but the limit is "
-            f"{frame_max_bytes}"
-        )
-    LENGTH_PREFIX.pack_into(out, start, size)
+
+    def __init__(self, *, frame_max_bytes: int, can_attach: bool = False) -> None:
+        self._frame_max_bytes = frame_max_bytes
+        self._can_attach = can_attach
+        self._attachments: list[Buffer] = []
+        self._encode = msgspec.msgpack.Encoder(enc_hook=self._attach).encode
+
+    def encode(self, channel: str, payload: object) -> tuple[list[Buffer], int]:
+        """Return the parts of one message's body, and their total size.
+
+        Raises:
+            FrameError: MessagePack cannot hold the payload, or it exceeds `frame_max_bytes`.
+        """
+        try:
+            envelope = self._encode((channel, payload))
+        except (TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise FrameError(
+                f"a message between nodes ({channel!r}) cannot be written as MessagePack: {error}"
+            ) from error
+        finally:
+            attachments, self._attachments = self._attachments, []
+        parts: list[Buffer] = [envelope]
+        size = len(envelope)
+        if attachments:
+            parts = [_ATTACHMENTS_MARKER + LENGTH_PREFIX.pack(size), envelope, *attachments]
+            size = sum(map(len, parts))
+        if size > self._frame_max_bytes:
+            raise FrameError(
+                f"a message between nodes ({channel!r}) has {size} bytes, but the limit is "
+                f"{self._frame_max_bytes}"
+            )
+        return parts, size
+
+    def _attach(self, value: object) -> object:
+        if not isinstance(value, BufferList):
+            raise TypeError(f"the type {type(value).__name__} is not supported")
+        if not self._can_attach:
+            return bytes(value)
+        size, parts = len(value), value.parts
+        self._attachments.append(LENGTH_PREFIX.pack(size))
+        self._attachments += parts if size >= PART_BYTES_MIN * len(parts) else (bytes(value),)
+        return _PLACEHOLDER
 
 
-def append_fragment(out: bytearray, stream: int, fragment: memoryview, *, is_last: bool) -> None:
-    """Append one fragment of a frame's body to `out`."""
-    out += _FRAGMENT_HEADER.pack(
-        FRAGMENT_FLAG | (LAST_FRAGMENT_FLAG if is_last else 0) | len(fragment), stream
+def fragment_header(stream: int, size: int, *, is_last: bool) -> bytes:
+    """Return what precedes a fragment of `size` bytes."""
+    return _FRAGMENT_HEADER.pack(
+        FRAGMENT_FLAG | (LAST_FRAGMENT_FLAG if is_last else 0) | size, stream
     )
-    out += fragment
 
 
-def body_size(header: bytes | bytearray | memoryview, *, frame_max_bytes: int) -> int:
+def body_size(header: Buffer, *, frame_max_bytes: int) -> int:
     """Return the body size in a frame's header, or raise `FrameError` if it is too large."""
     size: int = LENGTH_PREFIX.unpack_from(header)[0]
-    if size > frame_max_bytes:
-        raise FrameError(f"a frame has {size} bytes, but the limit is {frame_max_bytes}")
+    _check_size(size, frame_max_bytes)
     return size
 
 
-def decode_body(body: bytes | bytearray | memoryview) -> ChannelMessage:
-    """Decode a frame's body into its channel and payload. Byte strings are copied.
+def _check_size(size: int, frame_max_bytes: int) -> None:
+    if size > frame_max_bytes:
+        raise FrameError(f"a frame has {size} bytes, but the limit is {frame_max_bytes}")
+
+
+def _refuse_extension(_code: int, _data: bytes) -> bytes:
+    raise FrameError("a frame refers to an attachment, but has none")
+
+
+def decode_body(
+    body: Buffer, next_attachment: Callable[[int, bytes], bytes] = _refuse_extension
+) -> ChannelMessage:
+    """Decode a frame's MessagePack into its channel and payload. Byte strings are copied.
 
     Raises:
         FrameError: the body isn't a valid MessagePack `[channel, payload]`, or exceeds a limit.
@@ -109,6 +148,7 @@ def decode_body(body: bytes | bytearray | memoryview) -> ChannelMessage:
             max_array_len=items_max,
             max_map_len=items_max,
             max_ext_len=0,
+            ext_hook=next_attachment,
         )
     # MemoryError comes from deeply nested large headers, whose arrays are freed by now.
     except (ValueError, TypeError, OverflowError, RecursionError, MemoryError) as error:
@@ -117,7 +157,54 @@ def decode_body(body: bytes | bytearray | memoryview) -> ChannelMessage:
         ) from error
     if type(message) is not tuple or len(message) != 2 or type(message[0]) is not str:
         raise FrameError("a frame from another node is malformed")
-    return cast("ChannelMessage", message)
+    return message
+
+
+def _decode_parts(parts: list[Buffer]) -> ChannelMessage:
+    """Decode a body that may have attachments."""
+    if not parts or parts[0][:1] != _ATTACHMENTS_MARKER:
+        return decode_body(parts[0] if len(parts) == 1 else b"".join(parts))
+    body = BufferQueue(parts)
+
+    def take(size: int) -> bytes:
+        if size > body.size:
+            raise FrameError("a frame ends in the middle of an attachment")
+        return b"".join(body.take(size))
+
+    def next_section(*_: object) -> bytes:
+        return take(*LENGTH_PREFIX.unpack(take(LENGTH_PREFIX.size)))
+
+    take(len(_ATTACHMENTS_MARKER))
+    message = decode_body(next_section(), next_section)
+    if body.size:
+        raise FrameError("a frame has extra bytes after its last attachment")
+    return message
+
+
+class _PartialBody:
+    """The part of a frame's body that has arrived.
+
+    new_views: what came with the current chunk. `parts` has what came before.
+    size: the bytes that headers have announced so far.
+    """
+
+    __slots__ = ("new_views", "parts", "size")
+
+    def __init__(self) -> None:
+        self.parts: list[Buffer] = []
+        self.new_views: list[memoryview] = []
+        self.size = 0
+
+    def keep_new_views(self, chunk_bytes: int) -> None:
+        """Move the views to `parts`. Copy small ones, because a view keeps its chunk in memory."""
+        views, parts = self.new_views, self.parts
+        if sum(map(len, views)) >= max(chunk_bytes // 2, PART_BYTES_MIN * len(views)):
+            parts += views
+        elif parts and isinstance(parts[-1], bytearray) and len(parts[-1]) < PART_BYTES_MIN:
+            parts[-1].extend(b"".join(views))
+        else:
+            parts.append(bytearray().join(views))
+        views.clear()
 
 
 class FrameDecoder:
@@ -131,14 +218,14 @@ class FrameDecoder:
     def __init__(self, *, frame_max_bytes: int, unfinished_max_bytes: int) -> None:
         self._frame_max_bytes = frame_max_bytes
         self._unfinished_max_bytes = unfinished_max_bytes
-        self._partial_frame = bytearray()
-        self._fragment_streams: dict[int, bytearray] = {}
-        self._streams_bytes = 0
-
-    @property
-    def buffered_bytes(self) -> int:
-        """The number of buffered bytes of incomplete frames."""
-        return len(self._partial_frame) + self._streams_bytes
+        self._partial_header = b""
+        self._fragment_streams: dict[int, _PartialBody] = {}
+        self._body: _PartialBody | None = None
+        """The body to which the next `_missing_bytes` bytes belong."""
+        self._missing_bytes = 0
+        self._ends_body = False
+        self.buffered_bytes = 0
+        """The number of buffered bytes of incomplete bodies."""
 
     def feed(self, chunk: bytes) -> Sequence[ChannelMessage]:
         """Return the messages that `chunk` completes, oldest first.
@@ -148,80 +235,67 @@ class FrameDecoder:
                 chunk's messages are then lost.
         """
         messages: list[ChannelMessage] = []
-        start = self._continue_partial_frame(chunk, messages) if self._partial_frame else 0
-        end = len(chunk)
-        view = memoryview(chunk)
-        unpack, frame_max_bytes = LENGTH_PREFIX.unpack_from, self._frame_max_bytes
-        while end - start >= 4:
-            (size,) = unpack(chunk, start)
-            if size > frame_max_bytes:
-                if end - start < _FRAGMENT_HEADER.size and size & FRAGMENT_FLAG:
+        if self._partial_header:
+            chunk, self._partial_header = self._partial_header + chunk, b""
+        start, end, view = 0, len(chunk), memoryview(chunk)
+        unfinished: set[_PartialBody] = set()
+        while start < end:
+            if self._body is None:
+                if end - start < 4:
                     break
-                stop = start + self._frame_size(view[start:])
-                if stop > end:
-                    break
-                self._add_fragment(view[start:stop], messages)
-            else:
+                (size,) = LENGTH_PREFIX.unpack_from(chunk, start)
                 stop = start + 4 + size
+                if stop <= end and size <= self._frame_max_bytes:
+                    if size:
+                        whole = view[start + 4 : stop]
+                        is_plain = whole[0] != _ATTACHMENTS_MARKER[0]
+                        messages.append(decode_body(whole) if is_plain else _decode_parts([whole]))
+                    start = stop
+                    continue
+                stop = start + (_FRAGMENT_HEADER.size if size & FRAGMENT_FLAG else 4)
                 if stop > end:
                     break
-                if size:
-                    messages.append(decode_body(view[start + 4 : stop]))
-            start = stop
-        if start < end:
-            self._partial_frame += view[start:]
+                self._body, start = self._read_header(view[start:stop]), stop
+            body = self._body
+            if piece := view[start : start + self._missing_bytes]:
+                body.new_views.append(piece)
+                unfinished.add(body)
+                start += len(piece)
+                self.buffered_bytes += len(piece)
+                self._missing_bytes -= len(piece)
+            if not self._missing_bytes:
+                self._body = None
+                if self._ends_body:
+                    unfinished.discard(body)
+                    self.buffered_bytes -= body.size
+                    messages.append(_decode_parts([*body.parts, *body.new_views]))
+        self._partial_header = chunk[start:]
+        for body in unfinished:
+            body.keep_new_views(end)
         return messages
 
-    def _frame_size(self, head: bytearray | memoryview) -> int:
-        """Return the total size of the frame or fragment that starts with `head`.
+    def _read_header(self, header: memoryview) -> _PartialBody:
+        """Start a frame or fragment, and return the body to which it belongs.
 
         Raises:
-            FrameError: it is above `frame_max_bytes`.
+            FrameError: it would exceed a limit.
         """
-        size: int = LENGTH_PREFIX.unpack_from(head)[0]
-        if not size & FRAGMENT_FLAG:
-            return 4 + body_size(head, frame_max_bytes=self._frame_max_bytes)
-        part = LENGTH_PREFIX.pack(size & ~(FRAGMENT_FLAG | LAST_FRAGMENT_FLAG))
-        return _FRAGMENT_HEADER.size + body_size(part, frame_max_bytes=self._frame_max_bytes)
-
-    def _continue_partial_frame(self, chunk: bytes, messages: list[ChannelMessage]) -> int:
-        """Continue the incomplete frame, and return how many bytes of `chunk` that used."""
-        partial = self._partial_frame
-        start = max(0, 4 - len(partial))
-        partial += chunk[:start]
-        if len(partial) < 4:
-            return len(chunk)
-        size = self._frame_size(partial)
-        stop = start + size - len(partial)
-        partial += memoryview(chunk)[start:stop]
-        if len(partial) < size:
-            return len(chunk)
-        self._partial_frame = bytearray()
-        if partial[3] & (FRAGMENT_FLAG >> 24):
-            self._add_fragment(memoryview(partial), messages)
-        elif size > 4:
-            messages.append(decode_body(memoryview(partial)[4:]))
-        return stop
-
-    def _add_fragment(self, part: memoryview, messages: list[ChannelMessage]) -> None:
-        """Add a fragment to its stream, and decode the body after the last fragment."""
-        size, number = _FRAGMENT_HEADER.unpack_from(part)
-        stream = self._fragment_streams.setdefault(number, bytearray())
-        stream += part[_FRAGMENT_HEADER.size :]
-        self._streams_bytes += len(part) - _FRAGMENT_HEADER.size
-        if len(stream) > self._frame_max_bytes:
-            # This call raises the error for a frame that is too large.
-            body_size(LENGTH_PREFIX.pack(len(stream)), frame_max_bytes=self._frame_max_bytes)
-        if size & LAST_FRAGMENT_FLAG:
-            del self._fragment_streams[number]
-            self._streams_bytes -= len(stream)
-            messages.append(decode_body(stream))
-        elif (
-            self._streams_bytes + _STREAM_OVERHEAD_BYTES * len(self._fragment_streams)
-            > self._unfinished_max_bytes
-        ):
-            unfinished = len(self._fragment_streams)
+        streams = self._fragment_streams
+        if len(header) == LENGTH_PREFIX.size:
+            (size,), body, self._ends_body = LENGTH_PREFIX.unpack(header), _PartialBody(), True
+        else:
+            flagged, stream = _FRAGMENT_HEADER.unpack(header)
+            size, self._ends_body = flagged & FRAME_BYTES_MAX, bool(flagged & LAST_FRAGMENT_FLAG)
+            body = streams.pop(stream, _PartialBody())
+            if not self._ends_body:
+                streams[stream] = body
+        self._missing_bytes = size
+        body.size += size
+        _check_size(body.size, self._frame_max_bytes)
+        total = self.buffered_bytes + size + _STREAM_OVERHEAD_BYTES * len(streams)
+        if not self._ends_body and total > self._unfinished_max_bytes:
             raise FrameError(
-                f"another node has sent too many incomplete messages ({unfinished}); together, "
+                f"another node has sent too many incomplete messages ({len(streams)}); together, "
                 f"they exceed the limit of {self._unfinished_max_bytes} bytes"
             )
+        return body

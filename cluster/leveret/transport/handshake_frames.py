@@ -123,9 +123,9 @@ async def send_frame(wire: Wire, channel: str, payload: object) -> bytes:
 
 def encode_frame(channel: str, payload: object) -> bytes:
     """Return the bytes of one frame."""
-    data = bytearray()
-    framing.append_frame(data, channel, payload, frame_max_bytes=HANDSHAKE_FRAME_MAX_BYTES)
-    return bytes(data)
+    encoder = framing.FrameEncoder(frame_max_bytes=HANDSHAKE_FRAME_MAX_BYTES)
+    parts, size = encoder.encode(channel, payload)
+    return b"".join((framing.LENGTH_PREFIX.pack(size), *parts))
 
 
 async def send_last_frame(wire: Wire, channel: str, payload: object) -> None:

@@ -26,6 +26,7 @@ import trio
 from leveret.actors import current_turn
 
 from . import framing
+from .buffers import PART_BYTES_MIN, Buffer, BufferQueue
 from .errors import FrameError
 from .handshake_frames import REFUSED_CHANNEL, parse_refusal, read_exactly, send_refusal
 from .wire import WIRE_ERRORS, describe_error
@@ -47,6 +48,8 @@ log = logging.getLogger("leveret.transport")
 
 LINK_RESUME_FIRST_FORMAT = 5
 """The first format version in which a link can move to a new connection or go through a relay."""
+ATTACHMENTS_FIRST_FORMAT = 7
+"""The first format version in which a frame can have attachments."""
 
 TICKS_UNTIL_STALLED = 2
 """A link is stalled if nothing got through in one direction for this many ticks."""
@@ -73,41 +76,18 @@ _STREAM_ID_LIMIT = 1 << 32
 class _FragmentQueue:
     """One channel's backlog of frames.
 
+    bodies, sizes: the frames' unsent bytes, and the full size of each body.
     stream_id: the ID that the fragments of the first frame carry.
     offset: how much of that frame has been sent.
     """
 
-    __slots__ = ("frames", "offset", "stream_id")
+    __slots__ = ("bodies", "offset", "sizes", "stream_id")
 
     def __init__(self) -> None:
-        self.frames: deque[memoryview] = deque()
+        self.bodies = BufferQueue()
+        self.sizes: deque[int] = deque()
         self.offset = 0
         self.stream_id = 0
-
-
-class _ResendBuffer:
-    """What a link has sent and its peer hasn't acknowledged. The batches aren't copied.
-
-    sent_bytes, acked_bytes: offsets in the link's byte stream.
-    """
-
-    __slots__ = ("_batches", "_start", "acked_bytes", "sent_bytes")
-
-    def __init__(self) -> None:
-        self._batches: deque[bytearray] = deque()
-        self._start = self.acked_bytes = self.sent_bytes = 0
-
-    def add(self, batch: bytearray) -> None:
-        self._batches.append(batch)
-        self.sent_bytes += len(batch)
-
-    def acknowledge(self, offset: int) -> None:
-        self.acked_bytes = offset
-        while self._batches and self._start + len(self._batches[0]) <= offset:
-            self._start += len(self._batches.popleft())
-
-    def unacked_data(self) -> bytes:
-        return b"".join(self._batches)[self.acked_bytes - self._start :]
 
 
 def tick_interval_s(config: TransportConfig) -> float:
@@ -120,6 +100,7 @@ class Link:
 
     session_id: the dial number of the link's first connection; 0 if the link can't be resumed.
     dial_number: the dialler's sequence number for the current connection.
+    shared_format: the newest format version that both nodes support.
     welcome_frame: the handshake's last frame, which is sent before any message.
     via: the node that relays the link, or None if it is direct.
     """
@@ -132,9 +113,10 @@ class Link:
         config: TransportConfig,
         *,
         dial_number: int,
-        can_resume: bool,
+        shared_format: int,
         welcome_frame: bytes,
     ) -> None:
+        can_resume = shared_format >= LINK_RESUME_FIRST_FORMAT
         self.dial_number = dial_number
         self.session_id = dial_number if can_resume else 0
         self.via: NodeId | None = wire.via
@@ -148,13 +130,20 @@ class Link:
         self._config = config
         self._scope = trio.CancelScope()
 
-        self._send_buffer = bytearray()
+        self._encoder = framing.FrameEncoder(
+            frame_max_bytes=config.frame_max_bytes,
+            can_attach=shared_format >= ATTACHMENTS_FIRST_FORMAT,
+        )
+        self._batch: list[Buffer] = []
+        """What the next write sends."""
+        self._batch_bytes = 0
         self._fragment_queues: dict[str, _FragmentQueue] = {}
         """The channels that have a backlog."""
         self._fragment_bytes = 0
         self._last_stream_id = 0
-        self._sending_bytes = len(welcome_frame)  # the size of the batch being written
-        self._unsent_remainder = memoryview(welcome_frame)  # the rest of a partly written batch
+        self._sending_bytes = len(welcome_frame)
+        self._sending: Sequence[Buffer] = (welcome_frame,)
+        """What the writer task is writing, or is about to write."""
         self._idle_writer = trio.lowlevel.ParkingLot()
         self._turn = current_turn()
 
@@ -174,7 +163,9 @@ class Link:
             frame_max_bytes=config.frame_max_bytes, unfinished_max_bytes=config.queue_limit_bytes
         )
 
-        self._resend_buffer = _ResendBuffer()
+        self._resend_buffer = BufferQueue()
+        """What was sent after the first `_acked_bytes`, which the peer has acknowledged."""
+        self._acked_bytes = 0
         self._received_bytes = 0
         self._ack_at_bytes = _ACK_INTERVAL_BYTES if can_resume else math.inf
         self._has_stale_ack = False
@@ -220,7 +211,7 @@ class Link:
     @property
     def queued_bytes(self) -> int:
         """The number of bytes not yet written. A partly written batch counts in full."""
-        return len(self._send_buffer) + self._fragment_bytes + self._sending_bytes
+        return self._batch_bytes + self._fragment_bytes + self._sending_bytes
 
     def enqueue(self, channel: str, payload: object, *, is_urgent: bool = True) -> bool:
         """Encode a message and queue it for sending. Return False if the link has failed.
@@ -231,17 +222,19 @@ class Link:
         """
         if self.failure_reason is not None:
             return False
-        out, config = self._send_buffer, self._config
-        start = len(out)
-        framing.append_frame(out, channel, payload, frame_max_bytes=config.frame_max_bytes)
+        parts, size = self._encoder.encode(channel, payload)
+        config, batch_bytes = self._config, self._batch_bytes + framing.LENGTH_PREFIX.size + size
         size_max = config.fragment_bytes if self._sending_bytes else config.unfragmented_bytes_max
-        if len(out) > size_max or (self._fragment_queues and channel in self._fragment_queues):
-            self._move_to_fragment_queue(channel, start)
+        if batch_bytes > size_max or channel in self._fragment_queues:
+            self._add_to_fragment_queue(channel, parts, size)
+        else:
+            self._batch += (framing.LENGTH_PREFIX.pack(size), *parts)
+            self._batch_bytes = batch_bytes
         if is_urgent:
             self._has_queued_since_tick = True
             if self._idle_writer and not self._turn.call_at_end(self._write_now):
                 self._idle_writer.unpark()
-        queued_bytes = len(self._send_buffer) + self._fragment_bytes + self._sending_bytes
+        queued_bytes = self._batch_bytes + self._fragment_bytes + self._sending_bytes
         if queued_bytes > config.queue_limit_bytes:
             self.fail(
                 f"the other node reads too slowly: more than {config.queue_limit_bytes} bytes "
@@ -250,26 +243,21 @@ class Link:
             return False
         return True
 
-    def _move_to_fragment_queue(self, channel: str, start: int) -> None:
-        """Move the last frame from the send buffer to its channel's fragment queue."""
-        out, body_start = self._send_buffer, start + framing.LENGTH_PREFIX.size
-        # Copy whichever part is smaller. The frame may be 100 MB, but a view of it keeps the whole
-        # buffer alive.
-        if start < len(out) - start:
-            self._send_buffer, body = out[:start], memoryview(out)[body_start:]
-        else:
-            body = memoryview(out[body_start:])
-            del out[start:]
-        self._fragment_queues.setdefault(channel, _FragmentQueue()).frames.append(body)
-        self._fragment_bytes += len(body)
+    def _add_to_fragment_queue(self, channel: str, parts: list[Buffer], size: int) -> None:
+        queue = self._fragment_queues.get(channel)
+        if queue is None:
+            queue = self._fragment_queues[channel] = _FragmentQueue()
+        queue.bodies.add(parts, size)
+        queue.sizes.append(size)
+        self._fragment_bytes += size
 
     def fail(self, reason: str) -> None:
         """Fail the link, which makes `run` return. Only the first reason is kept."""
         if self.failure_reason is None:
             self.failure_reason = reason
-            self._send_buffer, self._resend_buffer = bytearray(), _ResendBuffer()
+            self._batch, self._resend_buffer = [], BufferQueue()
             self._fragment_queues.clear()
-            self._fragment_bytes = 0
+            self._batch_bytes = self._fragment_bytes = 0
             self._scope.cancel()
 
     def tick(self) -> None:
@@ -292,7 +280,8 @@ class Link:
             and not self._sending_bytes
             and self.failure_reason is None
         ):
-            self._send_buffer += framing.KEEPALIVE_FRAME
+            self._batch.append(framing.KEEPALIVE_FRAME)
+            self._batch_bytes += len(framing.KEEPALIVE_FRAME)
             self._idle_writer.unpark()
         self._has_queued_since_tick = False
 
@@ -302,11 +291,9 @@ class Link:
             if self._next_connection is not None:
                 self._previous_wires.append(self._wire)
                 (self._wire, welcome_frame), self._next_connection = self._next_connection, None
-                resend = self._resend_buffer
-                self._unsent_remainder = memoryview(
-                    welcome_frame + _RESUME_OFFSET.pack(resend.acked_bytes) + resend.unacked_data()
-                )
-                self._sending_bytes = len(self._unsent_remainder)
+                offset = _RESUME_OFFSET.pack(self._acked_bytes)
+                resent = b"".join((welcome_frame, offset, *self._resend_buffer.parts))
+                self._sending, self._sending_bytes = (resent,), len(resent)
             with trio.CancelScope() as self._scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._run_writer)
@@ -331,18 +318,19 @@ class Link:
         while self._previous_wires:
             self._previous_wires.pop().close()
 
-    def _send_ack(self) -> None:
+    def _send_ack(self, *, is_urgent: bool = True) -> None:
         self._ack_at_bytes = self._received_bytes + _ACK_INTERVAL_BYTES
-        self.enqueue(_ACK_CHANNEL, self._received_bytes)
+        self.enqueue(_ACK_CHANNEL, self._received_bytes, is_urgent=is_urgent)
 
     def _receive_ack(self, offset: object) -> None:
-        resend = self._resend_buffer
-        if not isinstance(offset, int) or not resend.acked_bytes <= offset <= resend.sent_bytes:
+        resend, acked = self._resend_buffer, self._acked_bytes
+        if not isinstance(offset, int) or not acked <= offset <= acked + resend.size:
             self.fail("the other node acknowledged data that this node has not sent")
             return
-        self._has_stale_ack = offset == resend.acked_bytes
+        self._has_stale_ack = offset == acked
         if not self._has_stale_ack:
-            resend.acknowledge(offset)
+            resend.take(offset - acked)
+            self._acked_bytes = offset
             self._ticks_without_new_ack = 0
 
     def _write_now(self) -> None:
@@ -353,20 +341,17 @@ class Link:
         """
         if not self._idle_writer or self.failure_reason is not None:
             return
-        while self._send_buffer or self._fragment_queues:
-            batch, self._send_buffer = self._send_buffer, bytearray()
-            if self._fragment_queues:
-                self._append_round(batch)
-            if self.session_id:
-                self._resend_buffer.add(batch)
+        while self._batch or self._fragment_queues:
+            batch, size = self._take_batch()
             try:
-                sent = self._wire.send_now(batch)
+                sent = self._wire.send_now(*batch)
             except WIRE_ERRORS as error:
                 self.fail(describe_error(error))
                 return
-            if sent < len(batch):
-                self._unsent_remainder = memoryview(batch)[sent:]
-                self._sending_bytes = len(self._unsent_remainder)
+            if sent < size:
+                rest = BufferQueue(batch)
+                rest.take(sent)
+                self._sending, self._sending_bytes = rest.parts, rest.size
                 self._idle_writer.unpark()
                 return
 
@@ -374,54 +359,57 @@ class Link:
         wire = self._wire
         try:
             while True:
-                if (
-                    not self._send_buffer
-                    and not self._fragment_queues
-                    and not self._unsent_remainder
-                ):
+                if self._sending_bytes:
+                    await wire.send_all(*self._sending)
+                    self._sending, self._sending_bytes = (), 0
+                elif self._batch or self._fragment_queues:
+                    self._sending, self._sending_bytes = self._take_batch()
+                else:
                     await self._idle_writer.park()
-                if self._unsent_remainder:
-                    rest, self._unsent_remainder = self._unsent_remainder, memoryview(b"")
-                    await wire.send_all(rest)
-                batch, self._send_buffer = self._send_buffer, bytearray()
-                if self._fragment_queues:
-                    self._append_round(batch)
-                if self.session_id:
-                    self._resend_buffer.add(batch)
-                self._sending_bytes = len(batch)
-                await wire.send_all(batch)
-                self._sending_bytes = 0
         except WIRE_ERRORS as error:
             self.fail(describe_error(error))
 
-    def _append_round(self, batch: bytearray) -> None:
-        """Append an equal share of each channel's backlog."""
+    def _take_batch(self) -> tuple[list[Buffer], int]:
+        """Return the buffers of the next write and their size, and keep them for a resend."""
+        if self._fragment_queues:
+            self._append_round()
+        batch, size = self._batch, self._batch_bytes
+        self._batch, self._batch_bytes = [], 0
+        if size < PART_BYTES_MIN * len(batch):
+            batch = [b"".join(batch)]
+        if self.session_id:
+            self._resend_buffer.add(batch, size)
+        return batch, size
+
+    def _append_round(self) -> None:
+        """Append an equal share of each channel's backlog to the batch."""
         queues, round_bytes = self._fragment_queues, self._config.fragment_bytes
         share_bytes = max(round_bytes // len(queues), min(round_bytes, _SHARE_BYTES_MIN))
         for channel, pending in list(queues.items()):
-            end = len(batch) + share_bytes
-            while pending.frames and len(batch) < end:
-                self._append_fragment(batch, pending, share_bytes)
-            if not pending.frames:
+            end = self._batch_bytes + share_bytes
+            while pending.sizes and self._batch_bytes < end:
+                self._append_fragment(pending, share_bytes)
+            if not pending.sizes:
                 del queues[channel]
 
-    def _append_fragment(self, batch: bytearray, pending: _FragmentQueue, size_max: int) -> None:
+    def _append_fragment(self, pending: _FragmentQueue, size_max: int) -> None:
         """Append the next part of a channel's first frame, or the whole frame if it is small."""
-        frame, start = pending.frames[0], pending.offset
-        part = frame[start : start + size_max]
-        is_last = start + len(part) == len(frame)
+        start = pending.offset
+        size = min(pending.sizes[0] - start, size_max)
+        is_last = start + size == pending.sizes[0]
         if is_last and not start:
-            batch += framing.LENGTH_PREFIX.pack(len(frame))
-            batch += frame
+            header = framing.LENGTH_PREFIX.pack(size)
         else:
             if not start:
                 pending.stream_id = (self._last_stream_id + 1) % _STREAM_ID_LIMIT
                 self._last_stream_id = pending.stream_id
-            framing.append_fragment(batch, pending.stream_id, part, is_last=is_last)
-        self._fragment_bytes -= len(part)
-        pending.offset = 0 if is_last else start + len(part)
+            header = framing.fragment_header(pending.stream_id, size, is_last=is_last)
+        self._batch += (header, *pending.bodies.take(size))
+        self._batch_bytes += len(header) + size
+        self._fragment_bytes -= size
+        pending.offset = 0 if is_last else start + size
         if is_last:
-            pending.frames.popleft()
+            pending.sizes.popleft()
 
     async def _run_reader(self) -> None:
         wire, config = self._wire, self._config
@@ -434,9 +422,10 @@ class Link:
                 size = len(chunk)
                 self._received_bytes += size
                 if self._received_bytes >= self._ack_at_bytes:
-                    self._send_ack()
+                    # It travels with the next answer, or else with the next acknowledgement.
+                    self._send_ack(is_urgent=bool(self._batch))
                 # A large buffer costs time even if little arrives, so its size follows the traffic.
-                size_max = config.receive_bytes * (1 if size < config.receive_bytes else 4)
+                size_max = config.receive_bytes * (1 if 4 * size < config.receive_bytes else 4)
                 messages = decoder.feed(chunk)
                 if self._received_queues or messages[DISPATCH_MESSAGES_MAX:]:
                     self._add_to_backlog(messages)
@@ -445,7 +434,7 @@ class Link:
                         > config.queue_congested_bytes
                     ):
                         await self._wait_for_backlog()
-                else:
+                elif messages:
                     with turn:
                         self._dispatch(messages)
             await self._wait_for_backlog()

@@ -676,16 +676,14 @@ class Peers:
     ) -> None:
         assert self._nursery is not None, "`run` must be running"
         node, peer = peer_hello.identity.node, peer_hello.identity
-        can_resume = (
-            min(peer.newest_format, self._identity.newest_format) >= LINK_RESUME_FIRST_FORMAT
-        )
+        shared_format = min(peer.newest_format, self._identity.newest_format)
         link = Link(
             wire,
             peer_hello,
             self._handlers,
             self._config,
             dial_number=dial_number,
-            can_resume=can_resume,
+            shared_format=shared_format,
             welcome_frame=welcome_frame,
         )
         self._nursery.start_soon(self._run_link, link)
@@ -700,7 +698,7 @@ class Peers:
         self.up_nodes |= {node}
         self.overdue_nodes -= {node}
         self._unresponsive_ticks.pop(node, None)
-        if can_resume:
+        if shared_format >= LINK_RESUME_FIRST_FORMAT:
             self._unresponsive_ticks[node] = 0
         self._log_filter.reset(f"dial {node}")
         self._log_filter.reset(f"accept {link.remote_address.host}")

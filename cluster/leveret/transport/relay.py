@@ -18,6 +18,7 @@ import trio
 from .identity import Address, NodeId
 
 if TYPE_CHECKING:
+    from .buffers import Buffer
     from .link import Link
 
 __all__ = ["RELAY_CHANNEL", "Tunnel", "TunnelManager"]
@@ -70,18 +71,19 @@ class Tunnel:
             self._uncredited_bytes = 0
         return data
 
-    def send_now(self, data: bytes | bytearray | memoryview, /) -> int:
+    def send_now(self, *parts: Buffer) -> int:
         """Send as much as flow control allows, and return the number of bytes sent."""
         self._raise_if_failed()
+        data = parts[0] if len(parts) == 1 else b"".join(parts)
         size = min(len(data), self._credit_bytes)
         if size:
             self._credit_bytes -= size
             self._send(_TUNNEL_DATA, data[:size])
         return size
 
-    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """Send all of `data`."""
-        rest = memoryview(data)
+    async def send_all(self, *parts: Buffer) -> None:
+        """Send all of `parts`."""
+        rest = memoryview(b"".join(parts))
         while rest := rest[self.send_now(rest) :]:
             await self._waiting_tasks.park()
 

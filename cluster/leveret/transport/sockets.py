@@ -12,13 +12,17 @@ from typing import Protocol, cast
 
 import trio
 
+from .buffers import Buffer
+
 __all__ = ["SocketFactory", "receive", "send_now"]
 
 AddressInfo = tuple[int, int, int, str, tuple[object, ...]]
 """One result of `getaddrinfo`: family, type, protocol, canonical name and address."""
 
+_IOV_MAX = 1024  # the number of buffers that one system call accepts
 
-def send_now(socket: trio.socket.SocketType, data: bytes | bytearray | memoryview) -> int:
+
+def send_now(socket: trio.socket.SocketType, *parts: Buffer) -> int:
     """Send as much as possible without blocking, and return the number of bytes sent.
 
     Unlike trio's `send`, this isn't a checkpoint, which halves the cost of a small message. The
@@ -28,10 +32,11 @@ def send_now(socket: trio.socket.SocketType, data: bytes | bytearray | memoryvie
     """
     try:
         descriptor = socket.fileno()
-        return os.write(descriptor, data) if descriptor >= 0 else 0
+        return os.writev(descriptor, parts[:_IOV_MAX]) if descriptor >= 0 else 0
     except BlockingIOError:
         return 0
     except NotImplementedError:
+        data = parts[0] if len(parts) == 1 else b"".join(parts)
         return cast("SupportsSendNow", socket).send_now(data) if hasattr(socket, "send_now") else 0
 
 
@@ -59,7 +64,7 @@ async def receive(socket: trio.socket.SocketType, size_max: int) -> bytes:
 class SupportsSendNow(Protocol):
     """An in-memory socket, which has no file descriptor to write to."""
 
-    def send_now(self, data: bytes | bytearray | memoryview) -> int:
+    def send_now(self, data: Buffer) -> int:
         """Send as much as possible without blocking, and return the number of bytes sent."""
 
 

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 import trio
 
+from .buffers import Buffer, BufferQueue
 from .errors import TransportError
 from .identity import Address, NodeId
 from .security import certified_node
@@ -68,12 +69,12 @@ class Wire(Protocol):
         """
         ...
 
-    def send_now(self, data: bytes | bytearray, /) -> int:
+    def send_now(self, *parts: Buffer) -> int:
         """Send as much as possible without blocking, and return the number of bytes sent."""
         ...
 
-    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """Send all of `data`. If this is cancelled, a part may have been sent.
+    async def send_all(self, *parts: Buffer) -> None:
+        """Send all of `parts`. If this is cancelled, some bytes may have been sent.
 
         This is a trio checkpoint only if it waits.
         """
@@ -101,15 +102,12 @@ class PlainWire:
         self._socket = socket
         # Bind these directly, to save a function call for each message.
         self.receive: Callable[[int], Coroutine[Any, Any, bytes]] = partial(receive, socket)
-        self.send_now: Callable[[bytes | bytearray], int] = partial(send_now, socket)
+        self.send_now: Callable[..., int] = partial(send_now, socket)
 
-    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        sent = send_now(self._socket, data)
-        if sent == len(data):
-            return
-        with memoryview(data) as view:
-            while sent < len(data):
-                sent += await self._socket.send(view[sent:])
+    async def send_all(self, *parts: Buffer) -> None:
+        rest = BufferQueue(filter(None, parts))
+        while rest.size:
+            rest.take(self.send_now(*rest.parts) or await self._socket.send(rest.parts[0]))
 
     async def send_eof(self) -> None:
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -198,14 +196,14 @@ class TlsWire:
             await trio.lowlevel.checkpoint()
         return b"".join(parts)
 
-    def send_now(self, data: bytes | bytearray) -> int:
+    def send_now(self, *parts: Buffer) -> int:
         """Send nothing and return 0, because sending TLS records may block."""
-        del data
+        del parts
         return 0
 
-    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        with memoryview(data) as view:
-            for start in range(0, len(data), TLS_SLICE_BYTES):
+    async def send_all(self, *parts: Buffer) -> None:
+        with memoryview(b"".join(parts)) as view:
+            for start in range(0, len(view), TLS_SLICE_BYTES):
                 self._tls.write(view[start : start + TLS_SLICE_BYTES])
                 await self._flush()
 

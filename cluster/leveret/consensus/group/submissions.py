@@ -117,8 +117,7 @@ class SubmissionPipeline:
             if leader == self._node:
                 self._enqueue(batch)
             else:
-                _, boot, sequence, count, body, *flags = batch
-                self._send(leader, SubmitBatch._make((boot, sequence, count, bytes(body), *flags)))
+                self._send(leader, SubmitBatch._make(batch[1:]))
         return True
 
     def receive_batch(self, batch: Batch) -> None:

@@ -45,7 +45,7 @@ class SocketWriter:
                 and 1 < len(output) <= UNJOINED_PARTS_MAX
                 and self._tcp is not None
             ):
-                return _join_from(output, self._tcp.send_parts_now(output))
+                return _join_from(output, self._tcp.send_now(*output))
             data = b"".join(output)
             sent = self._stream.send_now(data)
         except DISCONNECT_ERRORS:

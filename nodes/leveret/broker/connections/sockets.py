@@ -102,13 +102,6 @@ class TcpStream:
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         enable_keep_alive(client)
 
-    def send_parts_now(self, parts: list[bytes | memoryview]) -> int:
-        """Like `send_now`, for several buffers. An in-memory socket doesn't support this."""
-        try:
-            return os.writev(self._socket.fileno(), parts)
-        except BlockingIOError:
-            return 0
-
     async def send_all(self, data: bytes | memoryview) -> None:
         """Send all of `data`; a checkpoint only if it waits."""
         sent = send_now(self._socket, data)

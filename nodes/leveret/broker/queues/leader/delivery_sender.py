@@ -5,10 +5,11 @@ from __future__ import annotations
 from bisect import bisect_left
 from itertools import accumulate
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from leveret.broker.queues import protocol
 from leveret.broker.queues.messages import RetryCongested
+from leveret.transport import ATTACHMENT_BYTES_MIN, attach_if_large
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -86,9 +87,10 @@ class DeliverySender:
         start, totals = 0, list(accumulate(map(_size_of, deliveries), initial=0))
         while start < len(deliveries):
             stop = bisect_left(totals, totals[start] + REMOTE_DELIVER_BYTES_MAX)
-            message = protocol.Deliver(
-                number, consumer.attachment, *make_batch(deliveries[start:stop])
-            )
+            sequences, redelivered, records = make_batch(deliveries[start:stop])
+            if max(map(len, records), default=0) >= ATTACHMENT_BYTES_MIN:
+                records = cast("list[bytes]", list(map(attach_if_large, records)))  # as they arrive
+            message = protocol.Deliver(number, consumer.attachment, sequences, redelivered, records)
             self._context.send_to_peer(node, self._uid, message)
             start = stop
 
