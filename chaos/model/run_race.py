@@ -95,13 +95,15 @@ class RaceRun(Run):
     def _start(self, lane: str, work: Callable[[Any], Awaitable[None]], step: Step) -> None:
         async def run() -> None:
             async with self._turns[lane]:
-                began_ms = now_ms()
+                began_ms, term = now_ms(), self._current_term()
                 try:
                     await work(step)
                 except (Disconnected, OperationError) as error:
-                    if isinstance(step, Remove):
+                    if isinstance(step, Remove) and step.how != "move":
                         self._model.removed_count = math.inf
-                    if not self._may_fail(began_ms):
+                    # A move stops when its queue gets a new leader, and says so.
+                    is_interrupted = "leader changed" in str(error) and term != self._current_term()
+                    if not (is_interrupted or self._may_fail(began_ms)):
                         self._problems.append(Violation(f"{step} failed: {error}"))
                 except Violation as violation:
                     self._problems.append(violation)
