@@ -51,6 +51,15 @@ def test_a_burst_gets_the_credit_of_the_consumers_and_the_room_of_the_queue() ->
     assert publish(with_credit(3), 7) == ("refused", (5, 6))
 
 
+def test_removing_held_messages_makes_no_room_for_more_bytes() -> None:
+    shard = with_credit(3)
+    publish(shard, 5)
+    apply(shard, machine.settle(UID, [(1, 3)]))
+    queue = shard.queues[UID]
+
+    assert queue.body_bytes - queue.exempt_bytes == 20
+
+
 def test_a_repeated_move_recognizes_the_messages_that_have_filled_the_queue() -> None:
     shard = with_credit(0)
     records = [encode_record(encode_route("", "q"), Properties().encode(10), bytes(10))] * 3

@@ -395,6 +395,7 @@ class QueueState:
         A stream's chunk is removed as a whole, together with its first message.
         """
         removed: list[Range] = []
+        bytes_before = self.body_bytes
         for low, high in ranges:
             if self.stream is not None:
                 for stored in self.stream.chunks.remove(low, high):
@@ -439,6 +440,8 @@ class QueueState:
         if self.exempt_count:
             # Most settled messages were held, and so exempt. The leader corrects any error.
             self.exempt_count = max(self.exempt_count - count, 0)
+        if self.exempt_bytes and self.presumed is not None:  # Replicas before format 7 don't.
+            self.exempt_bytes = max(self.exempt_bytes - (bytes_before - self.body_bytes), 0)
         if self.requeue_counts:
             for low, high in removed:
                 for sequence in self.requeue_counts.keys() & range(low, high + 1):
