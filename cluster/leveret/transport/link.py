@@ -135,7 +135,7 @@ class Link:
             can_attach=shared_format >= ATTACHMENTS_FIRST_FORMAT,
         )
         self._batch: list[Buffer] = []
-        """What the next write sends."""
+        """The buffers for the next write."""
         self._batch_bytes = 0
         self._fragment_queues: dict[str, _FragmentQueue] = {}
         """The channels that have a backlog."""
@@ -143,7 +143,7 @@ class Link:
         self._last_stream_id = 0
         self._sending_bytes = len(welcome_frame)
         self._sending: Sequence[Buffer] = (welcome_frame,)
-        """What the writer task is writing, or is about to write."""
+        """The buffers that the writer task is writing, or is about to write."""
         self._idle_writer = trio.lowlevel.ParkingLot()
         self._turn = current_turn()
 
@@ -164,7 +164,7 @@ class Link:
         )
 
         self._resend_buffer = BufferQueue()
-        """What was sent after the first `_acked_bytes`, which the peer has acknowledged."""
+        """The sent bytes that the peer has not acknowledged. They start at `_acked_bytes`."""
         self._acked_bytes = 0
         self._received_bytes = 0
         self._ack_at_bytes = _ACK_INTERVAL_BYTES if can_resume else math.inf
