@@ -188,7 +188,7 @@ class EnqueueBatcher:
     def _read_kinds(self, records: list[bytes], first: PublishBatch) -> Kinds:
         if first.is_queue_move:
             return [MessageKind.MOVED] * len(records)
-        if self._is_circular(first):
+        if len(records) == 1 and self._is_circular(first):  # An exchange may route at random.
             return [MessageKind.CIRCULAR]
         state = self._log.queue_state(self._uid)
         is_turned_on = self._has_turned_groups_on or (
