@@ -43,7 +43,7 @@ SMALL_LIMITS = {
     "FETCH_ENTRIES_MAX": 20,
     "WAKEUP_PREFETCH": 5,
     "PUBLISHERS_MAX": 100,
-    "_ACK_INTERVAL_BYTES": 4096,
+    "_ACK_INTERVAL_BYTES": 1024,
 }
 """The limits of `leveret.actors`, so small that a hundred things are many. Work with a private
 limit isn't affected, so it shows up as a turn that grows."""
