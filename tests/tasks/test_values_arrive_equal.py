@@ -203,6 +203,10 @@ class Cart(pydantic.BaseModel):
     coupons: list[str] = pydantic.Field([], min_length=1)  # pydantic doesn't check a default
 
 
+class Draft(pydantic.BaseModel):
+    note: str | None = pydantic.Field(None, exclude=True)
+
+
 def filled_cart():
     cart = Cart()
     cart.items.append("hay")
@@ -225,6 +229,7 @@ def noted():
         (dict[int, Event], {1: Refund(1)}),
         (list[Paper], list(Paper)),
         (Cart, filled_cart()),
+        (list[Draft], [Draft(), Draft(note=None)]),
         (Login, Revealed(password="hay")),
         (Tags, Tags(names="a,b")),
         (Envelope[Event], Envelope(Refund(1), {"at": NOON, "pair": (1, 2)})),

@@ -199,7 +199,7 @@ class Restorer:
         # The class's own conversion comes first, because its validators may expect plain data.
         converted = error = None
         try:
-            converted = _with_unset(convert(data, annotation), tag)
+            converted = _with_fields_set(convert(data, annotation), tag)
             if (found := describe(converted)) is not None and found[1:5] == tag[1:5]:
                 return converted
         except ValidationError as raised:
@@ -209,9 +209,9 @@ class Restorer:
             if not is_pydantic_class(kind):
                 return _construct(kind, values)
             if is_root:
-                return _with_unset(convert(values["root"], kind), tag)
+                return _with_fields_set(convert(values["root"], kind), tag)
             keyed = extra | {fields[name].read_as: item for name, item in values.items()}
-            return _with_unset(convert(keyed, kind), tag)
+            return _with_fields_set(convert(keyed, kind), tag)
         except ValueChanged:
             raise
         except ValidationError:
@@ -301,9 +301,10 @@ def _convert_to_other_class(data: object, tag: Tag, members: list[Any]) -> objec
     return convert(data, _union(members))
 
 
-def _with_unset(value: Any, tag: Tag) -> Any:
-    if tag.unset and hasattr(value, "__pydantic_fields_set__"):
-        value.__pydantic_fields_set__.difference_update(tag.unset)
+def _with_fields_set(value: Any, tag: Tag) -> Any:
+    if (given := getattr(value, "__pydantic_fields_set__", None)) is not None:
+        given.update(vars(value).keys() & tag.fields)
+        given.difference_update(tag.unset)
     return value
 
 

@@ -54,7 +54,8 @@ class Tag(NamedTuple):
     kind: the name of a built-in type, or the module and name of a class.
     parts: the distinct tags of the items or fields. Keys and values of a dictionary alternate.
     order: for each item, its index in `parts`. It is empty if `parts` simply repeat.
-    fields: the names of the fields that `parts` describe.
+    fields: the names of the fields that `parts` describe. An excluded field is always among them,
+        because the data doesn't show whether it was set.
     bases: the typed base classes, for a receiver that doesn't have the class itself.
     change: why the value doesn't survive, if it converts to something else.
     is_invalid: the value doesn't even fit the annotations of its own class.
@@ -136,7 +137,11 @@ def describe(value: Any) -> Tag | None:
     if (fields := fields_of(kind)) is None:
         scalar = next((name for name, one in _SCALARS.items() if isinstance(value, one)), None)
         return container_tag(value, describe) if scalar is None else Tag(scalar)
-    tags = {name: tag for name in fields if (tag := describe(getattr(value, name, None)))}
+    tags = {
+        name: tag
+        for name, field in fields.items()
+        if (tag := describe(getattr(value, name, None))) or field.is_excluded
+    }
     given = getattr(value, "__pydantic_fields_set__", fields)
     unset = tuple(name for name in fields if name not in given)
     return Tag(class_name(kind), tuple(tags.values()), (), tuple(tags), unset, _base_names(kind))
@@ -206,6 +211,7 @@ class _Field(NamedTuple):
     read_as: str
     has_constant_default: bool = False
     default: object = None
+    is_excluded: bool = False
 
     def is_default(self, data: object) -> bool:
         """Return whether an unset field still has its default. A list, for example, may grow."""
@@ -225,6 +231,7 @@ def fields_of(kind: type) -> dict[str, _Field] | None:
                 _validation_key(name, info) if config.get("validate_by_alias", True) else name,
                 not info.is_required() and info.default_factory is None,
                 info.default,
+                bool(info.exclude or getattr(info, "exclude_if", None)),
             )
             for name, info in infos.items()
         }
