@@ -373,6 +373,17 @@ FAULTS_OF_THE_PAST = {
         is_race=True,
     ),
     "a burst with priorities overflows while dead letters leave": generate_script(1_403_505),
+    **{
+        f"a standby consumer gets all that the active one on node {node} held": script(
+            {"single-active-consumer": True, "max-length": 1},
+            Consume("active", node=node),
+            Consume("standby", node=(node + 1) % 3),
+            burst(5),
+            Fault("kill-leader"),
+            nodes=3,
+        )
+        for node in range(3)
+    },
     "STOMP declares groups": script(
         {"group-by": "customer", "group-limit": 1, "group-rate": 0.6}, declared_via="stomp"
     ),

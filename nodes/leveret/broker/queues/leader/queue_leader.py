@@ -327,6 +327,8 @@ class QueueLeader(Leader):
         is_claiming = self._unfinished_claims or self._claimed_sequences
         if features.limit is None or messages.is_catching_up or is_claiming:
             return
+        if features.single_active_consumer and features.drops_head and self.subscribed_count:
+            is_behind |= self.dispatcher.single_active.is_waiting(now_ms)
         if is_behind and messages.ready.count <= (features.max_length or 0) + BURST_MAX:
             return
         if not features.drops_head:

@@ -46,7 +46,7 @@ class SingleActiveConsumer:
             known = max(candidates, key=_activation_stamp)
             if known.activation_stamp:
                 return self._activate(known, now_ms)
-            if now_ms < self.deadline_ms < math.inf:
+            if self.is_waiting(now_ms):
                 return None
         best = max(candidates, key=_priority)  # the first one wins a tie
         if active is None:
@@ -58,6 +58,10 @@ class SingleActiveConsumer:
         active.activation_stamp = 0
         self._changed_consumers.append(active)
         return self._activate(best, now_ms)
+
+    def is_waiting(self, now_ms: int) -> bool:
+        """Return whether the consumers wait for the previously active one to reattach."""
+        return self.active is None and now_ms < self.deadline_ms < math.inf
 
     def on_deadline(self, _now_ms: int) -> None:
         """Stop waiting for the previously active consumer."""
