@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from chaos.simulation.amqp10 import Amqp10Client
-from chaos.simulation.client import ConnectionLost, SimulationClient
+from chaos.simulation.client import ChannelClosed, ConnectionLost, SimulationClient
 from chaos.simulation.world import AMQP_PORT, STREAM_PORT, SimulatedCluster, run_simulated_cluster
 from leveret.amqp import ContentReceived, Method, Properties, spec
 from leveret.consensus.raft.replication import Replication
@@ -311,5 +311,53 @@ def test_fencing_tokens_rise_through_requeues_new_leaders_slow_clocks_and_a_new_
         await publish(world, nodes[0], 1)
         await receive_once(nodes[1])
         assert tokens == sorted(set(tokens))
+
+    play(main)
+
+
+@pytest.mark.parametrize("fault", ["freeze", "reset"])
+def test_a_get_without_an_ack_skips_no_message(fault: str) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        leader, follower, _ = await start(world)
+        await publish(world, leader, 12)
+        client, events = await client_of(world, follower), []
+        for attempt in range(12):
+            await client.send(spec.BasicGet(queue=QUEUE, no_ack=True))
+            await trio.sleep(attempt * 0.0005)  # The fault hits each stage of the request.
+            if fault == "reset":
+                world.network.reset_connections(
+                    world.hosts[leader].address, world.hosts[follower].address
+                )
+            else:
+                thaw = freeze(world, follower)
+                await trio.sleep(4)
+                thaw()
+            events += await client.take(ack=False, quiet_s=2)
+        assert sorted(event.order for event in events) == list(range(12))
+
+    play(main)
+
+
+@pytest.mark.parametrize("changes", ["publish", "delete", "delete, publish"])
+@pytest.mark.parametrize("role", [LEADER, FOLLOWER])
+def test_a_get_on_a_thawed_node_sees_the_changes_of_an_idle_queue(role: int, changes: str) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        nodes = await start(world)
+        await publish(world, nodes[LEADER], 0)
+        client, other = await client_of(world, nodes[role]), await client_of(world, nodes[2])
+        thaw = freeze(world, nodes[role])
+        await trio.sleep(5)
+        if "delete" in changes:
+            await other.call(spec.QueueDelete(queue=QUEUE), spec.QueueDeleteOk)
+        if "publish" in changes:
+            await publish(world, nodes[2], 1)
+        await client.send(spec.BasicGet(queue=QUEUE))
+        await trio.sleep(1)
+        thaw()
+        if "publish" in changes:
+            assert len(await client.take(ack=True, quiet_s=5)) == 1
+        else:
+            with pytest.raises(ChannelClosed, match="no queue"):
+                await client.next_event(within_s=5)
 
     play(main)

@@ -8,7 +8,7 @@ from weakref import WeakMethod
 
 from leveret.actors import tell
 from leveret.amqp.delivery import Record, content_header_with_int64
-from leveret.broker.queues.messages import LocalConsumer, split_by_redelivered
+from leveret.broker.queues.messages import ConfirmedSettle, LocalConsumer, split_by_redelivered
 from leveret.broker.queues.protocol import AdjustPrefetch, Requeue, StreamCredit
 from leveret.broker.stream_arguments import OFFSET_ARGUMENT
 
@@ -55,8 +55,8 @@ class DeliveryHandler:
         self._counters = connection.services.counters
         self._counts = counts
         self._recorder = connection.services.directory.recorder
-        self.basic_get_consumers: dict[tuple[int, bool], ConsumerEntry] = {}
-        """Pseudo-consumers that hold the messages fetched by basic.get, by (queue uid, no_ack)."""
+        self.basic_get_consumers: dict[int, ConsumerEntry] = {}
+        """Pseudo-consumers that hold the messages fetched by basic.get, by queue uid."""
         self.reply_consumer: ReplyConsumer | None = None
         self._reply_encoder: DeliveryEncoder | None = None
         self._last_delivery_tag = 0
@@ -159,7 +159,7 @@ class DeliveryHandler:
         if entry is None:
             return False
         if consumer.tag is None:
-            del self.basic_get_consumers[uid, consumer.no_ack]
+            del self.basic_get_consumers[uid]
             return False
         self.remove_consumer(consumer.tag)
         return entry.is_ready
@@ -181,7 +181,7 @@ class DeliveryHandler:
     def _find_entry(self, uid: int, consumer: LocalConsumer) -> ConsumerEntry | None:
         """Return the channel's entry for `consumer`, or None if the consumer was removed."""
         if consumer.tag is None:
-            entry = self.basic_get_consumers.get((uid, consumer.no_ack))
+            entry = self.basic_get_consumers.get(uid)
         else:
             entry = self._consumers.get(consumer.tag)
         return entry if entry is not None and entry.consumer is consumer else None
@@ -299,6 +299,8 @@ class DeliveryHandler:
         sequences: Sequence[int],
         records: Sequence[bytes | memoryview],
         redelivered: Sequence[bool],
+        *,
+        no_ack: bool = False,
     ) -> None:
         """Report deliveries to the firehose and to the message trace recorder."""
         uid, consumer = entry.uid, entry.consumer
@@ -307,7 +309,7 @@ class DeliveryHandler:
         if uid not in self._recorder.untraced_queues:
             to, tag = self._ack_handler.client_identity, consumer.tag or ""
             self._recorder.on_delivered(
-                uid, to, tag, sequences, records, redelivered, no_ack=consumer.no_ack
+                uid, to, tag, sequences, records, redelivered, no_ack=no_ack or consumer.no_ack
             )
 
     def _requeue_unsent(self, message: Deliver, start: int = 0) -> None:
@@ -375,39 +377,45 @@ class DeliveryHandler:
 
     # basic.get
 
-    def basic_get_consumer(self, uid: int, *, no_ack: bool) -> ConsumerEntry:
+    def basic_get_consumer(self, uid: int) -> ConsumerEntry:
         """Return the pseudo-consumer that holds the messages fetched from a queue by basic.get."""
-        entry = self.basic_get_consumers.get((uid, no_ack))
+        entry = self.basic_get_consumers.get(uid)
         if entry is None:
             consumer = LocalConsumer(
                 number=self._connection.services.directory.next_consumer_number(),
                 connection=self._connection.ref,
                 channel=self._channel,
                 tag=None,
-                no_ack=no_ack,
+                no_ack=False,
                 exclusive=False,
                 prefetch=0,
                 priority=0,
             )
             consumer.get_unacked_sequences = WeakMethod(self.sequences_held_by)
-            entry = self.basic_get_consumers[uid, no_ack] = ConsumerEntry(uid, consumer, None, 0)
+            entry = self.basic_get_consumers[uid] = ConsumerEntry(uid, consumer, None, 0)
         return entry
 
-    def register_get(self, entry: ConsumerEntry, get_ok: GetOk) -> int:
+    def register_get(self, entry: ConsumerEntry, get_ok: GetOk, *, no_ack: bool) -> int:
         """Record a message fetched with basic.get, and return its delivery tag."""
         self._last_delivery_tag += 1
-        no_ack, entry.consumer.pending_get = entry.consumer.no_ack, None
+        entry.consumer.pending_get = None
         self._counters.count_get(
             self._counts, entry.uid, redelivered=get_ok.redelivered, no_ack=no_ack
         )
-        if entry.consumer.pending_get_lease is not None:
-            self._connection.unsent_leases[entry.consumer.pending_get_lease] = None
         flow = self._connection.flow
         flow.delivered_count += 1
         flow.delivered_bytes += len(get_ok.record)
-        if not no_ack:
+        if no_ack:
+            # If the leader removed the message itself, a lost reply would lose it unnoticed.
+            settle = ConfirmedSettle([get_ok.sequence], lambda _: None)
+            send_to_queue(self._connection, entry.uid, settle)
+        else:
+            if entry.consumer.pending_get_lease is not None:
+                self._connection.unsent_leases[entry.consumer.pending_get_lease] = None
             self._ack_handler.unacked[self._last_delivery_tag] = UnackedMessage(
                 entry.uid, get_ok.sequence, entry.consumer
             )
-        self._trace_deliveries(entry, [get_ok.sequence], [get_ok.record], [get_ok.redelivered])
+        self._trace_deliveries(
+            entry, [get_ok.sequence], [get_ok.record], [get_ok.redelivered], no_ack=no_ack
+        )
         return self._last_delivery_tag

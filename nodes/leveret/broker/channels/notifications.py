@@ -9,7 +9,7 @@ from leveret.actors import tell
 from leveret.amqp.fields import Long, Value
 from leveret.broker.announcements.event_exchange import USER_HEADER
 from leveret.broker.publishing.batch import ChannelIdentity
-from leveret.broker.queues.messages import Attach, Detach, LocalConsumer, Settle
+from leveret.broker.queues.messages import Attach, ConfirmedSettle, Detach, LocalConsumer, Settle
 from leveret.broker.queues.protocol import (
     AdjustPrefetch,
     Annotate,
@@ -30,6 +30,7 @@ MessageToQueue = (
     | StreamCredit
     | Detach
     | Settle
+    | ConfirmedSettle
     | Reject
     | Requeue
 )

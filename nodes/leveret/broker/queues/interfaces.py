@@ -62,6 +62,10 @@ class QueueLog(Protocol):
         """Whether this node is the leader and has applied all entries of earlier terms."""
 
     @property
+    def has_lapsed(self) -> bool:
+        """Whether `is_leader` is in doubt after a lapse. A `barrier` ends the doubt."""
+
+    @property
     def leader_epoch(self) -> int:
         """A counter that grows whenever `leader` or `is_leader` may have changed."""
 

@@ -276,14 +276,11 @@ class LeaderProxy:
             return  # already answered by an earlier leader, or withdrawn
         if isinstance(request, Get) and isinstance(answer, protocol.GetOk):
             holder = request.consumer
-            if holder.no_ack:
-                self._record_no_ack_deliveries((answer.sequence,))
-            elif holder.number in self._pending_reattach_counts:
+            if holder.number in self._pending_reattach_counts:
                 # The new leader doesn't know about this message, so the request is resent instead.
                 return
-            else:
-                holder.pending_get = answer.sequence
-                holder.pending_get_lease = self._lease if self._lapses.is_watching else None
+            holder.pending_get = answer.sequence
+            holder.pending_get_lease = self._lease if self._lapses.is_watching else None
         del self._pending_requests[request_id]
         if (
             not isinstance(request, GetCounts | Purge)
@@ -348,8 +345,8 @@ class LeaderProxy:
         if consumer is not None and (
             consumer.no_ack or self._attachments.get(number) == attachment
         ):
-            if consumer.no_ack:
-                self._record_no_ack_deliveries(leader_message.sequences)
+            if consumer.no_ack and self._log.is_durable and not self._log.is_leader:
+                self._actor_state.record_auto_acked(leader_message.sequences)
             message = Deliver(
                 self._uid,
                 consumer,
@@ -369,10 +366,6 @@ class LeaderProxy:
             else:
                 buffer.add(message)
                 self.deliver_buffered(number)
-
-    def _record_no_ack_deliveries(self, sequences: Sequence[int]) -> None:
-        if self._log.is_durable and not self._log.is_leader:
-            self._actor_state.record_auto_acked(sequences)
 
     def _send_to_connection(self, message: Deliver) -> None:
         consumer = message.consumer
@@ -470,7 +463,7 @@ def _encode_request(request: LeaderRequest, request_id: int) -> Iterator[protoco
         case Cancel():
             yield protocol.Cancel(request_id, request.consumer.number)
         case Get():
-            yield protocol.Get(request_id, request.consumer.number, request.consumer.no_ack)
+            yield protocol.Get(request_id, request.consumer.number, no_ack=False)
         case GetCounts() if request.matching is not None and request.matching.selector is not None:
             yield protocol.CountMatches(request_id, request.matching.number)
         case GetCounts(includes_waiting=True):

@@ -223,7 +223,10 @@ class Cancel(_WireMessage, frozen=True, tag="cancel"):
 
 
 class Get(_WireMessage, frozen=True, tag="get"):
-    """Fetch one message for basic.get. The reply is `GetOk` or `GetEmpty`."""
+    """Fetch one message for basic.get. The reply is `GetOk` or `GetEmpty`.
+
+    no_ack: only nodes of earlier releases set it. Newer ones acknowledge the message themselves.
+    """
 
     request: int
     consumer: int

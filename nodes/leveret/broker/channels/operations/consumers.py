@@ -323,14 +323,25 @@ async def get_message(
             f"cannot obtain access to locked queue '{name}' in vhost '{channel.vhost}'. "
             "basic.get operations are not supported by quorum queues with single active consumer"
         )
-    entry = channel.delivery_handler.basic_get_consumer(queue.uid, no_ack=no_ack)
-    got = await request_unless_deleted(channel, queue, Get(entry.consumer))
+    entry = channel.delivery_handler.basic_get_consumer(queue.uid)
+    try:
+        got = await request_from_leader(channel, queue, Get(entry.consumer))
+    except QueueGone:
+        if channel.is_closed:
+            return None
+        # This node's catalog may have been outdated, and another queue may have the name now.
+        current = await find_or_raise(
+            channel, lambda: lookup_queue(channel, name), no_queue_error(channel, name)
+        )
+        if current.uid != queue.uid:
+            return await get_message(channel, name, no_ack=no_ack)
+        got = None
     if got is None:
         channel.services.counters.count_empty_get(channel.counts, queue.uid)
     # Closing the channel has already requeued the message.
     if got is None or channel.is_closed:
         return None
-    return channel.delivery_handler.register_get(entry, got), got
+    return channel.delivery_handler.register_get(entry, got, no_ack=no_ack), got
 
 
 def _parse_consumer_timeout(arguments: Mapping[str, Value], *, where: str) -> int | None:

@@ -150,7 +150,10 @@ class QueueLeader(Leader):
         self._unfinished_claims = 0
         """The consumers whose messages still look ready. These must not expire or overflow."""
         self._lapse_barrier = LapseBarrier(
-            context.lapses, log.barrier, partial(tell, ref, ResumeWork())
+            context.lapses,
+            log.barrier,
+            partial(tell, ref, ResumeWork()),
+            starts_closed=context.lapses.is_watching and log.has_lapsed,
         )
         """After a lapse, another node may lead."""
         self.is_running_action = False

@@ -107,6 +107,7 @@ class Shard:
         """A counter that grows whenever this node's role or the group's leader changes."""
         self._watchers: dict[int, dict[Callable[[], None], None]] = {}
         self._watched_queues = shard_machine.queues
+        self._lapses, self._passed_lapses = lapses, lapses.count()
         self._catalog_barrier = LapseBarrier(
             lapses, catalog_barrier, self._on_catalog_current, starts_closed=True
         )
@@ -126,6 +127,11 @@ class Shard:
     def is_leader(self) -> bool:
         """Whether this node leads the shard's queues."""
         return self._may_lead and self._group.is_leader
+
+    @property
+    def has_lapsed(self) -> bool:
+        """Whether this node has had a lapse since the last barrier or change of role."""
+        return self._lapses.count() > self._passed_lapses
 
     @property
     def term(self) -> int:
@@ -178,7 +184,13 @@ class Shard:
 
     def barrier(self, done: Callable[[], None]) -> None:
         """Call `done` once this node has applied all entries committed before this call."""
-        self._group.barrier(done)
+        lapses = self._lapses.count()
+
+        def on_caught_up() -> None:
+            self._passed_lapses = max(self._passed_lapses, lapses)
+            done()
+
+        self._group.barrier(on_caught_up)
 
     def read(self, entry: int, *, skip_cache: bool = False) -> EntryView:
         """Return the content of log entry `entry`. With `skip_cache`, it is not cached."""
@@ -209,6 +221,7 @@ class Shard:
 
     def _on_group_role_changed(self) -> None:
         self._may_lead = not self._catalog_barrier.is_closed()
+        self._passed_lapses = self._lapses.count()
         self.leader_epoch += 1
         self._on_role_changed(self)
         self._notify_watchers(self._watchers)

@@ -46,7 +46,7 @@ class LocalTransientLog:
     """
 
     leader: int
-    is_durable = False
+    is_durable = has_lapsed = False
     is_leader = True
     leader_epoch = term = 0
 
@@ -209,7 +209,7 @@ class RemoteTransientLog:
     keeps waiting.
     """
 
-    is_durable = False
+    is_durable = has_lapsed = False
     is_leader = False
     leader_epoch = term = 0
 
