@@ -3,8 +3,8 @@
 import pytest
 
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
-from tests.tasks.workflows.disturbances import THEMES, failures, shrink
-from tests.tasks.workflows.programs import walk
+from tests.tasks.workflows.disturbances import THEMES, Case, failures, play, shrink
+from tests.tasks.workflows.programs import Node, walk
 
 HERE = "leveret.tasks.workflows"
 MISTAKES = {
@@ -51,6 +51,19 @@ def test_generated_workflows_keep_all_invariants():
 @pytest.mark.parametrize("seed", [7310011, 8420030])
 def test_a_lost_task_is_noticed_although_two_workers_answer_queries(seed):
     assert [] == list(failures(seed, tries=0))
+
+
+@pytest.mark.parametrize("block", ["call", "shield", "undo"])
+def test_no_branch_goes_on_after_a_cancel_while_the_block_of_its_nursery_is_busy(block):
+    slow, quick = Node("call", 3), (Node("call", 4), Node("call", 8), Node("call", 13))
+    busy = slow if block == "call" else Node(block, 7, (slow,))
+    program = Node("call", 1), Node("nursery", 2, (busy, Node("steps", 5, quick)))
+    undisturbed = play(Case(program))
+
+    for point, name in enumerate(undisturbed.points):
+        if name.startswith("in "):
+            cancelled = play(Case(program, disturbances=((point, "cancel"),)))
+            assert [] == cancelled.problems(undisturbed)
 
 
 @pytest.mark.soak

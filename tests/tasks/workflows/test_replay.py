@@ -177,6 +177,48 @@ def test_cancelling_reaches_all_branches_and_then_what_waits_for_them():
         run.outcome.unwrap()
 
 
+async def _busy_block(flow):
+    try:
+        async with flow.open_nursery() as nursery:
+            nursery.start_soon(flow.wait_for, "go")
+            await flow.call(step)
+    except Cancelled:
+        await flow.call(step)
+        return "cleaned up"
+
+
+@pytest.mark.parametrize("outcome", [None, LookupError()])
+def test_a_cancel_reaches_a_branch_at_once_and_its_busy_block_only_once(outcome):
+    run = Run(_busy_block)
+    run.cancel()
+    assert ["2"] == list(run.open_steps)
+
+    run.complete_step("2", outcome)
+    run.complete_step("3")
+
+    assert run.outcome.unwrap() == "cleaned up"
+
+
+def test_a_branch_that_went_on_after_a_cancel_under_an_earlier_release_still_replays(monkeypatch):
+    async def branch(flow):
+        for _ in range(3):
+            await flow.call(step)
+
+    async def main(flow):
+        async with flow.open_nursery() as nursery:
+            nursery.start_soon(branch, flow)
+            await flow.call(step)
+
+    with monkeypatch.context() as earlier:
+        earlier.setattr(Replay, "_follows_rule", lambda *_: False)
+        run = Run(main)
+        run.cancel()
+        run.complete_step("1.1.1")
+        run.complete_step("1.1.2")
+
+    assert ["2", "1.1.3"] == list(Run(main, run.stored).open_steps)
+
+
 def test_a_branch_that_is_cancelled_before_it_waits_hears_of_it():
     async def fails(flow):
         raise LookupError

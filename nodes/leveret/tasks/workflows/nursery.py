@@ -12,7 +12,14 @@ from typing import Any, Self, TypeVar, cast
 from outcome import Error, Outcome
 
 from .errors import CANCELLED_MESSAGE, Cancelled, cancelled_despite, uncaught
-from .scheduler import CANCEL_RULE, Branch, BranchScheduler, NurseryJoin, suspend_branch
+from .scheduler import (
+    CANCEL_RULE,
+    NURSERY_RULE,
+    Branch,
+    BranchScheduler,
+    NurseryJoin,
+    suspend_branch,
+)
 
 F = TypeVar("F", bound=Callable[..., object])
 _coroutine_factories: set[object] = set()
@@ -46,6 +53,8 @@ class Nursery:
         self._own_interrupt_count = 0
         self._branch_count = 0
         self._is_closed = False
+        self._has_cancelled_branch = False
+        """Whether a branch has ended with a cancel that came while the block was running."""
         self._is_cancelling_block = False
         """Whether the code in the block is being cancelled, because a branch has failed."""
 
@@ -67,7 +76,11 @@ class Nursery:
         branch = Branch(f"{self._step_id}.{self._branch_count}", coroutine, self._on_branch_done)
         self._join.branches[branch] = None
         self._scheduler.start_branch(branch)
-        if self._errors or self._join.is_cancelled:
+        if (
+            self._errors
+            or self._join.is_cancelled
+            or (self._parent.is_cancel_pending and self._scheduler.follows_rule(NURSERY_RULE))
+        ):
             self._scheduler.cancel_branch(branch)
 
     async def __aenter__(self) -> Self:
@@ -75,6 +88,7 @@ class Nursery:
         self._earlier_interrupt_count = (
             self._parent.interrupt_count - self._parent.is_cancel_pending
         )
+        self._parent.open_nurseries.append(self._join)
         return self
 
     async def __aexit__(
@@ -83,6 +97,7 @@ class Nursery:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        self._parent.open_nurseries.remove(self._join)
         is_block_cancelled = self._is_cancelled_from_outside() and (
             isinstance(error, Cancelled)
             or (error is not None and isinstance(error.__context__, Cancelled))
@@ -96,6 +111,8 @@ class Nursery:
             return  # the coroutine is closed, and nobody waits any more
         if self._join.branches:
             await suspend_branch(self._join)
+        elif self._has_cancelled_branch and self._parent.is_cancel_pending:
+            self._parent.is_cancel_pending, self._join.is_cancelled = False, True
         self._is_closed = True
         self._parent.interrupt_count -= self._own_interrupt_count
         if (failure := _group_of(self._errors)) is not None:
@@ -114,7 +131,11 @@ class Nursery:
         del self._join.branches[branch]
         if isinstance(outcome, Error):
             assert isinstance(outcome.error, Exception)
-            self._record_failure(outcome.error)
+            is_stopping = self._errors or self._join.is_cancelled
+            if isinstance(outcome.error, Cancelled) and branch.was_cancelled and not is_stopping:
+                self._has_cancelled_branch = True  # The block gets this cancel too, but only once.
+            else:
+                self._record_failure(outcome.error)
         if not self._join.branches and self._parent.waiting_for is self._join:
             self._scheduler.resume_after_join(self._parent)
 

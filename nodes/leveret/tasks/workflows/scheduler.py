@@ -26,7 +26,8 @@ from .unread_signals import UnreadSignals
 
 CANCEL_RULE: Final = "leveret: a cancel wins over a failure"
 SIGNAL_RULE: Final = "leveret: the oldest signal is first"
-RULES: Final = (CANCEL_RULE, SIGNAL_RULE)
+NURSERY_RULE: Final = "leveret: a cancel reaches all branches"
+RULES: Final = (CANCEL_RULE, SIGNAL_RULE, NURSERY_RULE)
 """What earlier releases did differently. A run that has gone on without a rule must keep to that,
 or it would no longer match its history."""
 _PACKAGE_DIRECTORY: Final = str(Path(__file__).parent)
@@ -109,6 +110,8 @@ class Branch:
     step_count: int = 0
     """How many steps the branch has started."""
     waiting_for: Step | NurseryJoin | None = None
+    open_nurseries: list[NurseryJoin] = field(default_factory=list)
+    """The nurseries in whose `async with` blocks the branch is."""
     is_cancel_pending: bool = False
     """Whether to raise `Cancelled` in the branch at its next wait."""
     was_cancelled: bool = False
@@ -312,10 +315,13 @@ class BranchScheduler:
         return Value(payload)
 
     def cancel_branch(self, branch: Branch) -> None:
-        """Raise `Cancelled` in a branch, but only the first time."""
+        """Raise `Cancelled` in a branch and in those of its nurseries, but only the first time."""
         if not branch.was_cancelled:
             branch.was_cancelled = True
             self.interrupt(branch)
+            for one in (one for join in branch.open_nurseries for one in join.branches):
+                if not one.was_cancelled and self.follows_rule(NURSERY_RULE):
+                    self.cancel_branch(one)
 
     def abandon_branch(self, branch: Branch) -> None:
         """Cancel a branch, and don't wait for the calls that it has started."""
