@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from chaos.model.clients import CLIENTS
 from chaos.model.command import describe_failure, model
@@ -384,6 +385,18 @@ FAULTS_OF_THE_PAST = {
         )
         for node in range(3)
     },
+    "a count shows no excess while expired messages leave": replace(
+        generate_script(2_106_615), steps=generate_script(2_106_615).steps[:5]
+    ),
+    "a long requeue drops the same messages as a short one": script(
+        {"max-length-bytes": 50, **DEAD_LETTERS},
+        Consume("c"),
+        burst(1, delay_ms=770),
+        burst(28, 2, size=300),
+        Wait(1500),
+        Leave("c"),
+        has_small_steps=True,
+    ),
     "STOMP declares groups": script(
         {"group-by": "customer", "group-limit": 1, "group-rate": 0.6}, declared_via="stomp"
     ),

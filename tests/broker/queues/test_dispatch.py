@@ -140,13 +140,13 @@ def test_what_was_too_much_does_not_count_while_the_news_of_its_end_is_under_way
     state = queue_with(3)
     dispatcher = new_dispatcher(state)
     dispatcher.messages.set_features(QueueFeatures(max_length=1))
-    assert [1, 2] == dispatcher.messages.withdraw_excess()
+    assert [1, 2] == dispatcher.messages.withdraw_excess(dispatcher.messages.ready_count)
 
     state.settle([(1, 2)])
     state.append(2, 0, array("I", [10] * 2))
 
     assert 3 == dispatcher.messages.ready_count
-    assert [3, 4] == dispatcher.messages.withdraw_excess()
+    assert [3, 4] == dispatcher.messages.withdraw_excess(dispatcher.messages.ready_count)
     assert {5} == ready(dispatcher)
 
 

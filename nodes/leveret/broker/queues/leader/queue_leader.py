@@ -228,11 +228,13 @@ class QueueLeader(Leader):
         ready = self.messages.ready
         if not ready.taken_after_cursor:
             return ready.count
-        count = self._state.live_count_from(ready.cursor) - len(ready.taken_after_cursor)
+        removed: set[int] = set()
         for message in self._ref.queued_messages():
             for effect in message.effects if isinstance(message, CommandsApplied) else ():
                 for low, high in effect.ranges if isinstance(effect, machine.Settled) else ():
-                    count += len(ready.taken_after_cursor.intersection(range(low, high + 1)))
+                    removed |= ready.taken_after_cursor.intersection(range(low, high + 1))
+        taken_count = len(ready.taken_after_cursor) - len(removed)
+        count = self._state.live_count_from(ready.cursor) - taken_count
         return max(count, 0) + len(ready.returned)
 
     @property
@@ -317,8 +319,11 @@ class QueueLeader(Leader):
             self.settler.dead_letter_or_drop(self.messages.fire_timers(now_ms), "expired")
         self.messages.scan_new_messages(now_ms)
 
-    def _enforce_limits(self, now_ms: int) -> None:
-        """Apply TTLs and length limits to the messages that the consumers haven't taken."""
+    def _enforce_limits(self, now_ms: int, *, is_exact: bool = False) -> None:
+        """Apply TTLs and length limits to the messages that the consumers haven't taken.
+
+        is_exact: use the slower `ready_count`, so that no excess is left for the next flush.
+        """
         features, messages, settler = self._features, self.messages, self.settler
         is_behind = self._is_behind_consumers()
         if messages.has_attributes:
@@ -330,8 +335,10 @@ class QueueLeader(Leader):
         is_claiming = self._unfinished_claims or self._claimed_sequences
         if features.limit is None or messages.is_catching_up or is_claiming:
             return
-        if features.single_active_consumer and features.drops_head and self.subscribed_count:
-            is_behind |= self.dispatcher.single_active.is_waiting(now_ms)
+        if features.drops_head:
+            is_behind |= self._is_head_unknown
+            if features.single_active_consumer and self.subscribed_count:
+                is_behind |= self.dispatcher.single_active.is_waiting(now_ms)
         if is_behind and messages.ready.count <= (features.max_length or 0) + BURST_MAX:
             return
         if not features.drops_head:
@@ -341,10 +348,20 @@ class QueueLeader(Leader):
                 and self._context.cluster_format() < ADMISSION_FORMAT
             ):
                 self._timer.wake_no_later_than(now_ms + FORMAT_POLL_INTERVAL_MS, now_ms)
-        elif excess := messages.withdraw_excess():
+        elif excess := messages.withdraw_excess((self if is_exact else messages).ready_count):
             settler.dead_letter_or_drop(excess, "maxlen")
             if messages.has_more_excess:
                 self.schedule_flush()
+
+    @property
+    def _is_head_unknown(self) -> bool:
+        """Whether the next steps of a requeue may bring older messages back."""
+        return bool(self.incremental_work.pending_jobs or self._requeues_before_successor)
+
+    @property
+    def _is_count_too_high(self) -> bool:
+        has_excess = self._features.drops_head and self._is_head_unknown
+        return has_excess or self.messages.is_count_too_high
 
     def _is_behind_consumers(self) -> bool:
         """Return whether a consumer has room for a message that waits only for this leader."""
@@ -470,7 +487,7 @@ class QueueLeader(Leader):
         if self.dispatcher.subscribed_count and not self.is_busy:
             self._deliverer.dispatch()
         if has_attributes or self._features.drops_head:
-            self._enforce_limits(now_ms)
+            self._enforce_limits(now_ms, is_exact=True)
 
     def before_publishes(self) -> None:
         """Advance the delivery watermark a little early, along with a batch of publishes.
@@ -700,7 +717,7 @@ class QueueLeader(Leader):
         is_in_doubt = self._lapses.is_watching and self._lapse_barrier.is_closed()
         if not is_in_doubt:
             self._dispatch_before_request()
-        if is_in_doubt or self.messages.is_count_too_high:
+        if is_in_doubt or self._is_count_too_high:
             self._deliverer.deferred_requests.append(partial(self._handle_count, node, message))
             return
         ready = self.ready_count + self._read_ahead.buffered_count
@@ -780,7 +797,7 @@ class QueueLeader(Leader):
 
     def _purge(self, node: int, request: int) -> None:
         self._dispatch_before_request()
-        if self.messages.is_count_too_high:
+        if self._is_count_too_high:
             self._deliverer.deferred_requests.append(partial(self._purge, node, request))
             return
         reply = partial(self._sender.send_reply, node, request)

@@ -441,14 +441,14 @@ class MessageTracker:
             self.timers.delayed.discard(sequence)
             self._settling[sequence] = SETTLED_BY_LEADER
 
-    def withdraw_excess(self) -> list[int]:
+    def withdraw_excess(self, ready_count: int) -> list[int]:
         """Take the oldest ready messages over the length limit out of delivery, and return them.
 
         At most `STEP_MESSAGES_MAX` are taken per call.
         """
         count_max, bytes_max = self.features.max_length, self.features.max_length_bytes
         retries = self.ready_retries()
-        count = -math.inf if count_max is None else self.ready_count - len(retries) - count_max
+        count = -math.inf if count_max is None else ready_count - len(retries) - count_max
         size = -math.inf if bytes_max is None else self.ready_bytes - bytes_max
         size -= sum(self.state.attribute("body", one) for one in retries)
         arrived = range(self._limited_until, self.state.next_sequence)
