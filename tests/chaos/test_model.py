@@ -388,15 +388,21 @@ FAULTS_OF_THE_PAST = {
     "a count shows no excess while expired messages leave": replace(
         generate_script(2_106_615), steps=generate_script(2_106_615).steps[:5]
     ),
-    "a long requeue drops the same messages as a short one": script(
-        {"max-length-bytes": 50, **DEAD_LETTERS},
-        Consume("c"),
-        burst(1, delay_ms=770),
-        burst(28, 2, size=300),
-        Wait(1500),
-        Leave("c"),
-        has_small_steps=True,
+    "a long requeue drops the same messages as a short one": replace(
+        generate_script(3_307_275), has_small_steps=True
     ),
+    **{
+        f"a multiple {outcome} counts although an earlier delivery has timed out": script(
+            {"consumer-timeout": 4450, **DEAD_LETTERS},
+            burst(2),
+            Get(),
+            Wait(6000),
+            Get(),
+            Get(),
+            Settle("get", outcome),
+        )
+        for outcome in ("reject", "requeue")
+    },
     "STOMP declares groups": script(
         {"group-by": "customer", "group-limit": 1, "group-rate": 0.6}, declared_via="stomp"
     ),

@@ -361,3 +361,22 @@ def test_a_get_on_a_thawed_node_sees_the_changes_of_an_idle_queue(role: int, cha
                 await client.next_event(within_s=5)
 
     play(main)
+
+
+@pytest.mark.parametrize("role", [LEADER, FOLLOWER])
+def test_the_ack_of_a_get_that_has_timed_out_has_no_effect(role: int) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        client = await connected(world, (await start(world))[role])
+        declare = spec.QueueDeclare(
+            queue=QUEUE, durable=True, arguments={"x-consumer-timeout": 900}
+        )
+        await client.call(declare, spec.QueueDeclareOk)
+        assert await is_confirmed(client, QUEUE, b"x", 1)
+        await client.send(spec.BasicGet(queue=QUEUE))
+        assert isinstance(await client.next_event(within_s=1), ContentReceived)
+        assert await client.next_event(within_s=3) is None
+        await client.send(spec.BasicAck(delivery_tag=1))
+        assert await client.next_event(within_s=1) is None
+        assert (await client.call(declare, spec.QueueDeclareOk)).message_count == 1
+
+    play(main)

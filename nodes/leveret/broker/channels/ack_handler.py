@@ -246,10 +246,11 @@ class AckHandler:
                 else:
                     self._pending_stream_acks.setdefault(consumer, (uid, []))[1].extend(sequences)
             return
-        by_consumer: dict[LocalConsumer, tuple[int, list[int]]] = {}
+        # A consumer's revoked messages have another uid than its valid ones.
+        by_source: dict[tuple[int, LocalConsumer], list[int]] = {}
         for unacked in messages:
-            by_consumer.setdefault(unacked.consumer, (unacked.uid, []))[1].append(unacked.sequence)
-        for consumer, (uid, sequences) in by_consumer.items():
+            by_source.setdefault(_source_of(unacked), []).append(unacked.sequence)
+        for (uid, consumer), sequences in by_source.items():
             if uid not in self._recorder.untraced_queues:
                 kind: EventKind = "requeued" if outcome == "requeue" else "rejected"
                 self._recorder.on_settled(uid, self.client_identity, kind, sequences)

@@ -262,7 +262,8 @@ class Channel(ChannelState):
                 self.delivery_handler.on_leader_changed(uid, consumer)
             case ConsumerTimedOut():
                 self.delivery_handler.on_timed_out(notice)
-                self._on_consumer_cancelled(uid, consumer)
+                if consumer.tag is not None:  # basic.get has no subscription to cancel
+                    self._on_consumer_cancelled(uid, consumer)
             case ConsumerCancelled():
                 self._on_consumer_cancelled(uid, consumer)
             case ConsumerFailed() if self.delivery_handler.has_consumer(uid, consumer):

@@ -75,7 +75,7 @@ class LeaderProxy:
             uid, context.lapses.count()
         )
         self._attachments: dict[int, int] = {}
-        """The ID of each consumer's latest attach request, by consumer number."""
+        """The ID of each consumer's latest attach request or first get, by consumer number."""
         self._pending_requests: dict[int, LeaderRequest] = {}
         """The requests that the leader hasn't replied to yet, by request ID."""
         self._request_by_consumer: dict[int, int] = {}
@@ -133,6 +133,8 @@ class LeaderProxy:
                     self.read_ahead_buffers[consumer.number] = ReadAheadBuffer(
                         consumer.prefetch, request.held
                     )
+            elif isinstance(request, Get):
+                self._attachments.setdefault(consumer.number, number)
             if not (isinstance(request, Attach) and request.is_reattach):
                 self._request_by_consumer[consumer.number] = number
             self._consumers[consumer.number] = consumer

@@ -621,7 +621,7 @@ class QueueLeader(Leader):
                 self._attach_consumer(node, message)
             case protocol.Get():
                 self.auto_deleter.last_used_ms = self._log.now_ms()
-                holder = self._basic_get_consumer((node, message.consumer), no_ack=message.no_ack)
+                holder = self._basic_get_consumer(node, message)
                 take = partial(self._handle_get, holder, message.request)
                 self._pending_requeues.when_applied(
                     partial(self._deliverer.call_after_recall, take)
@@ -737,11 +737,14 @@ class QueueLeader(Leader):
         counts = protocol.QueueCounts(ready, self.unacked, self.dispatcher.subscribed_count)
         self._sender.send_reply(node, message.request, counts)
 
-    def _basic_get_consumer(self, key: ConsumerKey, *, no_ack: bool) -> Consumer:
+    def _basic_get_consumer(self, node: int, get: protocol.Get) -> Consumer:
         """Return the pseudo-consumer that holds a channel's basic.get messages."""
+        key, no_ack = (node, get.consumer), get.no_ack
         holder = self.dispatcher.consumers.get(key)
         if holder is None:
-            holder = Consumer(key, prefetch=0, no_ack=no_ack, exclusive=False)
+            holder = Consumer(
+                key, prefetch=0, no_ack=no_ack, exclusive=False, attachment=get.request
+            )
             self.dispatcher.add_consumer(holder, is_subscribed=False)
             if not no_ack:
                 self._timeouts.add_consumer(holder, self._log.now_ms())

@@ -504,7 +504,7 @@ class MessageTracker:
         is_requeue: the messages will normally become ready again. They keep using the consumer's
             prefetch slots until then.
         """
-        taken = [s for s in sequences if self._holders.get(s) is consumer]
+        taken = [s for s in dict.fromkeys(sequences) if self._holders.get(s) is consumer]
         for sequence in taken:
             del self._holders[sequence]
             self._held_redelivered.discard(sequence)
