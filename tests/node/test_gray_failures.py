@@ -124,6 +124,22 @@ def test_equally_slow_disks_move_no_leader(sync_s: float) -> None:
     play(main)
 
 
+@pytest.mark.parametrize("sync_s", [0.58, 1.08])
+def test_a_new_segment_does_not_make_a_disk_look_slower_than_its_equals(sync_s: float) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        leader, other, _ = await start(world)
+        client, before = await connected(world, other), term(world)
+        set_syncs(world, 0.8 * sync_s)
+        world.hosts[leader].disk.faults.sync_duration_range_s = (sync_s, sync_s)
+        await publish_for(client, 5, within_s=10)
+        world.replicas(leader).journal._active_segment.mark_full()
+        await publish_for(client, 10, within_s=10)
+
+        assert before == term(world)
+
+    play(main)
+
+
 @pytest.mark.parametrize(("nodes", "sync_s"), [(3, 0.7), (3, 2.0), (5, 0.7)])
 def test_slow_disks_still_elect_a_leader(nodes: int, sync_s: float) -> None:
     async def main(world: SimulatedCluster) -> None:

@@ -221,6 +221,11 @@ class Journal:
         """How long slow reads and writes have blocked the event loop so far."""
         return self._disk.blocked_s
 
+    @property
+    def syncs_per_flush(self) -> int:
+        """How many syncs the current flush needs. A segment's first one also syncs the folder."""
+        return 1 if self._active_segment and self._active_segment.durable_bytes else 2
+
     def write_probe(self) -> None:
         """Write and sync a record that changes nothing, to see how long the disk takes."""
         self.buffer([self.log(0).commit_record()])

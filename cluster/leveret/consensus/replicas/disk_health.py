@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
+from operator import truediv
 from typing import Final
 
 from leveret.storage import Journal
@@ -45,6 +46,10 @@ class DiskHealth:
         self._peers = peers
         self._tick_s = tick_s
         self._samples: deque[float] = deque(maxlen=SAMPLE_COUNT)
+        self._syncs_per_sample: deque[int] = deque(maxlen=SAMPLE_COUNT)
+        self._syncs_in_wait = 1
+        self._longest_single_sync_s = 0.0
+        """Like `longest_sync_s`, but a wait for two syncs in a row counts half."""
         self._last_sample_at_s = self._last_tick_at_s = 0.0
         self._last_durable_count = self._last_appended_count = journal.durable_count
         self._last_blocked_s = journal.disk_blocked_s
@@ -64,7 +69,7 @@ class DiskHealth:
 
     def is_faster_on(self, node: NodeId) -> bool:
         """Return whether another node's disk is at least twice as fast as this one."""
-        return 2 * self._peer_reports.get(node, (False, 0.0))[1] < self.longest_sync_s
+        return 2 * self._peer_reports.get(node, (False, 0.0))[1] < self._longest_single_sync_s
 
     def tick(self, now_s: float) -> None:
         """Check the journal's progress since the last tick."""
@@ -75,6 +80,7 @@ class DiskHealth:
         self._sync_wait_s += blocked_s
         if not has_synced and self._last_appended_count > self._last_durable_count:
             self._sync_wait_s += self._tick_s
+            self._syncs_in_wait = journal.syncs_per_flush
             if now_s - self._last_tick_at_s - blocked_s > LATE_TICK_FACTOR * self._tick_s:
                 self._loop_delay_s += self._tick_s
         self._last_durable_count, self._last_appended_count, self._last_tick_at_s = (
@@ -94,12 +100,11 @@ class DiskHealth:
     def _record_sample(self, now_s: float) -> None:
         waited_s = round(self._sync_wait_s - self._loop_delay_s, 1)
         self._sync_wait_s = self._loop_delay_s = 0.0
-        if waited_s > 0:
+        if waited_s > 0 or (self._samples and now_s - self._last_sample_at_s >= SAMPLE_INTERVAL_S):
             self._samples.append(waited_s)
+            self._syncs_per_sample.append(self._syncs_in_wait)
             self._last_sample_at_s = now_s
-        elif self._samples and now_s - self._last_sample_at_s >= SAMPLE_INTERVAL_S:
-            self._samples.append(0.0)
-            self._last_sample_at_s = now_s
+        self._syncs_in_wait = 1
 
     def _update_status(self) -> None:
         waited_s = round(self._sync_wait_s, 1)
@@ -109,8 +114,11 @@ class DiskHealth:
         recent = [waited_s, *self._samples]
         sync_s, slow_total_s = max(recent), sum(one for one in recent if one >= SLOW_SYNC_S)
         is_slow = slow_total_s >= (SLOW_SYNC_S if self.is_slow else SLOW_TOTAL_S)
+        syncs = [self._syncs_in_wait, *self._syncs_per_sample]
+        self._longest_single_sync_s = max(map(truediv, recent, syncs))
         if not any(self._samples):
             self._samples.clear()
+            self._syncs_per_sample.clear()
         if is_slow and not self.is_slow:
             log.warning(
                 "the disk of this node hangs or is very slow. Until it recovers, the node fails "
