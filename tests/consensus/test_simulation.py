@@ -31,8 +31,9 @@ class Unguarded(SafetyGuard):
 
 
 QUICK_SEEDS = 60
-SEEDS = 1000
-CHUNK = 10
+SEEDS = 1020
+CHUNK = 30
+"""Enough seeds that each chunk changes the members, which most seeds don't."""
 FAULTS_S = 5.0
 
 
