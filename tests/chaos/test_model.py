@@ -22,6 +22,7 @@ from chaos.model.steps import (
     LookUpWhileWriting,
     Publish,
     Read,
+    Remove,
     Script,
     SetPolicy,
     SetTarget,
@@ -402,6 +403,21 @@ FAULTS_OF_THE_PAST = {
             Settle("get", outcome),
         )
         for outcome in ("reject", "requeue")
+    },
+    **{
+        f"a purge counts what an earlier leader removed: {kind} after {wait_ms} ms": script(
+            {},
+            burst(20),
+            Wait(3000),
+            Remove("purge"),
+            Wait(wait_ms),
+            Fault(kind),
+            nodes=3,
+            is_race=True,
+            has_small_steps=wait_ms % 2 == 0,
+        )
+        for kind in ("move-leader", "kill-leader")
+        for wait_ms in range(0, 12, 3)
     },
     "STOMP declares groups": script(
         {"group-by": "customer", "group-limit": 1, "group-rate": 0.6}, declared_via="stomp"

@@ -25,7 +25,7 @@ from tests.broker.queue_cluster import UID, Cluster
 from tests.support.links import carried
 
 COUNT = 3 * STEP_MESSAGES_MAX + 10
-ENDINGS = {machine.SETTLE, machine.COUNT_REQUEUE}
+ENDINGS = {machine.SETTLE, machine.PURGE, machine.COUNT_REQUEUE}
 ITEMS_MAX = 131_072
 """Elements of a list that a node of the first release takes over a link."""
 

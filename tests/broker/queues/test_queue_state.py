@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from leveret.actors.pacing import run_at_once
+from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.machine import (
     DROP,
     GONE,
@@ -173,3 +174,18 @@ def test_survivors_do_not_keep_the_index_of_their_neighbours() -> None:
     assert survivors == [state.attribute("due", one) for one in survivors]
     assert len(msgpack.packb(state.to_wire())) < 300 * len(survivors)
     assert 3001 == state.append(6, 0, array("I", [10]))
+
+
+def test_a_purge_counts_each_message_once_through_repeats_and_snapshots() -> None:
+    shard = machine.ShardMachine()
+    shard.apply(1, 0, bytes(machine.enqueue(7, [b"x"] * 99)), 0)
+
+    def purge(low: int, high: int, purge_id: str) -> object:
+        shard.restore(shard.snapshot())
+        return shard.apply(2, 0, machine.settle(7, [(low, high)], purge_id), 0)
+
+    assert [purge(1, 3, "a"), purge(2, 5, "b"), purge(1, 6, "a")] == [3, 2, 4]
+    assert not any(purge(1, 6, f"empty {number}") for number in range(50))
+    assert purge(1, 6, "a") == 4
+    assert all(purge(number, number, str(number)) == 1 for number in range(7, 99))
+    assert len(shard.queues[7].purge_counts) == machine.PURGE_COUNTS_MAX

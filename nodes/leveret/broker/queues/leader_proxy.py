@@ -38,6 +38,7 @@ from .messages import (
     ReattachTimeout,
     ResumeWork,
 )
+from .replicated.machine import PURGE_FORMAT
 from .replicated.ranges import split_for_peer_message
 
 LeaderRequest = Attach | Cancel | Get | GetCounts | Purge
@@ -138,7 +139,11 @@ class LeaderProxy:
             if not (isinstance(request, Attach) and request.is_reattach):
                 self._request_by_consumer[consumer.number] = number
             self._consumers[consumer.number] = consumer
-        elif isinstance(request, GetCounts) and request.includes_waiting:
+        elif isinstance(request, Purge):
+            if not request.id and self._context.cluster_format() >= PURGE_FORMAT:
+                # The time keeps IDs unique across restarts, which reset the numbers.
+                request.id = f"{self._node}.{number}.{self._context.now_ms()}"
+        elif request.includes_waiting:
             request.includes_waiting = (
                 self._context.cluster_format() >= protocol.COUNT_WAITING_FORMAT
             )
@@ -472,5 +477,7 @@ def _encode_request(request: LeaderRequest, request_id: int) -> Iterator[protoco
             yield protocol.CountWaiting(request_id)
         case GetCounts():
             yield protocol.GetCounts(request_id)
+        case Purge() if request.id:
+            yield protocol.PurgeWithId(request_id, request.id)
         case Purge():
             yield protocol.Purge(request_id)

@@ -373,7 +373,12 @@ class GetCounts(QueueRequest[QueueCounts]):
 
 
 class Purge(QueueRequest[int]):
-    """Asks a queue to remove all ready messages. The reply is the number removed."""
+    """Asks a queue to remove all ready messages. The reply is the number removed.
+
+    id: set when the request is first sent, and the same for each new leader.
+    """
+
+    id = ""
 
 
 class RoleChanged:

@@ -260,6 +260,17 @@ class Purge(_WireMessage, frozen=True, tag="purge"):
 
     request: int
 
+    @property
+    def purge_id(self) -> str:
+        """The ID under which the log counts the removed messages, or "" if it doesn't."""
+        return self.id if isinstance(self, PurgeWithId) else ""
+
+
+class PurgeWithId(Purge, frozen=True, tag="purge-id"):
+    """A purge whose count includes what earlier leaders have removed for the same `id`."""
+
+    id: str
+
 
 LeaderRequest = (
     Attach
@@ -272,6 +283,7 @@ LeaderRequest = (
     | CountMatches
     | CountWaiting
     | Purge
+    | PurgeWithId
 )
 """The messages to which the leader sends a reply."""
 

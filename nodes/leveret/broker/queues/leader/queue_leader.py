@@ -646,7 +646,7 @@ class QueueLeader(Leader):
                 self._pending_requeues.when_applied(count)
             case protocol.Purge():
                 self.auto_deleter.last_used_ms = self._log.now_ms()
-                purge = partial(self._purge, node, message.request)
+                purge = partial(self._purge, node, message)
                 self._pending_requeues.when_applied(
                     partial(self._deliverer.call_after_recall, purge)
                 )
@@ -798,13 +798,17 @@ class QueueLeader(Leader):
             else:
                 self._deliverer.deferred_requests.append(get)
 
-    def _purge(self, node: int, request: int) -> None:
+    def _purge(self, node: int, message: protocol.Purge) -> None:
         self._dispatch_before_request()
         if self._is_count_too_high:
-            self._deliverer.deferred_requests.append(partial(self._purge, node, request))
+            self._deliverer.deferred_requests.append(partial(self._purge, node, message))
             return
-        reply = partial(self._sender.send_reply, node, request)
-        self.settler.purge(self.incremental_work, lambda count: reply(protocol.Purged(count)))
+        reply = partial(self._sender.send_reply, node, message.request)
+        self.settler.purge(
+            self.incremental_work,
+            lambda count: reply(protocol.Purged(count)),
+            purge_id=message.purge_id,
+        )
 
     def _annotate(self, node: int, message: protocol.Annotate, sequences: Iterable[int]) -> None:
         consumer = self.dispatcher.consumers.get((node, message.consumer))

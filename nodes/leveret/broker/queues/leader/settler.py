@@ -85,11 +85,13 @@ class Settler:
             self._context.recorder.propagate_tracing(self._uid, to)
         return RemovalTrace(self._messages.state, self._log, self._context.recorder, sequences)
 
-    def drop(self, sequences: Sequence[int], durability: Durability | None = None) -> None:
+    def drop(
+        self, sequences: Sequence[int], durability: Durability | None = None, purge_id: str = ""
+    ) -> None:
         """Remove messages through the log. The default durability is the queue's."""
         if self._messages.features.max_length_bytes is not None:
             self._messages.mark_settling(sequences)
-        command = machine.settle(self._uid, to_ranges(sequences))
+        command = machine.settle(self._uid, to_ranges(sequences), purge_id)
         durability = durability or self._messages.features.durability
         self._log.submit(command, self.track_removal(sequences), durability)
 
@@ -103,13 +105,15 @@ class Settler:
             return lambda _: self._messages.forget_sizes(sequences)
         return lambda _: None
 
-    def _purge_ranges(self, ranges: list[Range]) -> int:
+    def _purge_ranges(self, ranges: list[Range], purge_id: str) -> int:
         """Remove withdrawn messages without visiting each of them. Return their number."""
         if ranges:
             sequences = (one for low, high in ranges for one in range(low, high + 1))
             self.prepare_removal_trace(sequences).report("purged")
             durability = self._messages.features.durability
-            self._log.submit(machine.settle(self._uid, ranges), lambda _: None, durability)
+            self._log.submit(
+                machine.settle(self._uid, ranges, purge_id), lambda _: None, durability
+            )
         return sum(high - low + 1 for low, high in ranges)
 
     def reject(self, consumer: Consumer, sequences: Iterable[int]) -> None:
@@ -166,12 +170,14 @@ class Settler:
         reply: Callable[[int], None],
         only: Sequence[int] | None = None,
         select: Callable[[Sequence[int]], Sequence[int]] = list,
+        purge_id: str = "",
     ) -> None:
         """Remove the messages that are ready now, or the ready and delayed ones in `only`.
 
         Call `reply` with the count once that is stored.
 
         select: turns each slice of `only` into ascending sequence numbers.
+        purge_id: lets the log count the messages, including those that earlier leaders removed.
         """
         counts: list[int] = []
 
@@ -179,7 +185,7 @@ class Settler:
             if only is None:
                 ranges = self._messages.withdraw_in_bulk(sequences)
                 if ranges is not None:
-                    counts.append(self._purge_ranges(ranges))
+                    counts.append(self._purge_ranges(ranges, purge_id))
                     return
             else:
                 sequences = select(sequences)
@@ -190,14 +196,18 @@ class Settler:
                 self._messages.withdraw_delayed(delayed)
                 counts.append(len(removed))
                 self.prepare_removal_trace(removed).report("purged")
-                self.drop(removed)
+                self.drop(removed, purge_id=purge_id)
 
         def on_done() -> None:
             # An empty command acts as a barrier, because it is applied after the last removal.
-            if any(counts):
-                self._log.submit(machine.settle(self._uid, ()), lambda _: reply(sum(counts)))
+            # That may belong to an earlier copy of this request.
+            if any(counts) or (purge_id and self._messages.state.live_count):
+                self._log.submit(
+                    machine.settle(self._uid, (), purge_id),
+                    lambda total: reply(total if isinstance(total, int) else sum(counts)),
+                )
             else:
-                reply(0)
+                reply(self._messages.state.purge_count(purge_id))
 
         returned, fresh = self._messages.ready.purge_candidates() if only is None else ((), only)
         incremental_work.run(remove, returned)

@@ -271,7 +271,7 @@ class StreamLeader(Leader):
                 counts = protocol.QueueCounts(self.state.live_count, 0, len(self._readers))
                 self._sender.send_reply(node, message.request, counts)
             case protocol.Purge():
-                self._purge(node, message.request)
+                self._purge(node, message)
 
     def forget_node(self, node: int) -> None:
         """Remove the readers of a node whose link is down."""
@@ -507,17 +507,20 @@ class StreamLeader(Leader):
         self._compaction_deadline_ms = self._compaction_deadline_ms or now_ms + COMPACTION_WAIT_MS
         return now_ms < self._compaction_deadline_ms
 
-    def _purge(self, node: int, request: int) -> None:
+    def _purge(self, node: int, message: protocol.Purge) -> None:
         """Remove all messages. Only operators may purge a stream."""
         state = self.state
         count = state.live_count
-        if not count:
-            self._sender.send_reply(node, request, protocol.Purged(0))
-            return
-        self._log.submit(
-            machine.settle(self.uid, [(state.first_sequence, state.next_sequence - 1)]),
-            lambda _: self._sender.send_reply(node, request, protocol.Purged(count)),
-        )
+
+        def reply(total: object) -> None:
+            answer = protocol.Purged(total if isinstance(total, int) else count)
+            self._sender.send_reply(node, message.request, answer)
+
+        if count:
+            ranges = [(state.first_sequence, state.next_sequence - 1)]
+            self._log.submit(machine.settle(self.uid, ranges, message.purge_id), reply)
+        else:
+            reply(state.purge_count(message.purge_id))
 
 
 def _retention_step_end(state: QueueState, keep_from: int) -> int:

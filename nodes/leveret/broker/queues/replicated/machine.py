@@ -21,6 +21,8 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
 - ``(SETTLE, uid, bounds)``: remove acknowledged or dropped messages.
 - ``(SETTLE_AND_REPORT, uid, bounds)``: like SETTLE, but reply ("taken", bounds) with the messages
   actually removed. Needs format 5.
+- ``(PURGE, uid, bounds, id)``: like SETTLE, but reply how many messages all commands with this ID
+  have removed. Needs format 7.
 - ``(ADVANCE_WATERMARK, uid, sequence)``: advance the delivery watermark, so that messages below
   `sequence` may be delivered.
 - ``(ADVANCE_WATERMARK, uid, sequence, sequences)``: also clear these later messages for delivery.
@@ -102,7 +104,7 @@ PendingMove = tuple[int, list[int]] | tuple[int, list[int], str]
 SNAPSHOT_VERSION: Final = 9
 """The newest snapshot version. Version 2 added publishers, 3 message attributes, 4 pauses and
 fences, 5 streams, 6 the stream protocol and notes, 7 key indexes, 8 message groups, and 9
-labels, the consumers' credit and the watermark of delayed messages."""
+labels, the consumers' credit, purge counts and the watermark of delayed messages."""
 
 ENQUEUE: Final = 1
 SETTLE: Final = 2
@@ -135,6 +137,8 @@ SET_DEADLINE: Final = 45
 SET_DEADLINE_FORMAT: Final = 7
 LABEL: Final = 48
 LABEL_FORMAT: Final = 7
+PURGE: Final = 49
+PURGE_FORMAT: Final = 7
 
 OK: Final = "ok"
 GONE: Final = "gone"
@@ -149,6 +153,8 @@ TIME_MAX_MS: Final = 2**64 - 1
 """The largest time that can be stored. Later due times are clamped to it."""
 TOMBSTONE_TTL_MS: Final = 600_000
 """How long a shard remembers a deleted queue, in order to reject late commands for it."""
+PURGE_COUNTS_MAX: Final = 8
+"""How many purges a queue remembers. Those that removed nothing don't count."""
 
 _HEAD_LENGTH = struct.Struct("<I")
 _pack: Final = msgpack.Packer().pack
@@ -331,9 +337,13 @@ def _unpack_sizes(packed: bytes) -> array[int]:
     return sizes
 
 
-def settle(uid: int, ranges: Iterable[Range]) -> bytes:
-    """Return the command that removes the messages in `ranges`."""
-    return _encode_command((SETTLE, uid, list(chain.from_iterable(ranges))))
+def settle(uid: int, ranges: Iterable[Range], purge_id: str = "") -> bytes:
+    """Return the command that removes the messages in `ranges`.
+
+    purge_id: the purge that counts them, if any. The reply is then its count so far.
+    """
+    bounds = list(chain.from_iterable(ranges))
+    return _encode_command((PURGE, uid, bounds, purge_id) if purge_id else (SETTLE, uid, bounds))
 
 
 def settle_and_report(uid: int, ranges: Iterable[Range]) -> bytes:
@@ -628,6 +638,13 @@ class ShardMachine:
     def _settle_and_report(self, queue: QueueState, _: _Origin, bounds: Sequence[int]) -> object:
         return "taken", tuple(chain.from_iterable(self._remove(queue, _pairs(bounds))))
 
+    def _purge(self, queue: QueueState, _: _Origin, bounds: Sequence[int], purge_id: str) -> object:
+        if removed := sum(high - low + 1 for low, high in self._remove(queue, _pairs(bounds))):
+            counts = dict(queue.purge_counts)
+            counts[purge_id] = counts.pop(purge_id, 0) + removed
+            queue.purge_counts = tuple(counts.items())[-PURGE_COUNTS_MAX:]
+        return queue.purge_count(purge_id)
+
     def _remove(self, queue: QueueState, ranges: Iterable[Range]) -> list[Range]:
         removed = queue.settle(ranges)
         if removed:
@@ -810,6 +827,7 @@ class ShardMachine:
         ADVANCE_DUE_WATERMARK: (_advance_due_watermark, False),
         SETTLE: (_settle, False),
         SETTLE_AND_REPORT: (_settle_and_report, False),
+        PURGE: (_purge, False),
         COUNT_REQUEUE: (_count_requeue, False),
         SET_DEADLINE: (_set_deadline, False),
         ANNOTATE: (_annotate, False),

@@ -42,6 +42,7 @@ _PAUSED_GROUPS_POSITION: Final = 7
 _CLEARED_POSITION: Final = 8
 _LABELS_POSITION: Final = 9
 _FORMAT_7_POSITION: Final = 10
+_PURGE_COUNTS_POSITION: Final = 11
 
 _INVERTED_FLAGS: Final = b"\x01".ljust(256, b"\x00")
 
@@ -225,6 +226,7 @@ class QueueState:
         "notes",
         "paused_groups",
         "presumed",
+        "purge_counts",
         "requeue_counts",
         "size_bytes",
         "stream",
@@ -253,6 +255,8 @@ class QueueState:
         """The deduplication state, or None until an idempotent publisher uses the queue."""
         self.duplicate_count = 0
         """How many duplicates this replica has dropped since it was loaded. It isn't stored."""
+        self.purge_counts: tuple[tuple[str, int], ...] = ()
+        """The IDs of the latest purges, oldest first, and how many messages each has removed."""
         self.labels: list[tuple[int, str]] | None = None
         """The labels of the messages (see `labels`), or None until a consumer needs them."""
         self.attribute_names: set[AttributeName] = set()
@@ -468,7 +472,13 @@ class QueueState:
     def has_format_7_state(self) -> bool:
         """Whether a snapshot of this queue needs version 9."""
         move_label = self.move_intent and self.move_intent[3:]
-        return bool(self.labels or move_label or self.presumed is not None or self.due_watermark_ms)
+        return any(
+            (self.labels, move_label, self.presumed, self.due_watermark_ms, self.purge_counts)
+        )
+
+    def purge_count(self, purge_id: str) -> int:
+        """Return how many messages a recent purge has removed so far, under any leader."""
+        return dict(self.purge_counts).get(purge_id, 0)
 
     @property
     def first_sequence(self) -> int:
@@ -778,6 +788,8 @@ class QueueState:
                 self.credit_term,
             ]
             wire += [*[None] * (_FORMAT_7_POSITION - len(wire)), fields]
+        if self.purge_counts:
+            wire += [*[None] * (_PURGE_COUNTS_POSITION - len(wire)), self.purge_counts]
         return wire
 
     @classmethod
@@ -790,7 +802,9 @@ class QueueState:
             None,
         )[:7]
         state = cls(cast("int", uid))
-        if len(wire) > _FORMAT_7_POSITION:
+        if len(wire) > _PURGE_COUNTS_POSITION:
+            state.purge_counts = cast("tuple[tuple[str, int], ...]", wire[_PURGE_COUNTS_POSITION])
+        if len(wire) > _FORMAT_7_POSITION and wire[_FORMAT_7_POSITION] is not None:
             fields = cast("Sequence[Any]", wire[_FORMAT_7_POSITION])
             (
                 state.due_watermark_ms,
