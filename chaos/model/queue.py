@@ -484,6 +484,9 @@ class QueueModel:
         self._next_start_ms = {g: at for g, at in self._next_start_ms.items() if at > now_ms}
         for consumer in self.consumers.values():
             if late := [e for e, at in consumer.held.items() if at + self._timeout_ms <= now_ms]:
+                has_one_cause = self.settings.get("delayed-retry-type") in {"failed", "returned"}
+                if late[1:] and consumer.rest_on_timeout == "returned" and has_one_cause:
+                    raise Undecidable  # Those sent a millisecond later return, but haven't failed.
                 consumer.is_subscribed = False
                 self._take_back(consumer, late, "failed")
                 if consumer.rest_on_timeout:
