@@ -419,6 +419,7 @@ FAULTS_OF_THE_PAST = {
         for kind in ("move-leader", "kill-leader")
         for wait_ms in range(0, 12, 3)
     },
+    "a burst that arrives before its leader overflows one by one": generate_script(2_422_735),
     "STOMP declares groups": script(
         {"group-by": "customer", "group-limit": 1, "group-rate": 0.6}, declared_via="stomp"
     ),

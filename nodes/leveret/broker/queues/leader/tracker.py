@@ -21,7 +21,7 @@ from leveret.broker.queues.features import DEFAULT_FEATURES, GroupSettings
 
 from .groups import GroupScheduler
 from .heaps import SEQUENCE_MASK
-from .limits import BodySizes
+from .limits import BURST_MAX, BodySizes
 from .order import ArrivalOrder, GroupOrder, PriorityOrder
 from .ready import ReadyMessages
 from .timers import NEW_MESSAGE_GRACE_MS, MessageTimers
@@ -75,6 +75,9 @@ class MessageTracker:
         self._first_new = state.next_sequence
         self._limited_until = state.next_sequence
         """The messages from this number on have arrived since the length limit was applied."""
+        if state.first_sequence >= state.delivery_watermark and "due" not in state.attribute_names:
+            # No message has returned or become due, so any excess is a burst that had no leader.
+            self._limited_until = max(state.first_sequence, state.next_sequence - BURST_MAX)
         self.has_more_excess = False
         """Whether `withdraw_excess` has stopped at the end of a step."""
         self._never_due_from_ms = state.due_watermark_ms or math.inf
