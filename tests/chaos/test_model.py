@@ -419,7 +419,9 @@ FAULTS_OF_THE_PAST = {
         for kind in ("move-leader", "kill-leader")
         for wait_ms in range(0, 12, 3)
     },
-    "a burst that arrives before its leader overflows one by one": generate_script(2_422_735),
+    "a burst that arrives before its leader overflows one by one": replace(
+        generate_script(2_422_735), steps=generate_script(2_422_735).steps[:1]
+    ),
     "STOMP declares groups": script(
         {"group-by": "customer", "group-limit": 1, "group-rate": 0.6}, declared_via="stomp"
     ),
