@@ -279,6 +279,7 @@ class RaceRun(Run):
             await self._wait_until_quiet()
             left = await self._stored_counts()
             if not any(left):
+                await self._wait_until_quiet()  # A delivery without an ack may be on its way.
                 return
             if left < fewest:
                 fewest, progress_ms = left, now_ms()
