@@ -449,6 +449,15 @@ class QueueModel:
                 pause_ms = min(pause_ms, settings.get("delayed-retry-max", pause_ms))
                 entry.due_ms, entry.is_delayed = self.now_ms + pause_ms, True
         self._expire()
+        # A dead message occupies its group until its removal is stored, so the next one needs room
+        # for a moment. There may be none if more return than their group's new limit lets go.
+        dead = {self._group(one.message) for one in entries if one not in self.waiting} - {""}
+        returned = Counter(filter(None, (self._group(one.message) for one in entries)))
+        is_held_up = max(returned.values(), default=0) > self.group_limit and any(
+            self._group(one.message) in dead for one in self.ready()
+        )
+        if is_held_up and self._drops_head and self._exceeds_limit(self._counted()):
+            raise Undecidable
 
     # Time
 
