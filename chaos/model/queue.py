@@ -94,6 +94,9 @@ class QueueModel:
         self._header_limit = math.inf
         self._delivered: set[Message] = set()
         self._burst: set[Message] = set()
+        self._uncovered: set[str] = set()
+        """The groups whose retry one of several consumers has just got. Nobody sees whether the
+        others chose before that, when the priority of the message behind it didn't count yet."""
         self.step_max: float = math.inf
         """The broker takes more messages than this back in several steps."""
         self._next_start_ms: dict[str, int] = {}
@@ -188,6 +191,7 @@ class QueueModel:
                 wanted = {one.name: [*allowed] for one, allowed in offers.items()}
                 got = {one.name: self._next_seen(one) for one in offers}
                 require(False, f"consumers should get one of {wanted}, but got {got}")
+        self._uncovered.clear()
         self._expire()
         while self._drops_head and self._exceeds_limit(self._counted()):
             head = next(one for one in self.ready() if not self._is_retry(one.message))
@@ -320,6 +324,7 @@ class QueueModel:
         # A filter may also choose just before another consumer uncovers a group's message.
         is_limited |= bool(colour) and len(self.consumers) > 1
         rivals = (one for one in free if not (is_limited and self._group(one.message)))
+        rivals = (one for one in rivals if self._group(one.message) not in self._uncovered)
         needed = max(map(self._priority, rivals), default=0)
         return {one.message.id: one for one in free if self._priority(one) >= needed}
 
@@ -354,6 +359,8 @@ class QueueModel:
         self._check_delivery(entry, delivery)
         self.waiting.remove(entry)
         self._delivered.add(entry.message)
+        if self._is_retry(entry.message) and len(self._consumers_with_room()) > 1:
+            self._uncovered.add(self._group(entry.message))
         consumer.credit -= 1
         if not consumer.no_ack:
             consumer.held[entry] = delivery.at_ms
