@@ -79,7 +79,7 @@ class QueueModel:
         """group_header: the header in which publishers name a message's group."""
         self._arguments, self._group_header, self._seen = arguments, group_header, seen
         self.settings = arguments
-        self.now_ms = 0
+        self.now_ms = self._last_delivery_ms = 0
         self.waiting: list[Entry] = []
         """The ready and the delayed messages."""
         self.consumers: dict[str, Consumer] = {}
@@ -188,6 +188,11 @@ class QueueModel:
             if not any(itertools.starmap(self._try_delivery, offers.items())):
                 if is_more_coming and self._reorders:
                     return
+                busy_until_ms = self._last_delivery_ms + CLOCK_TOLERANCE_MS
+                if self._reorders and any(
+                    self.now_ms < one.due_ms <= busy_until_ms for one in self.waiting
+                ):
+                    raise Undecidable  # Messages that came due amid these deliveries may go first.
                 wanted = {one.name: [*allowed] for one, allowed in offers.items()}
                 got = {one.name: self._next_seen(one) for one in offers}
                 require(False, f"consumers should get one of {wanted}, but got {got}")
@@ -362,6 +367,7 @@ class QueueModel:
         if self._is_retry(entry.message) and len(self._consumers_with_room()) > 1:
             self._uncovered.add(self._group(entry.message))
         consumer.credit -= 1
+        self._last_delivery_ms = delivery.at_ms
         if not consumer.no_ack:
             consumer.held[entry] = delivery.at_ms
         if "group-rate" in self.settings and (group := self._group(entry.message)):
