@@ -67,6 +67,8 @@ class RaceModel:
         """When consumers were cancelled or lost their connections."""
         self.removed_count: float = 0
         """How many messages operators have deleted. It is infinite if one of them doesn't know."""
+        self.move_count_max = 0
+        """How many messages operators have asked to move to another queue."""
         self.target_states: set[str] = set()
         self.has_no_ack_consumer = False
 
@@ -202,7 +204,10 @@ class RaceModel:
             for one in gone
             if one.is_accepted and silent.isdisjoint(self._reasons(one))
         ]
-        require(len(lost) <= self.removed_count, f"confirmed messages are lost: {lost}")
+        # A moved message may expire in its destination, whose consumer a crash has disconnected.
+        mortal = sum(self.lives[one].message.ttl_ms is not None for one in lost)
+        expired = min(mortal, self.move_count_max) if self.crashes_ms else 0
+        require(len(lost) <= self.removed_count + expired, f"confirmed messages are lost: {lost}")
         if self.removed_count < math.inf and not (self.crashes_ms or self.leader_moves_ms):
             is_true = self.removed_count <= len(gone) or self.departures_ms
             require(is_true, f"{self.removed_count} were deleted, but only {len(gone)} are gone")

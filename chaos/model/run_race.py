@@ -231,6 +231,7 @@ class RaceRun(Run):
             case Pause() if step.group is None or has_groups:
                 await self._pause(step)
             case Remove() if step.how != "purge-group" or has_groups:
+                model.move_count_max += step.count if step.how == "move" else 0
                 count = await self._remove(step)
                 model.removed_count += 0 if step.how == "move" else count
 
