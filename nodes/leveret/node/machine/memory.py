@@ -12,6 +12,7 @@ import math
 import os
 import sys
 import time
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from leveret.node.configuration.units import Watermark
 
 _CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
+_CGROUP_MEMBERSHIP: Final = Path("/proc/self/cgroup")
 COLLECTION_INTERVAL_S: Final = 600.0
 """The minimum time between two full garbage collections that memory alarms cause."""
 STATM_BYTES: Final = 256
@@ -81,7 +83,7 @@ class LinuxMemory:
     def total_bytes(self) -> int | None:
         """Return the machine's memory, or the lowest cgroup limit if that is less."""
         machine = os.sysconf("SC_PHYS_PAGES") * self._page_bytes
-        return min([machine, *cgroup_memory_limits(_CGROUP_ROOT, Path("/proc/self/cgroup"))])
+        return min([machine, *cgroup_memory_limits(_CGROUP_ROOT, _CGROUP_MEMBERSHIP)])
 
     def trim(self) -> None:
         """Collect garbage, then make the allocator return its free pages to the system."""
@@ -100,19 +102,22 @@ def cgroup_memory_limits(root: Path, membership: Path) -> list[int]:
     root: the cgroup mount point, for version 2 or (in `memory/`) version 1.
     membership: the file that lists the cgroups, with lines like `0::/system.slice/leveret.service`.
     """
-    names = {2: "memory.max", 1: "memory.limit_in_bytes"}
-    texts = [
-        _read_text_or_empty(folder / names[version]).strip()
-        for version, folder in _cgroup_folders(root, membership, "memory")
-    ]
+    files = _memory_limit_files(root, _read_text_or_empty(membership))
+    texts = [_read_text_or_empty(file).strip() for file in files]
     # Without a limit, the file contains "max".
     return [int(text) for text in texts if text.isdecimal()]
+
+
+@cache  # The alarms ask twice a second, and building the paths costs more than reading them.
+def _memory_limit_files(root: Path, cgroups: str) -> list[Path]:
+    names = {2: "memory.max", 1: "memory.limit_in_bytes"}
+    return [folder / names[version] for version, folder in _cgroup_folders(root, cgroups, "memory")]
 
 
 def cgroup_cpu_limits(root: Path, membership: Path) -> list[float]:
     """Return the CPU quotas of a process's cgroups and their ancestors, in CPUs."""
     limits = []
-    for version, folder in _cgroup_folders(root, membership, "cpu"):
+    for version, folder in _cgroup_folders(root, _read_text_or_empty(membership), "cpu"):
         if version == 2:
             quota, _, period = _read_text_or_empty(folder / "cpu.max").strip().partition(" ")
         else:
@@ -126,9 +131,9 @@ def cgroup_cpu_limits(root: Path, membership: Path) -> list[float]:
     return limits
 
 
-def _cgroup_folders(root: Path, membership: Path, controller: str) -> Iterator[tuple[int, Path]]:
+def _cgroup_folders(root: Path, cgroups: str, controller: str) -> Iterator[tuple[int, Path]]:
     """Yield the version and folder of each cgroup for `controller`, and of its ancestors."""
-    for line in _read_text_or_empty(membership).splitlines():
+    for line in cgroups.splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers:
             version, base = 2, root
@@ -146,13 +151,13 @@ def available_cpus() -> int:
     """Return how many CPUs this process may use, given its affinity mask and cgroups."""
     if sys.platform != "linux":
         return os.cpu_count() or 1
-    allowed = cgroup_cpu_limits(_CGROUP_ROOT, Path("/proc/self/cgroup"))
+    allowed = cgroup_cpu_limits(_CGROUP_ROOT, _CGROUP_MEMBERSHIP)
     return max(1, min([len(os.sched_getaffinity(0)), *map(math.ceil, allowed)]))
 
 
 def _read_text_or_empty(path: Path) -> str:
     try:
-        return path.read_text(encoding="ascii")
+        return path.read_bytes().decode("ascii")
     except (OSError, UnicodeDecodeError):
         return ""
 
