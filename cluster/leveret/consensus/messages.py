@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Annotated, Any, NamedTuple
 
-from msgspec import Meta, ValidationError, convert
+from msgspec import Meta, ValidationError, convert, defstruct
 
 from leveret.consensus.entries import is_valid_entry
 from leveret.consensus.errors import BadEntry, BadMessage
@@ -380,6 +380,10 @@ _TYPES_BY_NUMBER: dict[object, type[Message]] = {
     number: kind for kind, number in _TYPE_NUMBERS.items()
 }
 _TYPES_BY_NUMBER[_SUBMIT_WITH_FORMAT] = _TYPES_BY_NUMBER[_SUBMIT_SPECULATIVE] = SubmitBatch
+_WRAPPERS: dict[type[Message], Any] = {
+    kind: defstruct(kind.__name__, [("message", kind)], array_like=True) for kind in _TYPE_NUMBERS
+}
+"""A struct around each type, because `convert` analyses any other type again in every call."""
 
 
 def _check_append(message: AppendEntries) -> None:
@@ -442,7 +446,7 @@ def parse(payload: object) -> tuple[int, Message]:
         raise BadMessage("a Raft message is invalid: its log entries are not a list")
     fields = payload[2:] + _SUBMIT_DEFAULTS.get(type_number, ())
     try:
-        message = convert(fields, kind, builtin_types=(bytes,))
+        message = convert((fields,), _WRAPPERS[kind], builtin_types=(bytes,)).message
         if kind in _CHECKS:
             _CHECKS[kind](message)
     except (ValidationError, BadEntry) as error:

@@ -66,6 +66,8 @@ class MembershipReconciler:
 
     def tick(self, engine: RaftEngine) -> None:
         """If this node is the leader, take the next step towards the desired membership."""
+        if not engine.is_ready:
+            return
         desired = self._desired_membership()
         if is_reconciled(engine, desired) or engine.transferring_to is not None:
             self._recent_last_indexes.clear()

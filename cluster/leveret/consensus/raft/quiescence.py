@@ -18,7 +18,7 @@ catch up when they are next read.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import ValidationError, convert
 
@@ -37,15 +37,21 @@ CLAIM_EXPIRY_FRACTION = 0.8
 """If a node is silent for this fraction of the election timeout, its heartbeats stop counting for
 its idle groups."""
 
-HeartbeatPayload = tuple[
-    NonNegativeInt, NonNegativeInt, tuple[NonNegativeInt, ...], tuple[NonNegativeInt, ...]
-]
-"""The contents of a node-to-node heartbeat.
 
-The items are the sender's session number, the receiver's last known session number, the (group,
-term) pairs that the heartbeat covers from now on, and the groups that it no longer covers. A
-node starts a new session when it drops all claims on a link. It then ignores claims until the
-peer echoes the new session."""
+class HeartbeatPayload(NamedTuple):
+    """The contents of a node-to-node heartbeat.
+
+    A node starts a new session when it drops all claims on a link. It then ignores claims until the
+    peer echoes the new session.
+
+    claims: the flattened (group, term) pairs that the heartbeat covers from now on.
+    withdrawn: the groups that it no longer covers.
+    """
+
+    session: NonNegativeInt
+    echoed_session: NonNegativeInt
+    claims: tuple[NonNegativeInt, ...]
+    withdrawn: tuple[NonNegativeInt, ...]
 
 
 class _LinkClaims:
@@ -88,7 +94,9 @@ class _LinkClaims:
     def payload(self) -> HeartbeatPayload:
         """The next heartbeat to send on this link."""
         claims = tuple(number for claim in self.unsent_claims.items() for number in claim)
-        return self.local_session, self.peer_session, claims, tuple(self.withdrawals)
+        return HeartbeatPayload(
+            self.local_session, self.peer_session, claims, tuple(self.withdrawals)
+        )
 
 
 class CoalescedHeartbeats:

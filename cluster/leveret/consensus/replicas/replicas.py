@@ -188,9 +188,9 @@ class Replicas:
         # The heartbeats to send to each node at the next tick.
         self._heartbeat_batches: dict[NodeId, list[tuple[object, ...]]] = {}
         self._is_batching_heartbeats = False
-        # For each idle group, this caches its placement, its current membership, and the desired
+        # For each group, this caches its placement, its current membership, and the desired
         # membership that was computed from them.
-        self._idle_groups: dict[int, tuple[Sequence[int] | None, Configuration, Configuration]] = {}
+        self._memberships: dict[int, tuple[Sequence[int] | None, Configuration, Configuration]] = {}
         # The quiesced groups that this node leads.
         self._quiesced_leaders: set[int] = set()
         self._last_cluster_state: tuple[Members, set[NodeId]] = {}, set()
@@ -480,9 +480,9 @@ class Replicas:
             members, draining = self._cluster_members(), self.draining_nodes
             if (members, draining) != self._last_cluster_state:
                 self._last_cluster_state = members, draining
-                self._idle_groups.clear()
+                self._memberships.clear()
                 self._reannounce_leaders()
-            if tick % PLACEMENT_CHECK_TICKS == 0 or not self._idle_groups:
+            if tick % PLACEMENT_CHECK_TICKS == 0 or not self._memberships:
                 self._unquiesce_moved_groups()
             self._throttle.changing_groups.clear()
             self._is_batching_heartbeats = True
@@ -517,16 +517,15 @@ class Replicas:
 
     def _tick_group(self, group: Group, members: Members) -> None:
         group_id, current = group.group_id, group.configuration
-        cached, placement = self._idle_groups.get(group_id), self._placement(group_id)
+        cached, placement = self._memberships.get(group_id), self._placement(group_id)
         if cached is None or cached[0] != placement or cached[1] is not current:
             cached = placement, current, self._desired_configuration(group_id, members)
+            self._memberships[group_id] = cached
         wanted = cached[2]
         if group.try_idle_tick(wanted):
-            self._idle_groups[group_id] = cached
             if group.is_quiesced and group.is_leader:
                 self._quiesced_leaders.add(group_id)
         else:
-            self._idle_groups.pop(group_id, None)
             if group_id and group.is_leader and current != wanted:
                 self._throttle.changing_groups.add(group_id)
             self._tell_group(group, TICK)
@@ -534,7 +533,7 @@ class Replicas:
     def _unquiesce_moved_groups(self) -> None:
         """Wake each quiesced group that this node leads, if its placement may have changed."""
         for group_id in sorted(self._quiesced_leaders):
-            known = self._idle_groups.get(group_id)
+            known = self._memberships.get(group_id)
             if known is None or known[0] != self._placement(group_id):
                 self._quiesced_leaders.discard(group_id)
                 self._unquiesce(group_id)
