@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import ast
+from pathlib import Path
+
 import pytest
 
 from leveret.amqp import Properties
@@ -57,3 +60,22 @@ def test_a_message_costs_no_more(
     assert each.get("sends", 0) < sends, each
     assert each["steps"] < steps, each
     assert each["calls"] < calls, each
+
+
+def test_classes_with_many_attributes_have_slots() -> None:
+    """From 30 attributes on, CPython gives each instance a full dict, which is slower to use."""
+    root = Path(__file__).parents[2]
+    files = [*root.glob("cluster/**/*.py"), *root.glob("nodes/leveret/broker/**/*.py")]
+    wide = set()
+    for file in files:
+        for statement in ast.parse(file.read_text(encoding="utf-8")).body:
+            assigned = {
+                ast.unparse(node)
+                for node in ast.walk(statement)
+                if isinstance(getattr(node, "ctx", None), ast.Store)
+            }
+            attributes = [name for name in assigned if name.rpartition(".")[0] == "self"]
+            if sum("[" not in name for name in attributes) >= 30 and "__slots__" not in assigned:
+                wide.add(statement.name)
+
+    assert wide == {"CatalogModel"}  # Its `replace_with` copies the dict.

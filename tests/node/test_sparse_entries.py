@@ -15,6 +15,7 @@ from leveret.broker.queues.replicated.live_parts import rescue_parts
 from leveret.broker.queues.replicated.message_attributes import MessageAttributes
 from leveret.consensus import NEWEST_FORMAT
 from leveret.consensus.errors import StateChanged
+from leveret.consensus.group.member import RaftMember
 from leveret.consensus.messages import FetchEntries
 from leveret.consensus.snapshots.backup import FetchResult, GroupBackup
 from leveret.node.members.membership import read_membership
@@ -75,9 +76,12 @@ def test_sparse_entries_are_repaired_and_reach_a_new_replica() -> None:
     play(main)
 
 
-def test_an_entry_in_the_log_is_repaired_although_the_others_have_only_sparse_copies() -> None:
+def test_an_entry_in_the_log_is_repaired_although_the_others_have_only_sparse_copies(
+    monkeypatch,
+) -> None:
     async def main(world, clients) -> None:
-        world.replicas(B).groups[1].member.trim_log = lambda: None
+        untrimmed, trim_log = world.replicas(B).groups[1].member, RaftMember.trim_log
+        monkeypatch.setattr(RaftMember, "trim_log", lambda one: one is untrimmed or trim_log(one))
         await clients.publish(A, 20)
         await trio.sleep(25)
         index = max({*sparse_indexes(log_of(world, A))} & {*sparse_indexes(log_of(world, C))})

@@ -135,7 +135,7 @@ async def test_a_mistake_in_a_turns_write_ends_the_journal_and_not_the_turn(
             log.append(b"first", 1, 1)
             await settle(journal)
             await trio.testing.wait_all_tasks_blocked()
-            monkeypatch.setattr(journal, "_on_written", lambda *_: 1 // 0)
+            monkeypatch.setattr(Journal, "_on_written", lambda *_: 1 // 0)
             with current_turn():
                 log.append(b"second", 2, 1)
             await trio.sleep_forever()
@@ -305,7 +305,7 @@ async def test_an_expected_write_shares_the_sync_of_the_write_before_it(
         await settle(journal)
         await trio.sleep(0.1)
         syncs, on_synced = [], journal._on_synced
-        monkeypatch.setattr(journal, "_on_synced", lambda: syncs.append(on_synced()))
+        monkeypatch.setattr(Journal, "_on_synced", lambda _: syncs.append(on_synced()))
 
         with current_turn():
             barrier.expects_second_write = True

@@ -106,6 +106,46 @@ class Journal:
     is_incomplete: votes or acknowledged entries may have been lost to damage.
     """
 
+    __slots__ = (
+        "_active_segment",
+        "_blocked_listeners",
+        "_buffered_bytes",
+        "_buffered_changes",
+        "_config",
+        "_disk",
+        "_durable_listeners",
+        "_end_marker",
+        "_error",
+        "_idle_scope",
+        "_is_out_of_space",
+        "_is_writing_in_thread",
+        "_last_segment_number",
+        "_logs",
+        "_long_write_requested",
+        "_reserve",
+        "_reserve_refill_waiters",
+        "_segment_listeners",
+        "_sync_waiters",
+        "_syncing_count",
+        "_turn",
+        "_unsynced_logs",
+        "_written_count",
+        "appended_count",
+        "cache",
+        "damaged_file_count",
+        "damaged_segments",
+        "durable_count",
+        "files",
+        "is_blocked",
+        "is_incomplete",
+        "page_cache",
+        "reserve_bytes",
+        "sealed_segment_sizes",
+        "segment_bytes",
+        "sync_barrier",
+        "sync_count",
+    )
+
     def __init__(self, disk: Disk, config: JournalConfig) -> None:
         """Use `Journal.open` instead of calling this directly."""
         self._reserve = DiskReserve(disk, SEGMENTS_FOLDER, config.reserve_bytes)

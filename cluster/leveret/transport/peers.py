@@ -62,6 +62,40 @@ PAUSE_NOTICE_S = 0.01
 class Peers:
     """The links of one node to the other members of its cluster."""
 
+    __slots__ = (
+        "_accepts_unknown",
+        "_agreed_format",
+        "_before_link_hook",
+        "_client_tls",
+        "_config",
+        "_dial_count",
+        "_dialler",
+        "_down_listeners",
+        "_handlers",
+        "_handshaker",
+        "_identity",
+        "_incarnations",
+        "_join_server",
+        "_links",
+        "_listen_address",
+        "_log_filter",
+        "_members",
+        "_nursery",
+        "_overdue_listeners",
+        "_relays",
+        "_removed_handler",
+        "_removed_nodes",
+        "_server_tls",
+        "_sockets",
+        "_tick_listeners",
+        "_unauthenticated_connections",
+        "_unresponsive_ticks",
+        "_up_listeners",
+        "overdue_nodes",
+        "tls_files",
+        "up_nodes",
+    )
+
     def __init__(
         self,
         identity: Identity,
