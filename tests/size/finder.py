@@ -119,7 +119,11 @@ EVENTS: dict[str, Callable[[Kind, range], Awaitable[object]]] = {
 """What happens to the things, in this order. The follower is down until it catches up."""
 
 
-def _measure_work(name: str, scale: int) -> dict[str, Work]:
+def _measure_work(name: str, scale: int, ends_s: dict[str, float]) -> dict[str, Work]:
+    """ends_s: when each event has ended in the first run, which fills it in.
+
+    Later runs keep to these times, so that a periodic job counts for the same event in each run.
+    """
     meter, work = LineMeter(), {}
 
     async def main() -> None:
@@ -128,8 +132,9 @@ def _measure_work(name: str, scale: int) -> dict[str, Work]:
             for event, happen in EVENTS.items():
                 with meter.counting(loads_state=event == "restart") as work[event]:
                     await happen(kind, range(kind.count * scale))
-                    await trio.sleep(0.3)
+                    await trio.sleep_until(max(trio.current_time() + 0.3, ends_s.get(event, 0)))
                     await wait_all_tasks_blocked()
+                ends_s.setdefault(event, trio.current_time())
 
     with with_constants(SMALL_LIMITS), meter.watching_nodes():
         _run(main, meter.clock)
@@ -138,7 +143,8 @@ def _measure_work(name: str, scale: int) -> dict[str, Work]:
 
 def size_faults(name: str, scale: int = 1) -> Iterator[str]:
     """Yield the functions whose work grows too much, with ten times as many things of a kind."""
-    few, many = _measure_work(name, scale), _measure_work(name, 10 * scale)
+    ends_s: dict[str, float] = {}
+    many, few = _measure_work(name, 10 * scale, ends_s), _measure_work(name, scale, ends_s)
     for event in EVENTS:
         small, large = few[event], many[event]
         for function, lines in large.in_all.most_common():
