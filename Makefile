@@ -52,7 +52,7 @@ test: $(VENV)/.installed ## everything: check, all tests, some with old dependen
 soak: $(VENV)/.installed ## for hours: long ranges of seeds, RabbitMQ 4.2 from the PATH, newer Pythons
 	@$(BIN)/python .ci/stages.py soak-tests $(NEWER:%=unit-%)
 
-soak-tests: $(VENV)/.installed
+soak-tests: $(VENV)/.installed docs/examples/amqplib/node_modules/.installed
 	$(BIN)/python $(PYTEST) $(SHARED) $(SLOWEST) -o faulthandler_timeout=0 --soak -m soak
 
 check: lint ## what needs no broker: format, lints, types, import rules, layout
