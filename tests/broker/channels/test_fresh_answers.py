@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 import trio
 
@@ -109,6 +111,45 @@ async def test_many_declarations_wait_for_two_barriers_at_most() -> None:
         for client in clients:
             assert [spec.QueueDeclareOk] == [type(m) for m in await client.hears_methods()]
         assert 2 == len(node.catalog_group.entries) - before
+
+
+async def test_declarations_that_were_sent_together_share_a_barrier() -> None:
+    async with lab() as node:
+        client = await with_topology(node)
+        before = len(node.catalog_group.entries)
+        node.catalog_group.hold()
+        requests = ASKED_FOR_WHAT_EXISTS[:5] * 4
+        for asked, _ in requests:
+            client.says(1, asked)
+        assert await client.hears() == []
+
+        node.catalog_group.release()
+
+        assert [answer for _, answer in requests] == [type(m) for m in await client.hears_methods()]
+        assert 1 == len(node.catalog_group.entries) - before
+
+
+@pytest.mark.parametrize("seed", range(20))
+async def test_each_answer_follows_a_barrier_that_began_after_its_request(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rng, barriers, sent, covered, answered = Random(seed), [], 0, 0, 0
+    async with lab() as node:
+        client = await with_topology(node)
+        monkeypatch.setattr(
+            node.catalog_group, "barrier", lambda on_done: barriers.append((sent, on_done))
+        )
+        while sent < 30 or barriers:
+            if sent < 30 and (not barriers or rng.random() < 0.6):
+                sent += 1
+                client.says(1, rng.choice(ASKED_FOR_WHAT_EXISTS[:5])[0])
+            else:
+                covered, on_done = barriers.pop(0)
+                on_done()
+            answered += len(await client.hears_methods())
+            assert answered <= covered
+
+        assert sent == answered
 
 
 async def test_messages_go_on_without_the_catalog() -> None:

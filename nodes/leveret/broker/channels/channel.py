@@ -170,6 +170,7 @@ class Channel(ChannelState):
         if self._backlog is None:
             self._backlog = deque()
         self._backlog.append((request, size_bytes))
+        self.pipeline = None
         self.connection.flow.charge_backlog(size_bytes, is_published=bool(records))
 
     def _start_operation(self, operation: Awaitable[ReplyWriter | None]) -> None:
@@ -233,6 +234,7 @@ class Channel(ChannelState):
                 return
         if not self._is_operation_running:
             self._backlog = None  # Even an empty deque is large.
+            self.pipeline = None
             self._wake_waiters()
 
     def _wake_waiters(self) -> None:

@@ -13,6 +13,15 @@ from .publish_handler import PublishHandler
 from .transaction import Transaction
 
 
+class Pipeline:
+    """Requests that a client has sent without waiting for replies, and that have all arrived.
+
+    A barrier that begins now is recent enough for each of them.
+    """
+
+    has_passed_barrier = False
+
+
 class ChannelState:
     """A channel's settings, consumers and handlers, without the method dispatch."""
 
@@ -33,6 +42,8 @@ class ChannelState:
         self.services = connection.services
         self.vhost = connection.session.vhost
         self.is_closed = False
+        self.pipeline: Pipeline | None = None
+        """Stands for the running and the waiting requests, until another one arrives."""
         self.last_declared_queue = ""
         """The name of the last declared queue, which an empty queue name refers to."""
         self.prefetch = 0

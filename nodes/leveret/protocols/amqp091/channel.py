@@ -17,6 +17,7 @@ from leveret.broker.channels.confirms import ConfirmTracker
 from leveret.broker.channels.interfaces import Connection
 from leveret.broker.channels.operations import bindings, consumers, exchanges, queues, requests
 from leveret.broker.channels.operations.names import no_queue_error
+from leveret.broker.channels.state import Pipeline
 from leveret.broker.channels.transaction import AckOutcome
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.direct_reply_to import REPLY_QUEUE
@@ -80,6 +81,7 @@ class Amqp091Channel(Channel):
         """Handle any other method."""
         if self._is_operation_running:
             self._add_to_backlog(partial(self.receive_method, method))
+            self.pipeline = Pipeline()
             return
         self._request_type = type(method)
         self.publish_handler.flush_batch()

@@ -116,15 +116,20 @@ async def find_existing(
 
 
 async def sync_catalog(channel: ChannelState) -> None:
-    """Wait until this node's catalog has every change that any node has confirmed.
+    """Wait until this node's catalog has every change confirmed before the request arrived.
 
     Raises:
         AmqpError: 506 if no majority is reachable.
     """
+    pipeline = channel.pipeline
+    if pipeline is not None and pipeline.has_passed_barrier:
+        return
     try:
         await channel.services.catalog.barrier(REQUEST_TIMEOUT_S)
     except CatalogTimeout:
         raise no_majority_error() from None
+    if pipeline is not None:
+        pipeline.has_passed_barrier = True
 
 
 async def change_catalog(
