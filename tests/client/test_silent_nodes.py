@@ -22,6 +22,7 @@ from leveret import testing
 from leveret.client import Channel, connect
 from leveret.node.configuration.sections import ConsensusSection
 from leveret.tasks import App
+from leveret.tasks.worker.executor import REDELIVERY_GRACE_S
 from leveret.testing.disk import MemoryDisk
 from leveret.testing.tasks import worker
 from tests.links.harness import site
@@ -265,6 +266,32 @@ async def test_a_redelivered_task_starts_in_time_if_the_node_fails_while_the_wor
                     here.network.cut(1, [CLIENTS])
                     assert await result == 7
                 here.network.heal()
+
+
+async def test_the_checks_of_a_redelivered_task_take_three_round_trips(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They add to each failover, when nodes are busy and round trips are slow."""
+    round_trip_s, started = 0.2, trio.Event()
+    async with scene(monkeypatch, 1) as here:
+        app = App("silent", broker=here.healthy_url, backend="rpc://")
+
+        @app.task(name="start")
+        async def start() -> None:
+            started.set()
+
+        async with app.open():
+            await start.send()
+        message = await here.healthy.get("celery")
+        async with worker(app, here.url):
+            here.network.reply_delay_s = round_trip_s
+            await message.nack()
+            await trio.sleep(round_trip_s + REDELIVERY_GRACE_S)
+            began_s = trio.current_time()
+            await started.wait()
+            round_trips = round((trio.current_time() - began_s) / round_trip_s)
+
+    assert round_trips == 3
 
 
 async def slow_link(here: Scene, channel: Channel) -> None:

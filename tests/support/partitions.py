@@ -22,6 +22,8 @@ class Partitions:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.client_bytes_per_s = float("inf")
         """The speed of each client connection, in each direction."""
+        self.reply_delay_s = 0.0
+        """The time that data takes from a node to a client."""
         self._nodes: dict[int, int] = {}
         self._other_ends: dict[MemorySocket, MemorySocket] = {}
         self._cuts: set[frozenset[int]] = set()
@@ -37,6 +39,10 @@ class Partitions:
                 await self._healed.wait()
             if rate != float("inf"):
                 await trio.sleep(len(data) / rate)
+            if self.reply_delay_s and id(socket._host_sockets) not in self._nodes:
+                await trio.sleep(self.reply_delay_s)
+                with trio.move_on_after(0.001):  # what was sent meanwhile needn't wait again
+                    data += await recv(socket, size - len(data), flags)
             return data
 
         async def noting_connect(socket: MemorySocket, address: Any) -> None:

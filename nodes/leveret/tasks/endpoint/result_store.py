@@ -82,12 +82,18 @@ def _finished_attempt(message: BaseMessage) -> int:
 
 
 def read_stored(
-    keys: Sequence[str], *, has_index: bool, newest: bool = False, stream: str = RESULT_STREAM
+    keys: Sequence[str],
+    *,
+    has_index: bool,
+    newest: bool = False,
+    stream: str = RESULT_STREAM,
+    closes_channel: bool = False,
 ) -> Operation[StoredMessages]:
     """Read the messages that the broker has confirmed for these keys.
 
     has_index: whether the node knows keyed streams. It refuses them until the whole cluster does.
     newest: only the last message of each key is needed.
+    closes_channel: the caller closes the channel next, which saves the round trip of a cancel.
 
     Raises:
         NotFound: the stream doesn't exist.
@@ -98,7 +104,9 @@ def read_stored(
         chunk = list(keys[start : start + KEYS_PER_CONSUMER_MAX])
         if has_index:
             try:
-                yield from _look_up(stored, stream, chunk, newest=newest)
+                yield from _look_up(
+                    stored, stream, chunk, newest=newest, cancels=not closes_channel
+                )
             except PreconditionFailed:  # the cluster still has older nodes
                 has_index = False
         if not has_index:
@@ -111,13 +119,14 @@ def _is_valid_key(key: str) -> bool:
 
 
 def _look_up(
-    stored: StoredMessages, stream: str, keys: list[str], *, newest: bool
+    stored: StoredMessages, stream: str, keys: list[str], *, newest: bool, cancels: bool = True
 ) -> Operation[None]:
     options = {"arguments": {KEY_ARGUMENT: keys, NEWEST_ARGUMENT: newest}}
     deliveries = yield from _consume(stream, options)
     while not (message := (yield from _receive(deliveries))).is_end_marker:
         stored.add(message.properties.correlation_id or "", message)
-    yield deliveries.cancel, {}
+    if cancels:
+        yield deliveries.cancel, {}
     stored.add_watch(message, {KEY_ARGUMENT: keys})
 
 

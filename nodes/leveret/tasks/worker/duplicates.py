@@ -100,14 +100,14 @@ class DuplicateFilter:
 
     async def _read_finished_attempts(self, ids: set[str]) -> dict[str, int]:
         """Return the last finished attempt of each task, according to the result stream."""
-        transport = self._transport
+        has_index = self._transport.has_stream_index
 
         def read() -> Operation[StoredMessages]:
-            if transport.has_stream_index:  # the previous worker may not have got its confirm
+            if has_index:  # the previous worker may not have got its confirm
                 yield from await_earlier_results()
-            return (yield from read_stored(sorted(ids), has_index=transport.has_stream_index))
+            return (yield from read_stored(sorted(ids), has_index=has_index, closes_channel=True))
 
-        with lookup_channel(transport) as channel:
+        with lookup_channel(self._transport) as channel:
             stored = await run_steps_async(read(), channel)
         finished: dict[str, int] = {}
         for id_, messages in stored.by_key.items():

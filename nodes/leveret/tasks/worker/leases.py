@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from leveret.amqp import spec
 from leveret.client import ClientError, Properties, Unroutable
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import LEASE_EXCHANGE
@@ -168,7 +169,9 @@ class Leases:
         """
         routing_keys = [(prefix, key) for prefix in ("", _FINISHED_PREFIX) for key in keys]
         with lookup_channel(self._transport) as channel:
-            await channel.declare_exchange(LEASE_EXCHANGE)
+            # This brings the node's bindings up to date. The probes wait behind it in the broker.
+            declaration = spec.ExchangeDeclare(exchange=LEASE_EXCHANGE, type="direct", durable=True)
+            channel._core.call(declaration, spec.ExchangeDeclareOk)
             errors = await channel.publish_all(
                 (LEASE_EXCHANGE, prefix + key, Properties(), b"", True)
                 for prefix, key in routing_keys
