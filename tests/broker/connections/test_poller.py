@@ -8,6 +8,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
 from typing import Any, cast
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -18,7 +19,7 @@ from leveret.broker.clients.flow_control import FlowControl
 from leveret.broker.connections import poller as poller_module
 from leveret.broker.connections.messages import ClientDisconnected, EventsReceived, TaskCrashed
 from leveret.broker.connections.poller import SocketPoller
-from leveret.broker.connections.reader import PACED_BYTES_MIN, SocketReader
+from leveret.broker.connections.reader import PACED_BYTES_MIN, SMALL_READ_BYTES, SocketReader
 from tests.support.socket_pairs import socket_pair
 
 pytestmark = pytest.mark.skipif(not hasattr(select, "epoll"), reason="there is no poller here")
@@ -209,3 +210,18 @@ async def test_without_a_poller_each_task_reads_its_socket(monkeypatch: pytest.M
         await send(connections, b"a", b"b")
 
     assert [b"a", b"b"] == sorted(message for (message,) in queue.batches)
+
+
+async def test_bulk_input_keeps_its_task_until_the_input_is_cheap_again(
+    monkeypatch: pytest.MonkeyPatch, mock_clock: MockClock
+) -> None:
+    monkeypatch.setattr(pacing, "SHARED_WORK_S", -1)
+    bulk, read = bytes(SMALL_READ_BYTES), SocketReader._read
+    with patch.object(SocketReader, "_read", autospec=True, side_effect=read) as tasks:
+        async with connected(2) as (queue, connections):
+            for message in (bulk, bulk, bulk, b"a"):
+                await send(connections[:1], message)
+            await send(connections, b"b", b"c")
+
+    assert tasks.call_count == 1
+    assert [{bulk}, {bulk}, {bulk}, {b"a"}, {b"b", b"c"}] == queue.batches

@@ -81,7 +81,7 @@ async def serve_connection(
 ) -> None:
     """Serve a client until it disconnects and its resources are released.
 
-    The connection's actor runs in the caller's task, which is an idle connection's only one.
+    The connection's actor runs in the caller's task, usually an idle connection's only one.
 
     early_events: events that the client sent along with its login. The list is emptied.
     on_started: called with the address of the connection's actor, and a view of its channels.
@@ -215,9 +215,10 @@ class SocketReader:
         try:
             with scope:
                 while data != b"":
-                    may_read = False
+                    may_read = is_streaming = False
                     if data is not None:
                         if not self.try_admit(data):
+                            is_streaming = len(data) >= SMALL_READ_BYTES
                             await self._pacer.admit(self._paced_bytes)
                         started_s = trio.current_time()
                         with turn:
@@ -227,9 +228,11 @@ class SocketReader:
                         if self._is_actor_busy:
                             await self._ref.wait_for_room()
                         await self._flow.wait_until_readable()
-                    if self._poller is not None and self._hand_to_poller():
+                    # After bulk input, the poller would only hand the next read back to a new task.
+                    if not is_streaming and self._hand_to_poller():
                         self._task_scope = None
                         return
+                    del data  # The next input may be far off.
                     data = await stream.receive(self.read_bytes)
                 self._on_end_of_input()
         except Exception as error:  # noqa: BLE001 - it ends this connection, not the node
