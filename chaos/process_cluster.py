@@ -67,6 +67,7 @@ class NodeProcess(LeveretProcess):
         self.ca_file: Path | None = None
         """The authority of the node's certificate for clients, or None if they don't use TLS."""
         self.is_expected_up = False
+        self.kill_count = 0
         self.is_initial_member = True
         """Whether the node's command line lets it rejoin after losing its data."""
 
@@ -100,6 +101,7 @@ class NodeProcess(LeveretProcess):
 
     def kill(self) -> None:
         self.is_expected_up = False
+        self.kill_count += 1
         super().kill()
 
     def stop(self) -> int:
@@ -194,12 +196,14 @@ class ProcessCluster:
 
     async def stop_node(self, node: NodeProcess) -> None:
         """Stop a node with SIGTERM, and record a failure if it doesn't exit cleanly."""
+        kill_count = node.kill_count
         try:
             code = await trio.to_thread.run_sync(node.stop)
         except NodeFailed as error:
             self.failures.append(f"{node} did not end on SIGTERM: {str(error)[:200]}")
         else:
-            if code:
+            is_killed_by_fault = code == -signal.SIGKILL and node.kill_count > kill_count
+            if code and not is_killed_by_fault:
                 self.failures.append(f"{node} ended on SIGTERM with code {code}")
 
     async def restart_crashed_nodes(self) -> None:

@@ -1,0 +1,37 @@
+"""Which ends of a node's process count as its failure."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+import trio
+
+from chaos.cluster import LeveretCluster
+from chaos.machine.hosts import LoopbackHosts
+
+
+@pytest.mark.parametrize("is_fault", [True, False])
+async def test_a_node_that_is_killed_while_it_stops_has_failed_unless_a_fault_did_it(
+    tmp_path: Path, is_fault: bool
+) -> None:
+    cluster = LeveretCluster(tmp_path, LoopbackHosts(1), count=1, settings=[])
+    [node] = cluster.nodes
+    node.arguments = ["sh", "-c", "trap 'echo stopping' TERM; echo up; while sleep 0.1; do :; done"]
+
+    async def logged(word: str) -> None:
+        while word not in (tmp_path / "node-1.log").read_text():  # noqa: ASYNC110 - no event
+            await trio.sleep(0.05)
+
+    cluster.launch()
+    await logged("up")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cluster.stop_node, node)
+        await logged("stopping")
+        if is_fault:
+            cluster.kill_node(node)
+        else:
+            node.signal(signal.SIGKILL)
+
+    assert cluster.failures == ([] if is_fault else ["node 1 ended on SIGTERM with code -9"])
