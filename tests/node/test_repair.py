@@ -16,6 +16,8 @@ from leveret.management.operations.repair import repair, scrub
 from leveret.node.repair.losses import Losses
 from leveret.node.repair.offline import CannotRepair, repair_folder
 from leveret.storage.cache import CommandCache
+from leveret.storage.end_marker import JournalEnd
+from leveret.storage.reader import SegmentReader
 from leveret.storage.segments import list_segments, segment_name
 from leveret.transport import NodeId
 
@@ -215,6 +217,40 @@ def test_a_node_that_lost_its_end_votes_only_after_it_has_asked_all_others() -> 
         with mutated(mistake):
             losing_seed = next(seed for seed in range(1, 20) if consumed(seed) == ALL)
         assert consumed(losing_seed) == [*range(COUNT + 5)]
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize("count", range(1, 25))
+def test_a_node_starts_at_once_however_many_records_its_journal_has_lost(
+    count: int, nodes: int
+) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        await filled(world, 2)
+        await publish(world, A, range(2, 4))
+        await stop(world, *world.nodes)
+        assert await start(world, *world.nodes)
+        await trio.sleep(3)
+        await stop(world, A)
+        host = world.hosts[A]
+        records = [
+            (segment_name(number), record.offset)
+            for number in list_segments(host.disk)
+            for part in SegmentReader(host.disk, number).read_newest(JournalEnd())
+            for record in part
+        ]
+        cut_name, offset = records[-count]
+        for name in dict(records[-count:]):
+            host.disk.truncate_file(name, offset if name == cut_name else 0)
+        if nodes == 1:
+            host.has_bad_disk = world.apply_recorder.may_lose_entries = True
+            await give_up(world, A)
+            host.has_bad_disk = False
+
+        assert await start(world, A)
+        assert await is_whole_again(world)
+        assert nodes == 1 or ALL[:4] == await consume(world, A)
+
+    play(main, nodes=nodes)
 
 
 async def after_the_only_whole_copy_was_away(world: SimulatedCluster) -> list[int]:

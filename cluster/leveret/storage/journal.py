@@ -128,6 +128,7 @@ class Journal:
         "_sync_waiters",
         "_syncing_count",
         "_turn",
+        "_uncommitted_before_gap",
         "_unsynced_logs",
         "_written_count",
         "appended_count",
@@ -190,6 +191,8 @@ class Journal:
         self.damaged_segments: set[int] = set()
         self.damaged_file_count = 0
         self.is_incomplete = False
+        self._uncommitted_before_gap: dict[GroupLog, range] = {}
+        """The entries that the lost end of an incomplete journal may have replaced."""
         self._end_marker = EndMarker(disk)
 
     @classmethod
@@ -207,7 +210,11 @@ class Journal:
         for number, group in recovered.groups.items():
             journal.log(number).restore(group.written_state, group.table, group.fetched_entries)
             journal.log(number).damaged_entries = group.damaged_entries
-        journal.is_incomplete = recovered.is_incomplete
+        if recovered.is_incomplete:
+            journal.is_incomplete = True
+            journal._uncommitted_before_gap = {
+                one: range(one.commit_index + 1, one.last_index + 1) for one in journal.logs
+            }
         for number, offset in recovered.damage_offsets.items():
             journal.mark_segment_damaged(number, offset)
         return journal
@@ -382,6 +389,12 @@ class Journal:
 
     async def mark_complete(self) -> None:
         """Clear `is_incomplete` once all buffered records are durable."""
+        # Write the entries that have proved right again, or the next start would distrust them.
+        while self._uncommitted_before_gap:
+            group_log, indexes = self._uncommitted_before_gap.popitem()
+            for index in filter(group_log.__contains__, indexes):
+                with suppress(DamagedEntry):
+                    group_log.relocate_entry(index)
         # This starts a new segment, whose checkpoint comes after all damaged ranges.
         self.write_probe()
         await self.wait_durable(self.appended_count)
