@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -158,6 +159,41 @@ async def test_what_a_consumer_requeues_just_before_it_leaves_is_marked(
         got = [e for e in await client.hears() if isinstance(e, ContentReceived)]
 
         assert [0] == [at for at, event in enumerate(got) if event.method.redelivered]
+
+
+@pytest.mark.parametrize("absence", ["none", "reattach", "lost link"])
+async def test_what_comes_back_unseen_is_marked_for_a_consumer_that_has_passed_it(
+    absence: str, autojump_clock: MockClock
+) -> None:
+    async with lab() as node:
+        node.links.connect(2)
+        node.links.connect(3)
+        await node.change(DeclareQueue("/", "q", True, False, False, b"", 1, 1, 0))
+        client, reader = await node.connect(), Reader(node)
+        node.links.says(3, reader.uid, "attach", 1, 1, True, 1, False, False, 0, 0, None, 0, ())
+        reader.attach()
+        client.publishes("q", count=3)
+        await trio.sleep(0.01)
+        list(reader.hears())
+        assert [1, 2, 3] == reader.held  # the first one went to node 3
+
+        if absence == "lost link":
+            node.links.cut(2)
+            node.links.connect(2)
+        if absence != "none":
+            reader.says("known", [NUMBER])
+            reader.attach()
+        node.links.says(3, reader.uid, "seen", 1, [])
+        node.links.says(3, reader.uid, "detach", 1)
+        await trio.sleep(0.01)
+
+        flags = {
+            sequence: flag
+            for body in reader.hears()
+            if body[0] == "deliver"
+            for sequence, flag in zip(body[3], body[4], strict=True)
+        }
+        assert flags[1]
 
 
 async def test_a_client_gets_no_more_than_its_prefetch_and_the_rest_goes_back_unseen() -> None:

@@ -100,7 +100,8 @@ class Consumer:
         self.newest_delivered = 0
         """The highest sequence number that this consumer has received as a first delivery.
 
-        Messages that were requeued without reaching the client don't count."""
+        Messages that were requeued without reaching the client don't count. After a reattach, it
+        is an upper bound."""
         self.unwritten_count = 0
         self.unwritten_bytes = 0
         self.window_messages, self.window_bytes = WINDOW_MESSAGES, WINDOW_BYTES

@@ -53,6 +53,8 @@ class Dispatcher:
         self.consumers: dict[ConsumerKey, Consumer] = {}
         self._departed_consumer: Consumer | None = None
         """Among the removed consumers, the one that received the newest message."""
+        self.reattaching: dict[int, set[int]] = {}
+        """For each node, the numbers of the consumers that it had when it last resynchronized."""
 
     def add_consumer(self, consumer: Consumer, *, is_subscribed: bool = True) -> None:
         """Register `consumer`.
@@ -60,12 +62,17 @@ class Dispatcher:
         If it isn't subscribed, it can hold messages but gets no deliveries.
         """
         self.consumers[consumer.key] = consumer
+        node, number = consumer.key
+        if number in self.reattaching.get(node, ()):
+            # It may have received any message that this leader has delivered.
+            ready = self.messages.ready
+            consumer.newest_delivered = max(ready.cursor, ready.taken_until) - 1
         if is_subscribed:
             left = self._departed_consumer
             if not self._subscribed and left is not None and left.key != consumer.key:
                 # If a consumer replaces the queue's only one, it inherits that one's delivery
                 # position.
-                consumer.newest_delivered = left.newest_delivered
+                consumer.newest_delivered = max(consumer.newest_delivered, left.newest_delivered)
             self._subscribed[consumer] = None
             self.is_crowded |= len(self._subscribed) >= PARKING_CONSUMERS_MIN
             self._join_round_robin(consumer)

@@ -627,7 +627,7 @@ class QueueLeader(Leader):
                     partial(self._deliverer.call_after_recall, take)
                 )
             case protocol.KnownConsumers():
-                known = set(message.consumers)
+                known = self.dispatcher.reattaching[node] = set(message.consumers)
                 for key in [
                     k for k in self._claimed_sequences if k[0] == node and k[1] not in known
                 ]:
@@ -848,4 +848,5 @@ class QueueLeader(Leader):
         with self.auto_deleter.defer_auto_delete():
             for consumer in [c for c in self.dispatcher.consumers.values() if c.key[0] == node]:
                 self._remove_consumer(consumer)
+        self.dispatcher.reattaching.pop(node, None)
         self.messages.on_node_lost(node)
