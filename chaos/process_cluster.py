@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import signal
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlencode
@@ -23,6 +24,14 @@ ROOT: Final = Path(__file__).parents[1]
 USER: Final = "chaos"
 POLL_INTERVAL_S: Final = 0.1
 REQUEST_TIMEOUT_S: Final = 2.0
+_TRACEBACK: Final = re.compile(r"Traceback \(most recent call last\):\n(?: .*\n)*(.*)")
+
+
+def find_tracebacks(folder: Path) -> Iterator[str]:
+    """Report each node whose log has a traceback, which no fault may cause."""
+    for log in sorted(folder.glob("node-*.log")):
+        if errors := _TRACEBACK.findall(log.read_text(errors="replace")):
+            yield f"tracebacks in {log.name}: {len(errors)}, such as {errors[0]}"
 
 
 class NodeProcess(LeveretProcess):

@@ -16,7 +16,7 @@ import trio
 from chaos.history import Event
 from chaos.judge import LivenessLimits, Verdict, check_history
 from chaos.nemesis.nemesis import Nemesis
-from chaos.process_cluster import ProcessCluster
+from chaos.process_cluster import ProcessCluster, find_tracebacks
 from chaos.recorder import HistoryRecorder
 from chaos.workloads import (
     leveret_clients,
@@ -153,7 +153,7 @@ class ChaosRun:
                 self.failures.append(f"the run crashed:\n{traceback.format_exc()}")
             finally:
                 cluster.close()
-                self.failures += cluster.failures
+                self.failures += [*cluster.failures, *find_tracebacks(self.folder)]
 
     async def _run_phases(self, cluster: ProcessCluster) -> None:
         async with trio.open_nursery() as watching:

@@ -1,4 +1,4 @@
-"""Which ends of a node's process count as its failure."""
+"""What counts as a failure of a node's process."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import trio
 
 from chaos.cluster import LeveretCluster
 from chaos.machine.hosts import LoopbackHosts
+from chaos.process_cluster import find_tracebacks
 
 
 @pytest.mark.parametrize("is_fault", [True, False])
@@ -35,3 +36,11 @@ async def test_a_node_that_is_killed_while_it_stops_has_failed_unless_a_fault_di
             node.signal(signal.SIGKILL)
 
     assert cluster.failures == ([] if is_fault else ["node 1 ended on SIGTERM with code -9"])
+
+
+def test_a_traceback_in_a_log_is_a_failure(tmp_path: Path) -> None:
+    traceback = 'Traceback (most recent call last):\n  File "a.py", line 1\n    x\nOSError: no\n'
+    (tmp_path / "node-1.log").write_text("info ready\n")
+    (tmp_path / "node-2.log").write_text(f"info ready\n{traceback}info again\n{traceback}")
+
+    assert [*find_tracebacks(tmp_path)] == ["tracebacks in node-2.log: 2, such as OSError: no"]

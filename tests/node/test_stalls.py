@@ -41,7 +41,7 @@ async def test_a_long_step_is_reported_with_its_place(
 async def test_many_short_steps_in_one_turn_are_reported(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    clock = SimpleNamespace(now_s=0.0, sleep=time.sleep)
+    clock = SimpleNamespace(now_s=0.0)
     clock.monotonic = lambda: clock.now_s
     monkeypatch.setattr(stalls, "time", clock)
 

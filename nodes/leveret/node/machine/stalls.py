@@ -41,7 +41,7 @@ class _StallDetector(trio.abc.Instrument):
         """For each sample, the start of its turn, the running task, and its stack."""
         self._is_sampler_sleeping = False
         self._wake_sampler = threading.Event()
-        self._is_stopped = False
+        self._stopped = threading.Event()
 
     def after_io_wait(self, timeout: float) -> None:
         self._turn_started_s, self._is_in_turn, self._step_count = time.monotonic(), True, 0
@@ -78,9 +78,9 @@ class _StallDetector(trio.abc.Instrument):
 
     def run_sampler(self) -> None:
         """Sample the event loop's stack until `stop` is called; runs in its own thread."""
-        while not self._is_stopped:
+        while not self._stopped.is_set():
             started_s = self._turn_started_s
-            time.sleep(POLL_INTERVAL_S)
+            self._stopped.wait(POLL_INTERVAL_S)  # `time.sleep` fails under libfaketime 0.9.10
             if started_s != self._turn_started_s:
                 continue
             if self._is_in_turn:
@@ -91,11 +91,11 @@ class _StallDetector(trio.abc.Instrument):
             else:
                 self._wake_sampler.clear()
                 self._is_sampler_sleeping = True
-                if started_s == self._turn_started_s and not self._is_stopped:
+                if started_s == self._turn_started_s and not self._stopped.is_set():
                     self._wake_sampler.wait()
 
     def stop(self) -> None:
-        self._is_stopped = True
+        self._stopped.set()
         self._wake_sampler.set()
 
 
