@@ -466,8 +466,10 @@ def test_what_amqp_refuses_ends_the_connection(
     ],
 )
 def test_who_is_not_let_in_hears_why(
-    broker: Broker, octets: bytes, message: str, body: str
+    broker: Broker, octets: bytes, message: str, body: str, request: pytest.FixtureRequest
 ) -> None:
+    if request.node.callspec.params["broker"] == "rabbitmq":
+        body = body.rstrip()  # Version 4 has dropped a line break.
     raw = Raw(broker[1], None)
     raw.send_frame(octets)
 
