@@ -219,7 +219,10 @@ class SubmitBatch(NamedTuple):
 
 
 class ResumeSubmissions(NamedTuple):
-    """Tells a node which of its batches (`boot`, `sequence`) the leader expects next."""
+    """Tells a node which of its batches (`boot`, `sequence`) the leader expects next.
+
+    A new leader sends it to all nodes once it is ready, and they repeat their reads too.
+    """
 
     term: NonNegativeInt
     boot: NonNegativeInt

@@ -342,6 +342,7 @@ class RaftMember:
             case ResumeSubmissions(term, boot, sequence):
                 if term >= self.engine.term and sender == self._leader:
                     self.outbox.rewind(sequence if boot == self._boot else 0)
+                    self.reads.retry()  # A new leader drops reads too, until it is ready.
             case BatchReplies(boot, sequence, replies):
                 self.submissions.on_replies(boot, sequence, replies)
             case ReplicaPaused(term, is_paused):

@@ -98,7 +98,7 @@ class ReadIndexTracker:
         self._readers.on_read_index_response(request_id, read_index)
 
     def retry(self) -> None:
-        """Resend unanswered requests, because the link to the leader has changed."""
+        """Resend unanswered requests, because the leader may have missed them."""
         self._readers.retry()
 
     def on_role_change(self) -> None:
