@@ -83,8 +83,8 @@ class LostNodeDetector:
             return
         self._pending_losses.add(node_id)
         log.warning(
-            "deleted the transient queues of another node, because that node has been unreachable "
-            "for too long",
+            "deleted the transient queues of another node, because that node has exited, or has "
+            "been unreachable for too long",
             extra={"node": node_id, "queues": len(self._catalog.model.local_queues(node_id))},
         )
         self._catalog.submit(
