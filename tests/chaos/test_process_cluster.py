@@ -1,4 +1,4 @@
-"""What counts as a failure of a node's process."""
+"""The failures of a node's process: unexpected ends, and tracebacks."""
 
 from __future__ import annotations
 
