@@ -147,7 +147,7 @@ def faketime_prefix(library: Path, file: Path) -> list[str]:
         f"FAKETIME_TIMESTAMP_FILE={file}",
         "FAKETIME_CACHE_DURATION=1",
         "FAKETIME_DONT_FAKE_MONOTONIC=1",
-        # That workaround ends Python's timed waits too early, and so stalls a node with threads.
+        # Turn off a workaround of libfaketime that stalls a node with several threads.
         "FAKETIME_FORCE_MONOTONIC_FIX=0",
         # File times don't matter, and faking them would slow down the start.
         "NO_FAKE_STAT=1",

@@ -389,7 +389,7 @@ class Journal:
 
     async def mark_complete(self) -> None:
         """Clear `is_incomplete` once all buffered records are durable."""
-        # Write the entries that have proved right again, or the next start would distrust them.
+        # Rewrite the entries that recovery has kept, or the next start would distrust them.
         while self._uncommitted_before_gap:
             group_log, indexes = self._uncommitted_before_gap.popitem()
             for index in filter(group_log.__contains__, indexes):
