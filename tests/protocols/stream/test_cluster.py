@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -68,8 +69,9 @@ async def test_clients_of_other_nodes_do_not_notice_a_killed_leader(
     assert 0 == (await returned.do(frames.QueryOffset, "reader", "s")).number(8)
 
 
+@pytest.mark.parametrize("outage_s", [0, 0.3, 0.7, 30])
 async def test_a_node_without_a_majority_sends_its_clients_away(
-    autojump_clock: MockClock, three: Cluster
+    autojump_clock: MockClock, three: Cluster, outage_s: float
 ) -> None:
     client = await with_stream(three)
     await client.subscribe(0, "s")
@@ -80,7 +82,8 @@ async def test_a_node_without_a_majority_sends_its_clients_away(
     assert Lost("s") == await client.hear(Lost)
     assert (ResponseCode.NOT_AVAILABLE, []) == await client.metadata("s")
     assert ResponseCode.NOT_AVAILABLE == await client.subscribe(0, "s")
-    await three.start(2)
+    await trio.sleep(outage_s)
+    await three.start(2)  # It may be ready before the stream has a leader.
     assert ResponseCode.OK == await client.subscribe(0, "s")
 
 

@@ -50,6 +50,7 @@ class StreamHub:
         permissions or policies change."""
         links.on_message(CHANNEL, self._on_peer_addresses)
         links.on_up(self._send_addresses)
+        links.on_up(self._await_elections)
         links.on_down(self._on_link_down)
         directory.catalog.on_change(self._on_catalog_changed)
 
@@ -131,6 +132,12 @@ class StreamHub:
                 self._leaderless_polls[shard_number] += 1
                 if self._leaderless_polls[shard_number] >= LEADERLESS_POLLS_MAX:
                     self._notify_listeners()
+
+    def _await_elections(self, _: NodeId) -> None:
+        """Let requests wait for unavailable shards again: the node may complete their majority."""
+        for shard_number, polls in self._leaderless_polls.items():
+            if polls >= LEADERLESS_POLLS_MAX:
+                self._leaderless_polls[shard_number] = 0
 
     def _evict_absent_members(self) -> None:
         """Remove consumer group members whose node was absent in two consecutive polls."""
