@@ -101,6 +101,29 @@ async def test_each_step_has_its_own_key(app, leveret_worker, autojump_clock, do
     assert 15 == len(set(done)) == len({key.removeprefix("key-") for key, _ in done})
 
 
+@pytest.mark.parametrize(
+    "loop",
+    [
+        "for _ in range(300): keys.append(flow.key)",
+        "for _ in range(300): keys.append(getattr(flow, 'key'))",
+        "keys += [flow.key for _ in range(300)]",
+        "keys += (flow.key for _ in range(300))",
+        "while keys.append(flow.key) or len(keys) < 300: pass",
+    ],
+)
+async def test_a_loop_gets_new_keys_while_python_optimizes_it(
+    app, leveret_worker, autojump_clock, loop
+):
+    @app.workflow
+    async def main(flow):
+        names = {"flow": flow, "keys": []}
+        exec(loop, names)  # Python hasn't optimized new code yet
+        return len(set(names["keys"]))
+
+    async with leveret_worker(app):
+        assert 300 == await (await main.send())
+
+
 async def test_branches_that_would_share_a_key_are_refused(app, leveret_worker, autojump_clock):
     @app.workflow
     async def main(flow):

@@ -8,8 +8,10 @@ import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import UTC, datetime
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
+from itertools import islice
 from random import Random
+from types import CodeType
 from typing import Any, Final, NoReturn, Protocol, TypeVar, overload
 from uuid import UUID
 
@@ -209,7 +211,7 @@ class Flow(StepCaller):
         If the step is a task or a workflow, this is its ID.
         """
         branch, caller = self._scheduler.running_branch, sys._getframe(1)
-        reader = caller.f_code, caller.f_lasti
+        reader = caller.f_code, _source_position(caller.f_code, caller.f_lasti)
         if reader in branch.key.readers:  # a loop collects keys for several steps
             branch.key.take()
         name = self._key_name()
@@ -484,6 +486,16 @@ class Lock:
 
     async def __aexit__(self, *_: object) -> None:
         self._is_locked = False
+
+
+@lru_cache(maxsize=1024)
+def _source_position(code: CodeType, offset: int) -> object:
+    """Return the lines and columns of an instruction, or its offset if the code has no columns.
+
+    One expression can have several offsets, because Python copies code and optimizes it as it runs.
+    """
+    position = next(islice(code.co_positions(), offset // 2, None))
+    return offset if None in position else position
 
 
 class _RunLogger(logging.LoggerAdapter[logging.Logger]):
