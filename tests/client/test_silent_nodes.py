@@ -268,6 +268,30 @@ async def test_a_redelivered_task_starts_in_time_if_the_node_fails_while_the_wor
                 here.network.heal()
 
 
+@pytest.mark.parametrize("phase_s", [0, 0.125, 0.25, 0.375])
+@pytest.mark.parametrize("node", NODES)
+async def test_another_worker_starts_a_held_task_in_time_if_the_node_fails_during_the_hold(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, node: int, phase_s: float
+) -> None:
+    """The task is held twice, and waits between the two holds until the node's links fail."""
+    async with scene(monkeypatch, node) as here:
+        (first, echo), (second, _) = _app(here), _app(here)
+        caller = App("silent", broker=here.healthy_url, backend="rpc://", set_as_current=False)
+        async with caller.open():
+            result = await caller.call_async(echo.s(7))
+            message = await here.healthy.get("celery")
+            async with worker(first, here.url, hostname="first"):
+                await trio.sleep(phase_s)
+                await message.nack()
+                deadline_s = trio.current_time() + PAUSE_MAX_S
+                await trio.sleep(REDELIVERY_GRACE_S - 0.1)
+                async with worker(second, here.healthy_url, hostname="second"):
+                    here.network.cut(node, FAULTS["silent"])
+                    with trio.fail_at(deadline_s):
+                        assert await result == 7
+                    here.network.heal()
+
+
 async def test_the_checks_of_a_redelivered_task_take_three_round_trips(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from random import Random
 
 import pytest
@@ -14,10 +14,10 @@ from trio.testing import MockClock
 from chaos.simulation.network import SimulatedNetwork
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess
 from leveret.transport import Address, NodeId
-from leveret.transport.link import LINK_RESUME_FIRST_FORMAT
+from leveret.transport.link import LINK_RESUME_FIRST_FORMAT, PAUSE_FIRST_FORMAT
 from leveret.transport.relay import TUNNEL_WINDOW_BYTES
 
-from .support import ONE, THREE, TWO, Node, identity
+from .support import ONE, THREE, TWO, Node, identity, reason
 
 
 def host(node: int) -> str:
@@ -148,6 +148,28 @@ async def test_a_forgotten_connection_is_replaced_without_loss_and_without_a_rel
 
         assert sent == m.received(1, 2) == m.received(2, 1)
         assert [] == m.downs()
+
+
+@pytest.mark.parametrize(("is_announced", "silent_s"), [(False, 2.5), (True, 3)])
+async def test_a_majority_gives_up_first_unless_the_silence_is_announced(
+    autojump_clock: MockClock, caplog: pytest.LogCaptureFixture, is_announced: bool, silent_s: float
+) -> None:
+    async with mesh() as m:
+        for node in m.members:
+            m.kill(node)
+            await m.start(node, boot=2, newest_format=PAUSE_FIRST_FORMAT)
+        await trio.sleep(2)
+        caplog.clear()
+        async with m.nodes[1].peers.announced_pause() if is_announced else nullcontext():
+            m.cut(*BOTH_WAYS, (1, 3), (3, 1))
+            await trio.sleep(4)
+
+    losses = [r for r in caplog.records if r.message.startswith("lost the connection")]
+    assert {(record.peer, reason(record)) for record in losses} == {
+        (ONE, f"the other node sent nothing for {silent_s} s"),
+        (TWO, "the other node sent nothing for 3 s"),
+        (THREE, "the other node sent nothing for 3 s"),
+    }
 
 
 @pytest.mark.parametrize("node", [1, 2])

@@ -71,9 +71,7 @@ class TransportConfig:
     silence_timeout_s: float = 3.0
     """A link is down if it receives nothing for this long.
 
-    This must be at least twice `ping_idle_s`. A silent node's consumers keep their messages for
-    this long, and up to one tick more. A worker then holds redelivered tasks for 1 s, and all this
-    must fit into the 5 s that a failover may take."""
+    This must be at least twice `ping_idle_s`. A majority gives up sooner: see `Link.tick`."""
 
     retry_min_s: float = 0.05
     retry_max_s: float = 0.5

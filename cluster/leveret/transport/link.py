@@ -54,7 +54,10 @@ ATTACHMENTS_FIRST_FORMAT = 7
 TICKS_UNTIL_STALLED = 2
 """A link is stalled if nothing got through in one direction for this many ticks."""
 TICKS_UNTIL_SILENT = 5
-"""This is long enough for a stalled link to be resumed or relayed."""
+"""This is long enough for a stalled link to be resumed or relayed.
+
+A silent node's consumers keep their messages for this long, and up to one tick more. A worker may
+hold a redelivered task for 1 s both before and after that, and a failover may take 5 s."""
 
 PAUSE_CHANNEL = "#pause"
 PAUSE_FIRST_FORMAT = 7
@@ -304,16 +307,22 @@ class Link:
             self._batch_bytes = self._fragment_bytes = 0
             self._scope.cancel()
 
-    def tick(self) -> None:
+    def tick(self, *, has_majority: bool) -> None:
         """Check for silence, and send a keepalive or acknowledgement. Call this periodically.
 
         Silence is counted in ticks instead of seconds, so a pause of this process doesn't fail the
         link.
+
+        has_majority: whether a majority responds. It can take over a silent peer's messages, so
+            the link then fails as soon as it `is_silent`, unless the peer has announced a pause.
         """
         self._silent_ticks = 0 if self._has_received_since_tick else self._silent_ticks + 1
         self._has_received_since_tick = False
-        if self._silent_ticks >= self._silent_ticks_max:
-            self.fail(f"the other node sent nothing for {self._config.silence_timeout_s:g} s")
+        if self._silent_ticks >= self._silent_ticks_max or (
+            has_majority and self.is_silent and self._peer_paused_until_s == -math.inf
+        ):
+            silent_s = self._silent_ticks * tick_interval_s(self._config)
+            self.fail(f"the other node sent nothing for {silent_s:g} s")
             return
         if self.session_id:
             self._ticks_without_new_ack += self._has_stale_ack

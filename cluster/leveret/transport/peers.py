@@ -384,8 +384,9 @@ class Peers:
     async def _tick_forever(self, nursery: trio.Nursery) -> None:
         while True:
             await trio.sleep(tick_interval_s(self._config))
+            has_majority = self.has_responsive_majority
             for link in list(self._links.values()):
-                link.tick()
+                link.tick(has_majority=has_majority)
             self._relays.announce_links()
             self._dialler.tick(nursery)
             self._update_overdue()
