@@ -292,6 +292,43 @@ async def test_another_worker_starts_a_held_task_in_time_if_the_node_fails_durin
                     here.network.heal()
 
 
+@pytest.mark.parametrize("silent_s", [2.2, 3.2, 4.2])
+@pytest.mark.parametrize("node", [1, 2], ids=["the consumer's node", "the queue's node"])
+@pytest.mark.parametrize("auto_delete", [False, True])
+@pytest.mark.parametrize("durable", [False, True])
+async def test_a_queue_keeps_its_messages_until_a_node_counts_as_lost(
+    autojump_clock: MockClock,
+    monkeypatch: pytest.MonkeyPatch,
+    durable: bool,
+    auto_delete: bool,
+    node: int,
+    silent_s: float,
+) -> None:
+    async with scene(monkeypatch, 1) as here:
+        # If this client stayed, it would switch nodes, and declare a new queue there.
+        async with connect(here.healthy_url) as connection, connection.channel() as channel:
+            await channel.declare_queue("kept", durable=durable, auto_delete=auto_delete)
+            for body in (b"held", b"ready"):
+                await channel.publish(body, "kept")
+        async with (
+            connect(here.url) as connection,
+            connection.channel() as channel,
+            channel.consume("kept", prefetch=1) as messages,
+        ):
+            here.network.cut(node, NODES)
+            await trio.sleep(silent_s)
+            here.network.heal()
+            await trio.sleep(10)
+
+            bodies = set()
+            with trio.fail_after(10):
+                while len(bodies) < 2:
+                    message = await anext(messages)
+                    bodies.add(message.body)
+                    await message.ack()
+            assert bodies == {b"held", b"ready"}
+
+
 async def test_the_checks_of_a_redelivered_task_take_three_round_trips(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

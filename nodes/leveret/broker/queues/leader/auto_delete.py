@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 DELETE_RETRY_DELAY_MS: Final = 1_000
 """The delay before the leader retries a deletion."""
 GRACE_PERIOD_MS: Final = 3_000
-"""How long a replicated auto-delete queue waits for its consumers to return after a failure."""
+"""How long an auto-delete queue waits for its consumers to return after a failure."""
 
 
 class AutoDeleter:
@@ -56,11 +56,11 @@ class AutoDeleter:
 
     @contextmanager
     def defer_auto_delete(self) -> Iterator[None]:
-        """Within the block, auto-delete a replicated queue only after a grace period.
+        """Within the block, auto-delete the queue only after a grace period.
 
         This is for times when the leader may not know all of the queue's consumers.
         """
-        self._is_auto_delete_deferred = self._log.is_durable
+        self._is_auto_delete_deferred = True
         try:
             yield
         finally:
