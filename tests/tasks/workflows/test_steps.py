@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum
 from functools import partial
-from itertools import chain, repeat
+from itertools import chain, product, repeat
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -122,6 +122,48 @@ async def test_a_loop_gets_new_keys_while_python_optimizes_it(
 
     async with leveret_worker(app):
         assert 300 == await (await main.send())
+
+
+COLLECTORS = (
+    "keys += [flow.key for _ in range(2)]",
+    "for _ in range(3): keys.append(flow.key)",
+    "keys.append(flow.key)",
+    "keys += [flow.key if n else flow.key for n in range(3)]",
+    "for _ in range(2): keys += flow.key, flow.key",
+)
+
+
+@pytest.mark.parametrize(("first", "second"), list(product(COLLECTORS, repeat=2)))
+async def test_no_two_steps_get_the_same_key_without_a_warning(
+    app, leveret_worker, autojump_clock, caplog, first, second
+):
+    @app.workflow
+    async def main(flow):
+        names = {"flow": flow, "keys": []}
+        exec(f"{first}\n{second}", names)
+        return [await flow.call(echo, f"pay-{key}") for key in names["keys"]]
+
+    async with leveret_worker(app):
+        keys = await (await main.send())
+
+    repeated = {key for key in keys if keys.count(key) > 1}
+    assert len(repeated) == caplog.text.count("gets the same flow.key as an earlier step")
+    if first in COLLECTORS[:2] and second in COLLECTORS[:3]:
+        assert not repeated
+
+
+async def test_a_key_may_be_logged_or_passed_on(app, leveret_worker, autojump_clock, caplog):
+    @app.workflow
+    async def main(flow):
+        logged = flow.key
+        assert logged == await flow.call(echo, flow.key)
+        key = flow.key
+        assert await flow.call(echo, key) == await flow.call(echo, key) != logged
+
+    async with leveret_worker(app):
+        await (await main.send())
+
+    assert "flow.key" not in caplog.text
 
 
 async def test_branches_that_would_share_a_key_are_refused(app, leveret_worker, autojump_clock):

@@ -132,6 +132,11 @@ def _names_in(code: CodeType) -> set[str]:
 
 def arguments_digest(call: partial[Any]) -> str:
     """Return a digest of a call's arguments that is the same in each process."""
+    return blake2b(arguments_text(call).encode(), digest_size=8).hexdigest()
+
+
+def arguments_text(call: partial[Any]) -> str:
+    """Return the data in a call's arguments as JSON, or "" if it can't be read."""
     arguments: list[object] = [call.args, call.keywords]
     if isinstance(call.func, FunctionType) and _lambda_code(call.func) is not None:
         arguments.append(call.func.__defaults__)
@@ -139,10 +144,9 @@ def arguments_digest(call: partial[Any]) -> str:
             with suppress(ValueError):  # the variable has no value yet
                 arguments.append(cell.cell_contents)
     try:
-        text = json.dumps(_comparable(arguments))
+        return json.dumps(_comparable(arguments))
     except Exception:  # noqa: BLE001 - a cycle, or a property of the user's class that raises
-        text = ""
-    return blake2b(text.encode(), digest_size=8).hexdigest()
+        return ""
 
 
 def _comparable(value: Any) -> object:

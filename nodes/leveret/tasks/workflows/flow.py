@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import re
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
@@ -29,8 +30,11 @@ from .options import Duration, ErrorClasses, StepOptions, to_seconds
 from .replay import Replay
 from .scheduler import NextKey, Step, StepKind, suspend_branch
 
+log = logging.getLogger("leveret.tasks.workflows")
+
 F = TypeVar("F", bound=Callable[..., object])
 KNOWN_VERSIONS_MAX: Final = 20
+_UUID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class RunHandle(Protocol):
@@ -118,6 +122,7 @@ class StepCaller:
         workflow.check(args, kwargs)
         call = calls.snapshot(workflow, args, kwargs)
         name, digest = f"start {workflow.name}", calls.arguments_digest(call)
+        self._check_keys(name, call)
         return workflow.run(await self._await_step("send", name, call=call, arguments=digest))
 
     async def _call(self, call: partial[Any], key_name: str, *, on_asyncio: bool = False) -> Any:
@@ -137,6 +142,7 @@ class StepCaller:
             qualname = self._options.name or calls.qualified_name(target, self._workflow.function)
             name = qualname.rpartition(".")[2] if self._options.name else calls.short_name(target)
         self._options.check_for(kind)
+        self._check_keys(name, call)
         value = await self._await_step(
             kind,
             name,
@@ -154,6 +160,21 @@ class StepCaller:
             return untag(value)[0] if task is None else task._convert_result(value)
         function = target.function if isinstance(target, WorkflowDefinition) else target
         return convert_result(function, value) if inspect.isroutine(function) else untag(value)[0]
+
+    def _check_keys(self, name: str, call: partial[Any]) -> None:
+        """Warn if separate reads of `flow.key` have given two steps the same key."""
+        step_counts = self._replay.reread_keys
+        if not step_counts:
+            return
+        for key in step_counts.keys() & _UUID.findall(calls.arguments_text(call)):
+            step_counts[key] += 1
+            if step_counts[key] == 2 and not self._replay.is_repeating:
+                log.warning(
+                    "in the workflow %s, the step %s gets the same flow.key as an earlier step, so "
+                    "a service may take it for a repeat. Read flow.key in the call of each step",
+                    self._workflow.name,
+                    name,
+                )
 
     def _workflow_named(self, name: str) -> WorkflowDefinition | None:
         found: WorkflowDefinition | None = getattr(self._workflow.app, "workflows", {}).get(name)
@@ -208,15 +229,22 @@ class Flow(StepCaller):
     def key(self) -> str:
         """The idempotency key of the next step or branch: a UUID that is the same in each attempt.
 
-        If the step is a task or a workflow, this is its ID.
+        If the step is a task or a workflow, this is its ID. Read it in the call of that step,
+        because reads in different places before one step return the same key.
         """
         branch, caller = self._scheduler.running_branch, sys._getframe(1)
         reader = caller.f_code, _source_position(caller.f_code, caller.f_lasti)
-        if reader in branch.key.readers:  # a loop collects keys for several steps
-            branch.key.take()
-        name = self._key_name()
+        before = branch.key
+        is_next_pass = reader in before.readers  # a loop collects keys for several steps
+        if is_next_pass or (before.loop_readers and reader not in before.loop_readers):
+            before.take()
+        key = self._replay.history.key_named(self._key_name())
+        if is_next_pass:
+            branch.key.loop_readers = before.readers
         branch.key.readers.add(reader)
-        return self._replay.history.key_named(name)
+        if len(branch.key.readers) > 1:
+            self._replay.reread_keys.setdefault(key, 0)
+        return key
 
     @cached_property
     def logger(self) -> logging.LoggerAdapter[logging.Logger]:

@@ -46,6 +46,8 @@ class Replay:
         """The version records that the worker must store before it begins another step."""
         self.warnings: list[Record] = []
         """The reports of steps whose arguments differ from the recorded ones."""
+        self.reread_keys: dict[str, int] = {}
+        """For each `flow.key` that the code has read in several places, how many steps got it."""
         self._is_strict = is_strict
         self._own_keys_record: Record | None = None
         self._versions: dict[str, bool] = {}

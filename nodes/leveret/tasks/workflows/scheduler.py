@@ -90,6 +90,8 @@ class NextKey:
     """How many keys the branch has given away since its last step."""
     readers: set[object] = field(default_factory=set)
     """The places in the code that have read the current key."""
+    loop_readers: set[object] = field(default_factory=set)
+    """The places that read the previous key, if a loop has asked for the current one."""
     is_taken: bool = False
     """Whether the current key belongs to a call or a branch already."""
 
