@@ -16,11 +16,11 @@ from typing import Final
 
 from leveret.task_protocol import clock
 
+UUID_PATTERN: Final = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _COUNTER_BITS: Final = 26
 _UUID7_PATTERN: Final = re.compile(
     "([0-9a-f]{8})-?([0-9a-f]{4})-?7[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}", re.IGNORECASE
 )
-_UUID_PATTERN: Final = re.compile("[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _lock = threading.Lock()
 _pid_and_tag: tuple[int, str] = (0, "")
 _counter = itertools.count()
@@ -53,7 +53,7 @@ def new_id() -> str:
 
 def is_celery_address(reply_to: str) -> bool:
     """Return whether Celery has made up a reply address. Leveret's addresses have a prefix."""
-    return _UUID_PATTERN.fullmatch(reply_to) is not None
+    return UUID_PATTERN.fullmatch(reply_to) is not None
 
 
 def timestamp_of(task_id: str) -> float | None:

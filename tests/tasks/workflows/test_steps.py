@@ -21,7 +21,7 @@ from leveret.tasks.execution.step_errors import PickledByState
 from leveret.tasks.protocol import serialization
 from leveret.tasks.utils.log import get_task_logger
 from leveret.tasks.workflows import current_step
-from leveret.tasks.workflows.calls import arguments_digest, qualified_name
+from leveret.tasks.workflows.calls import arguments_text, digest, qualified_name
 from leveret.tasks.workflows.writer import failure_meta
 from leveret.testing.tasks import worker
 
@@ -327,11 +327,11 @@ def test_functions_with_one_name_have_different_qualified_names():
 
 
 def test_a_digest_depends_on_data_but_not_on_its_order_or_on_addresses():
-    def digest(*args):
-        return arguments_digest(partial(print, *args))
+    def of(*args):
+        return digest(arguments_text(partial(print, *args)))
 
-    assert digest({"a": 1, "b": {0, 8}}, object()) == digest({"b": {8, 0}, "a": 1}, object())
-    assert digest(Order(number=1)) != digest(Order(number=2))
+    assert of({"a": 1, "b": {0, 8}}, object()) == of({"b": {8, 0}, "a": 1}, object())
+    assert of(Order(number=1)) != of(Order(number=2))
 
 
 async def test_a_replay_compares_qualified_names(app, leveret_worker, autojump_clock, caplog):

@@ -7,7 +7,6 @@ queue stay identical even if nodes disagree, because only its leader decides to 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Final, Literal
@@ -17,6 +16,7 @@ from leveret.broker.arguments import decode_arguments
 from leveret.catalog.model import Binding, CatalogModel, Exchange, Queue
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.task_protocol.histories import records
+from leveret.task_protocol.ids import UUID_PATTERN
 from leveret.task_protocol.names import (
     BEAT_QUEUE_PREFIX,
     CHORD_STREAM,
@@ -64,7 +64,6 @@ _STREAM_KINDS: Final[Mapping[str, SystemKind]] = {
 _WORKFLOW_ARGUMENTS: Final = {"x-queue-type": "classic"}
 _LOCK_EXCHANGE: Final = KEY_QUEUE_PREFIX
 _CHORD_ARGUMENTS: Final = frozenset({"x-max-length", "x-overflow", "x-expires"})
-_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _PREFIXES: Final = (records.QUEUE_PREFIX, "celery.")
 _decode_cached: Final = lru_cache(maxsize=16)(decode_arguments)
 SCHEDULER_PREFIXES: Final = (BEAT_QUEUE_PREFIX, SCHEDULE_QUEUE_PREFIX)
@@ -108,9 +107,9 @@ def kind_by_declaration(name: str, arguments: Mapping[str, object]) -> SystemKin
             kind = "lock"
         case "limit" if keys == {"x-expires", "x-max-length"}:
             kind = "permits"
-        case "chord" if keys <= _CHORD_ARGUMENTS and (keys or _UUID.fullmatch(rest)):
+        case "chord" if keys <= _CHORD_ARGUMENTS and (keys or UUID_PATTERN.fullmatch(rest)):
             kind = "chord"
-        case "worker" if keys == {"x-expires"} and _UUID.fullmatch(rest):
+        case "worker" if keys == {"x-expires"} and UUID_PATTERN.fullmatch(rest):
             kind = "lock"
         case "failed-calls":
             kind = "failed"

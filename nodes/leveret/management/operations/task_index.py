@@ -19,6 +19,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.stream_arguments import is_stream
 from leveret.task_protocol.histories.records import QUEUE_PREFIX
+from leveret.task_protocol.ids import UUID_PATTERN
 
 if TYPE_CHECKING:
     from leveret.broker.directory import ActorDirectory
@@ -30,7 +31,7 @@ KEEP_S: Final = 120.0
 """How long an unused index stays in memory."""
 READ_BYTES_MAX: Final = 1 << 20
 _TASK: Final = re.compile(rb'\x04taskS|"task"')
-_UUID: Final = re.compile(rb"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_UUID: Final = re.compile(UUID_PATTERN.pattern.encode())
 
 
 def task_queues(directory: ActorDirectory) -> Iterator[Queue]:

@@ -130,9 +130,9 @@ def _names_in(code: CodeType) -> set[str]:
     return {*code.co_names, *code.co_freevars}.union(*inner)
 
 
-def arguments_digest(call: partial[Any]) -> str:
-    """Return a digest of a call's arguments that is the same in each process."""
-    return blake2b(arguments_text(call).encode(), digest_size=8).hexdigest()
+def digest(arguments: str) -> str:
+    """Return a digest of an `arguments_text` that is the same in each process."""
+    return blake2b(arguments.encode(), digest_size=8).hexdigest()
 
 
 def arguments_text(call: partial[Any]) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import logging
-import re
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
@@ -17,6 +16,7 @@ from typing import Any, Final, NoReturn, Protocol, TypeVar, overload
 from uuid import UUID
 
 from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.ids import UUID_PATTERN
 from leveret.tasks.protocol.tagged import untag
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.runtime.validation import convert_arguments, convert_result, convert_to
@@ -34,7 +34,6 @@ log = logging.getLogger("leveret.tasks.workflows")
 
 F = TypeVar("F", bound=Callable[..., object])
 KNOWN_VERSIONS_MAX: Final = 20
-_UUID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class RunHandle(Protocol):
@@ -121,8 +120,9 @@ class StepCaller:
             raise TypeError(f"flow.start takes a workflow, not {workflow!r}")
         workflow.check(args, kwargs)
         call = calls.snapshot(workflow, args, kwargs)
-        name, digest = f"start {workflow.name}", calls.arguments_digest(call)
-        self._check_keys(name, call)
+        name, arguments = f"start {workflow.name}", calls.arguments_text(call)
+        self._check_keys(name, arguments)
+        digest = calls.digest(arguments)
         return workflow.run(await self._await_step("send", name, call=call, arguments=digest))
 
     async def _call(self, call: partial[Any], key_name: str, *, on_asyncio: bool = False) -> Any:
@@ -142,7 +142,8 @@ class StepCaller:
             qualname = self._options.name or calls.qualified_name(target, self._workflow.function)
             name = qualname.rpartition(".")[2] if self._options.name else calls.short_name(target)
         self._options.check_for(kind)
-        self._check_keys(name, call)
+        arguments = calls.arguments_text(call)
+        self._check_keys(name, arguments)
         value = await self._await_step(
             kind,
             name,
@@ -150,7 +151,7 @@ class StepCaller:
             call=call,
             qualname=qualname,
             former_name=former_name,
-            arguments=calls.arguments_digest(call),
+            arguments=calls.digest(arguments),
             on_asyncio=on_asyncio,
         )
         if kind == "task":
@@ -161,12 +162,12 @@ class StepCaller:
         function = target.function if isinstance(target, WorkflowDefinition) else target
         return convert_result(function, value) if inspect.isroutine(function) else untag(value)[0]
 
-    def _check_keys(self, name: str, call: partial[Any]) -> None:
+    def _check_keys(self, name: str, arguments: str) -> None:
         """Warn if separate reads of `flow.key` have given two steps the same key."""
         step_counts = self._replay.reread_keys
         if not step_counts:
             return
-        for key in step_counts.keys() & _UUID.findall(calls.arguments_text(call)):
+        for key in step_counts.keys() & UUID_PATTERN.findall(arguments):
             step_counts[key] += 1
             if step_counts[key] == 2 and not self._replay.is_repeating:
                 log.warning(
@@ -367,7 +368,7 @@ class Flow(StepCaller):
     async def signal(self, run: RunHandle, name: str, payload: object = True) -> None:  # noqa: FBT002 - any value
         """Send a signal to another run as a step. The signal arrives exactly once."""
         call = calls.snapshot(run.signal, (name, payload), {})
-        digest = calls.arguments_digest(partial(call, run.id))
+        digest = calls.digest(calls.arguments_text(partial(call, run.id)))
         await self._await_step("send", f"signal {name}", call=call, arguments=digest)
 
     @overload
