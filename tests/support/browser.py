@@ -13,20 +13,24 @@ from typing import Any, NamedTuple
 import pytest
 import trio
 from selenium import webdriver
-from selenium.common.exceptions import StaleElementReferenceException, WebDriverException
+from selenium.common.exceptions import (
+    StaleElementReferenceException,
+    TimeoutException,
+    WebDriverException,
+)
 from selenium.webdriver import ActionChains
 from selenium.webdriver.remote.webelement import WebElement
 from selenium.webdriver.support.ui import WebDriverWait
 
 from leveret.testing import broker
 from leveret.testing.brokers import Broker
+from tests.support.waiting import WITHIN_S
 
 CHROMIUM = shutil.which("chromium")
 DRIVER = shutil.which("chromedriver")
 needs_browser = pytest.mark.skipif(
     CHROMIUM is None or DRIVER is None, reason="needs Debian's chromium and chromium-driver"
 )
-WITHIN_S = 20
 FLAGS = (
     *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"),
     *("--disable-background-networking", "--disable-component-update", "--window-size=1300,900"),
@@ -101,7 +105,11 @@ class Visitor:
             poll_frequency=0.1,
             ignored_exceptions=(StaleElementReferenceException, WebDriverException),
         )
-        return wait.until(lambda _: get(), f"{what!r} is not on the page")
+        try:
+            return wait.until(lambda _: get())
+        except TimeoutException:
+            shown = self.driver.execute_script("return document.body.innerText")
+            raise AssertionError(f"{what!r} is not on the page, which shows:\n{shown}") from None
 
 
 class Visited(NamedTuple):

@@ -225,9 +225,12 @@ async def test_a_message_begins_with_a_sample_or_with_one_published_before(drive
         publish(visitor, ready=2)
         choose(visitor, "JSON order")
         publish(visitor, ready=3)
+        visitor.go("/queues/%2F/later")  # where it changes no count if the minute passes
+        visitor.see("ready 0")
         choose(visitor, "With a delay of a minute")
         visitor.click("Publish")
         visitor.find(f"{begin}/optgroup[2]/option[4]")
+        visitor.go("/queues/%2F/work")
         visitor.driver.refresh()
         choose(visitor, markup)
         publish(visitor, ready=4)
@@ -256,12 +259,15 @@ async def test_a_message_begins_with_a_sample_or_with_one_published_before(drive
         connection.channel() as channel,
     ):
         await channel.declare_queue("work")
+        await channel.declare_queue("later")
+        due = trio.current_time() + 60
         await here.does(steps)
         got = [await channel.get("work", no_ack=True) for _ in range(5)]
+        assert await channel.get("later", no_ack=True) is None or trio.current_time() >= due
 
-    north, written, order, again, delayed = got
+    north, written, order, again, extra = got
     assert [markup, markup, None] == [
-        one and bytes(one.body).decode() for one in (written, again, delayed)
+        one and bytes(one.body).decode() for one in (written, again, extra)
     ]
     assert {"tenant": "north", "attempt": 1} == north.properties.headers
     assert "application/json" == order.properties.content_type
