@@ -209,10 +209,11 @@ async def scenario(seed: int, victim: str) -> list[str]:
             async with app.open():
                 wrong = await call(app, book, rng)
                 await trio.sleep(max(begun + LONG_S - trio.current_time(), 0))
+            ended = trio.current_time()
             nursery.cancel_scope.cancel()
     times = sorted(book.ticks.values())
     gaps = [b - a for a, b in pairwise(times)]
-    if len(times) < 0.8 * (times[-1] - times[0]) / EVERY_S:
+    if len(times) < 0.8 * (ended - times[0]) / EVERY_S:
         wrong.append(f"only {len(times)} ticks: {gaps}")
     log.info("tasks by their runs: %s", Counter(len(one) for one in book.begun.values()))
     return [*wrong, *book.again(), *book.unmarked]

@@ -100,7 +100,7 @@ class Deliveries:
                 if consumer.cancel_call is not None:
                     connection._finish_close_later(consumer.cancel_call, began_s)
 
-    async def _start_consumer(self) -> ConsumerCore:
+    async def _start_consumer(self, *, is_resumable: bool = True) -> ConsumerCore:
         if self._channel._connection._unfinished_closes:
             await self._channel._connection._wait_for_closes()
         if self._consumer is not None:
@@ -116,6 +116,7 @@ class Deliveries:
             arguments=self._arguments,
             tag=self._tag,
         )
+        consumer.is_resumable = is_resumable
         try:
             await self._loop.wait_for(consumer.started)
         except BaseException:

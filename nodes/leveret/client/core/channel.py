@@ -140,7 +140,7 @@ class ChannelCore:
         self.is_open = False
         was_live = self.settlements.is_channel_open
         self.settlements.end_epoch()
-        self.consumers.on_channel_lost()
+        self.consumers.on_channel_lost(error)
         self.transaction.on_connection_lost()
         calls = [
             *self._pending_calls.pop_all(),

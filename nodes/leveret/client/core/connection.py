@@ -434,7 +434,7 @@ class ConnectionCore:
                 consumer = channel.on_basic_cancel(method)
                 if consumer is None:
                     return
-                if self._recovery is None:
+                if self._recovery is None or not consumer.is_resumable:
                     channel.consumers.fail_cancelled(consumer)
                 else:
                     self._recovery.recover_consumer(channel, consumer)

@@ -71,6 +71,8 @@ class ConsumerCore:
         """The offset at which a stream consumer resumes."""
         self._stream_id: int | None = None
         self.notify: Callable[[], None] | None = None
+        self.is_resumable = True
+        """Whether the consumer restarts after it was interrupted. If not, it ends with an error."""
         self.must_redeclare = False
         """Whether the queue was missing when the consumer last tried to resume."""
         self.cancel_call: MethodCall | None = None
@@ -195,11 +197,14 @@ class ChannelConsumers:
         for consumer in self.active.values():
             self._send_consume(consumer)
 
-    def on_channel_lost(self) -> None:
-        """Drop the buffered messages that the broker will redeliver."""
-        for consumer in self.active.values():
+    def on_channel_lost(self, error: ClientError) -> None:
+        """Drop the buffered messages that the broker will redeliver. End unresumable consumers."""
+        for consumer in list(self.active.values()):
             if not consumer.no_ack:
                 consumer.discard_buffered()
+            if consumer.has_started and not consumer.is_resumable:
+                self._remove(consumer)
+                consumer.finish(error)
 
     def finish_all(self, error: ClientError) -> None:
         """End all consumers with `error`."""

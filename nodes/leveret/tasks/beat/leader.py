@@ -2,7 +2,7 @@
 
 A tick is one scheduled run of a periodic task. Each tick is sent once.
 
-The active scheduler is the exclusive consumer of a lock queue. When it stops, another takes over.
+The active scheduler holds a lock (`lock.py`). When it stops, another takes over.
 The broker stores when each task was last sent, so the next scheduler sends the latest missed tick,
 even days later. Each tick has a sequence number, by which a Leveret broker drops duplicates. So
 nothing is lost or doubled if a scheduler dies between sending a tick and recording it. Changes made
@@ -12,18 +12,19 @@ through `app.timetable` reach the active scheduler at once.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 from uuid import NAMESPACE_OID, uuid5
 
 import trio
 
-from leveret.client import AccessRefused, ClientError, ConnectionClosed, Properties
+from leveret.client import ClientError
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import BEAT_QUEUE_PREFIX, RESULT_STREAM
@@ -32,25 +33,27 @@ from leveret.tasks import states
 from leveret.tasks.calls import unique
 from leveret.tasks.calls.dynamic_schedule import (
     decode_schedule_message,
-    encode_schedule_message,
+    schedule_batch,
     schedule_queue,
 )
 from leveret.tasks.calls.message_builder import after_publish_notifier, sent_events
 from leveret.tasks.calls.planner import capturing_batch
 from leveret.tasks.endpoint import unique_keys
 from leveret.tasks.endpoint.async_bridge import run_in_thread
-from leveret.tasks.endpoint.async_transport import is_closed
-from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.endpoint.async_transport import declare_bound_queue
+from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.routing import Queue
 from leveret.tasks.schedules import BaseSchedule, as_schedule, crontab, from_wire
 from leveret.tasks.signature import Signature
+from leveret.tasks.workflows.reader import NO_TIMEOUT_CONSUMER_ARGUMENTS
 
+from .lock import RETAKE_INTERVAL_S, RETAKES_MAX, hold_lock
 from .scheduler import ScheduleEntry, Scheduler, Service, evaluate_lazy_arguments
 
 if TYPE_CHECKING:
-    from leveret.client import Message
+    from leveret.client import Channel, Deliveries, Message
     from leveret.tasks.app import App
     from leveret.tasks.endpoint.async_transport import AsyncTransport
 
@@ -144,6 +147,12 @@ class Beat:
         self._last_sent_messages: dict[str, Message] = {}
         """For each entry, the message that stores its last send time. The message stays
         unacknowledged, and so stays in the queue, until a newer one replaces it."""
+        self._id = new_id()
+        self._marker_message: Message | None = None
+        """The newest marker. It stays in the queue, and tells the next term who was active."""
+        self._active = trio.Event()
+        """Set while this scheduler has the lock and knows all entries."""
+        self._sender_scope = trio.CancelScope()
         self._entries_changed = trio.Event()
         scheduler_class = app.conf.beat_scheduler
         self.service = (
@@ -166,58 +175,55 @@ class Beat:
     async def run(self, transport: AsyncTransport) -> None:
         """Wait to become the active scheduler, then send due tasks until cancelled."""
         lock = Queue(f"{BEAT_QUEUE_PREFIX}{self.app.main or 'default'}")
-        await transport.declare(lock)
+        await transport.declare(lock)  # without the permission, fail at once
         while True:
-            try:
-                with suppress(AccessRefused):  # another scheduler is active
-                    await self._run_while_holding_lock(transport, lock.name)
-            except* ConnectionClosed as errors:
-                if is_closed(transport.connection):
-                    raise
-                log.warning(
-                    "the scheduler (beat) is waiting for the broker: %s", errors.exceptions[0]
-                )
+            async with trio.open_nursery() as nursery:
+                # The sender outlives a term, so that a reconnect skips or repeats no tick.
+                nursery.start_soon(self._send_ticks, transport)
+                await hold_lock(transport, lock, partial(self._serve_term, transport))
+                nursery.cancel_scope.cancel()
             await trio.sleep(STANDBY_POLL_INTERVAL_S)
 
-    async def _run_while_holding_lock(self, transport: AsyncTransport, lock_queue: str) -> None:
-        """Take the lock by consuming its queue exclusively, and schedule tasks until it is lost."""
-        async with (
-            transport.connection.channel() as channel,
-            channel.consume(lock_queue, exclusive=True) as deliveries,
-            trio.open_nursery() as nursery,
-        ):
-            nursery.start_soon(self._serve_as_leader, transport)
-            # Consuming fails if another scheduler took the lock while this one was reconnecting.
-            with suppress(ClientError):
-                async for message in deliveries:  # the queue is always empty
-                    await message.ack()
-            nursery.cancel_scope.cancel()
+    async def _serve_term(self, transport: AsyncTransport) -> None:
+        """Let the sender work, until cancelled."""
+        try:
+            if self.service is not None:
+                self._active.set()
+                await trio.sleep_forever()
+            async with transport.connection.channel() as channel:
+                await self._follow_schedule_queue(transport, channel)
+        finally:
+            if self._is_active():
+                self._active = trio.Event()
 
-    async def _serve_as_leader(self, transport: AsyncTransport) -> None:
-        """Load the dynamic entries, then send due tasks and apply further changes."""
-        if self.service is not None:
-            await self._run_custom_scheduler(self.service)
-            return
-        queue, marker = schedule_queue(self.app), new_id()
-        self._entries, self._next_ticks = dict(self._configured_entries), {}
+    def _is_active(self) -> bool:
+        return self._active.is_set()
+
+    async def _wait_until_active(self) -> None:
+        while not self._is_active():
+            await self._active.wait()
+
+    async def _follow_schedule_queue(self, transport: AsyncTransport, channel: Channel) -> None:
+        """Load the dynamic entries, become active, and apply further changes."""
+        self._entries, self._entry_messages = dict(self._configured_entries), {}
         self._last_sent, self._last_sent_messages = {}, {}
-        await transport.declare(queue)
-        async with (
-            transport.connection.channel() as channel,
-            channel.consume(queue.name, prefetch=0) as deliveries,
-            trio.open_nursery() as nursery,
-        ):
-            # Publish a marker, and start sending ticks only when it is delivered back. By then, all
-            # earlier schedule changes have been applied.
-            encoded_marker = encode_schedule_message(self.app, {"mark": marker})
-            await channel.publish(
-                encoded_marker.body, queue.name, properties=encoded_marker.to_properties({})
-            )
+        self._marker_message, marker = None, f"{self._id}.{new_id()}"
+
+        async def publish_marker() -> None:
+            await transport.send(schedule_batch(self.app, {"mark": marker}), channel)
+
+        # When the marker is delivered back, all earlier changes have been applied. Publish it
+        # first: without a leader, the queue would report that it has no consumers.
+        await publish_marker()
+        deliveries = await _consume_alone(channel, schedule_queue(self.app))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._repeat_until_active, publish_marker)
             async for message in deliveries:
                 try:
                     payload = decode_schedule_message(self.app, message)
-                    if payload.get("mark") == marker:
-                        nursery.start_soon(self._run_schedule, transport)
+                    if "mark" in payload:
+                        await self._on_marker(str(payload["mark"]), message, own_marker=marker)
+                        continue
                     if "ask" in payload:
                         await self._answer_query(transport, payload)
                     if "name" in payload:
@@ -233,11 +239,41 @@ class Beat:
                     )
                 await message.ack()
 
+    async def _repeat_until_active(self, publish_marker: Callable[[], Awaitable[None]]) -> None:
+        """Replace a marker that a purge, or a former scheduler of an older version, has dropped."""
+        await trio.sleep(STANDBY_POLL_INTERVAL_S)
+        while not self._is_active():
+            await publish_marker()
+            await trio.sleep(STANDBY_POLL_INTERVAL_S)
+
+    async def _on_marker(self, marker: str, message: Message, *, own_marker: str) -> None:
+        """Hold the newest marker, and become active if it is this term's."""
+        previous, self._marker_message = self._marker_message, message
+        if not marker.startswith(self._id) or (marker == own_marker and previous is None):
+            self._sender_scope.cancel()  # another scheduler may have sent ticks meanwhile
+        if previous is not None:
+            await previous.ack()
+        if marker == own_marker and not self._is_active():
+            await self._forget_removed_entries()
+            self._active.set()
+            self._entries_changed.set()
+
+    async def _send_ticks(self, transport: AsyncTransport) -> None:
+        if self.service is not None:
+            await self._run_custom_scheduler(self.service)
+            return
+        while True:
+            with trio.CancelScope() as self._sender_scope:
+                await self._run_schedule(transport)
+
     async def _run_custom_scheduler(self, service: Service) -> None:
         """Run a custom scheduler in a thread, until cancelled."""
+        await self._wait_until_active()
         try:
-            await trio.to_thread.run_sync(service.run, abandon_on_cancel=True)
+            await trio.to_thread.run_sync(service.run, self._is_active, abandon_on_cancel=True)
         finally:
+            # A service runs only once. The next one reads what other schedulers store until then.
+            self.service = Service(self.app, scheduler_cls=service.scheduler_cls)
             # Give the custom scheduler time to store when each task last ran.
             with trio.move_on_after(SERVICE_STOP_TIMEOUT_S, shield=True):
                 await trio.to_thread.run_sync(service.stop, True, abandon_on_cancel=True)
@@ -257,15 +293,7 @@ class Beat:
         """Store a task's last send time in the broker, at most once per `RESEND_WINDOW`."""
         if sent_at - self._last_sent.get(name, LONG_AGO) < RESEND_WINDOW:
             return
-        queue = schedule_queue(self.app)
-        content_type, encoding, body = encode_schedule_message(
-            self.app, {"sent": name, "at": sent_at.timestamp()}
-        )
-        properties = Properties(
-            content_type=content_type, content_encoding=encoding, delivery_mode=2
-        )
-        batch = OutgoingBatch()
-        batch.messages.append(OutgoingMessage("", queue.name, properties, body, queue))
+        batch = schedule_batch(self.app, {"sent": name, "at": sent_at.timestamp()})
         with suppress(ClientError):  # at worst, the tick is resent and deduplicated
             await transport.send(batch)
             self._last_sent[name] = sent_at
@@ -316,14 +344,17 @@ class Beat:
 
     def _next_due(self, entry: PeriodicEntry, now: datetime) -> datetime:
         """Return an entry's next due time, computing it from `now` if it isn't cached."""
-        registered_task, due = self._next_ticks.get(entry.name, (None, now))
-        return due if registered_task is entry else _next_due_after(entry, now)
+        cached_entry, due = self._next_ticks.get(entry.name, (None, now))
+        return due if cached_entry == entry else _next_due_after(entry, now)
 
     async def _run_schedule(self, transport: AsyncTransport) -> None:
+        """Take over from whichever scheduler was active before, and send ticks."""
+        self._next_ticks = {}
+        await self._wait_until_active()
         log.info("beat has started", extra={"entries": len(self.entries)})
-        await self._forget_removed_entries()
         deduplicates = transport.connection.guarantee == "exactly once"
         while True:
+            await self._wait_until_active()
             self._entries_changed = trio.Event()
             now = clock.now()
             due = {}
@@ -371,10 +402,10 @@ class Beat:
     async def _send_due_ticks(self, transport: AsyncTransport, entry: PeriodicEntry) -> None:
         """Send all ticks of an entry that are due.
 
-        Stop early if the entry is changed or removed.
+        Stop early if the entry is changed or removed, or if the term ends.
         """
         while (at := self._next_ticks[entry.name][1]) <= clock.now():
-            if self._entries.get(entry.name) is not entry:
+            if not self._is_active() or self._entries.get(entry.name) != entry:
                 return
             try:
                 await self._send_tick(transport, entry, at)
@@ -471,6 +502,25 @@ class Beat:
         await transport.send(events)
         notify_published()
         log.info("sent the periodic task %s (%s)", entry.name, entry.task)
+
+
+async def _consume_alone(channel: Channel, queue: Queue) -> Deliveries:
+    """Consume a queue as soon as it has no other consumer, which might hold earlier changes.
+
+    An exclusive consumer would crash a former scheduler of an older version when it reconnects.
+    """
+    for attempt in count():
+        if not (await declare_bound_queue(channel, queue)).consumer_count:
+            break
+        if attempt == 2 * RETAKES_MAX:
+            log.warning(
+                "periodic tasks are not sent while another program consumes from the queue %s",
+                queue.name,
+            )
+        await trio.sleep(RETAKE_INTERVAL_S)
+    deliveries = channel.consume(queue.name, prefetch=0, arguments=NO_TIMEOUT_CONSUMER_ARGUMENTS)
+    await deliveries._start_consumer(is_resumable=False)
+    return deliveries
 
 
 def _next_due_after(entry: PeriodicEntry, timestamp: datetime) -> datetime:

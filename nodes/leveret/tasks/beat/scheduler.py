@@ -33,6 +33,7 @@ log = logging.getLogger("leveret.tasks.beat")
 
 INTERVAL_MAX_S: Final = 300.0
 SYNC_INTERVAL_S: Final = 180.0
+PAUSED_POLL_INTERVAL_S: Final = 0.1
 ENTRY_POINT_GROUP: Final = "celery.beat_schedulers"
 """The entry point group in which packages register short names for their scheduler classes."""
 EDITABLE_FIELDS: Final = ("task", "args", "kwargs", "options", "schedule")
@@ -444,10 +445,16 @@ class Service:
             signals.beat_embedded_init.send(self)
         self.run()
 
-    def run(self) -> None:
-        """Send due tasks until `stop` is called, without sending the start-up signals."""
+    def run(self, is_active: Callable[[], bool] = lambda: True) -> None:
+        """Send due tasks until `stop` is called, without sending the start-up signals.
+
+        is_active: the service pauses while this returns False.
+        """
         try:
             while not self._is_shutdown.is_set():
+                if not is_active():
+                    self._is_shutdown.wait(PAUSED_POLL_INTERVAL_S)
+                    continue
                 pause_s = self.scheduler.tick()
                 if pause_s and pause_s > 0:
                     self._is_shutdown.wait(pause_s)

@@ -19,7 +19,7 @@ from leveret.tasks.config.timezones import app_timezone
 from leveret.tasks.control import accepted
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.protocol.serialization import EncodedBody, decode, encode
+from leveret.tasks.protocol.serialization import decode, encode
 from leveret.tasks.result import AsyncResult
 from leveret.tasks.routing import Queue
 from leveret.tasks.schedules import as_schedule, to_wire
@@ -36,9 +36,18 @@ def schedule_queue(app: SignatureApp) -> Queue:
     return Queue(f"{SCHEDULE_QUEUE_PREFIX}{app.main or 'default'}")
 
 
-def encode_schedule_message(app: SignatureApp, payload: Mapping[str, Any]) -> EncodedBody:
-    """Encode a message for the schedulers as JSON, signed if the app signs its tasks."""
-    return encode(payload, "auth" if app.conf.task_serializer == "auth" else "json")
+def schedule_batch(
+    app: SignatureApp, payload: Mapping[str, Any], *, expiration: str | None = None
+) -> OutgoingBatch:
+    """Return a message for the schedulers, as JSON, and signed if the app signs its tasks."""
+    serializer = "auth" if app.conf.task_serializer == "auth" else "json"
+    content_type, encoding, body = encode(payload, serializer)
+    properties = Properties(
+        content_type=content_type, content_encoding=encoding, delivery_mode=2, expiration=expiration
+    )
+    queue, batch = schedule_queue(app), OutgoingBatch()
+    batch.messages.append(OutgoingMessage("", queue.name, properties, body, queue))
+    return batch
 
 
 def decode_schedule_message(app: SignatureApp, message: Message) -> Any:
@@ -107,14 +116,4 @@ class DynamicSchedule:
             raise ImproperlyConfigured(
                 f"the schedule entry cannot be written as JSON: {error}"
             ) from None
-        content_type, encoding, body = encode_schedule_message(self._app, plain)
-        queue = schedule_queue(self._app)
-        properties = Properties(
-            content_type=content_type,
-            content_encoding=encoding,
-            delivery_mode=2,
-            expiration=expiration,
-        )
-        batch = OutgoingBatch()
-        batch.messages.append(OutgoingMessage("", queue.name, properties, body, queue))
-        self._app._send(batch)
+        self._app._send(schedule_batch(self._app, plain, expiration=expiration))
