@@ -1,15 +1,18 @@
 """What holds for periodic tasks when schedulers lose their lock; see `scheduler_faults.py`."""
 
 import logging
+from datetime import timedelta
 
 import pytest
 import trio
 
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
 from leveret.client import connect
+from leveret.task_protocol import clock
 from leveret.tasks import App
-from leveret.tasks.beat import Beat, Scheduler
+from leveret.tasks.beat import Beat, Scheduler, Service
 from tests.tasks.clocks import at_real_speed
+from tests.tasks.kills import EPOCH
 from tests.tasks.scheduler_faults import run
 
 LOCK, SCHEDULE = "celery.beat.farm", "celery.periodic.farm"
@@ -72,7 +75,53 @@ async def test_a_scheduler_starts_though_another_consumer_has_taken_its_marker(
         nursery.cancel_scope.cancel()
 
     (warning,) = [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
-    assert f"another program consumes from the queue {SCHEDULE}" in warning
+    assert f"until the scheduler has read the queue {SCHEDULE}" in warning
+
+
+@pytest.mark.parametrize("action", ["delete_queue", "purge_queue"])
+@pytest.mark.parametrize("queue", [LOCK, SCHEDULE, "celery"])
+async def test_ticks_go_on_after_an_operator_empties_a_queue(
+    leveret_broker, autojump_clock, monkeypatch, action, queue
+):
+    monkeypatch.setattr(clock, "now", lambda: EPOCH + timedelta(seconds=trio.current_time()))
+    async with (
+        connect(leveret_broker.url) as connection,
+        connection.channel() as channel,
+        trio.open_nursery() as nursery,
+    ):
+        await nursery.start(schedule, farm(leveret_broker.url))
+        await trio.sleep(3)
+        await getattr(channel, action)(queue)
+        await trio.sleep(5)
+        await channel.purge_queue("celery")
+        await trio.sleep(10)
+        assert 5 == await channel.purge_queue("celery")
+        nursery.cancel_scope.cancel()
+
+
+def test_a_custom_scheduler_saves_its_runs_before_it_sleeps():
+    app, steps = App("farm", set_as_current=False), []
+
+    class Own(Scheduler):
+        def setup_schedule(self):
+            for name in "ab":
+                self.add(name=name, task=name, schedule=0.05)
+
+        def send_task(self, name, *_, **__):
+            steps.append(name)
+
+        def sync(self):
+            steps.append("sync")
+
+    service = Service(app, scheduler_cls=Own)
+
+    def sleep(_):
+        assert steps[-1:] in ([], ["sync"])
+        if steps.count("b") > 2:
+            service.stop()
+
+    service._is_shutdown.wait = sleep
+    service.run()
 
 
 async def test_a_custom_scheduler_runs_only_with_the_lock_and_again_when_it_gets_it_back(

@@ -18,7 +18,6 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 from uuid import NAMESPACE_OID, uuid5
 
@@ -49,7 +48,7 @@ from leveret.tasks.schedules import BaseSchedule, as_schedule, crontab, from_wir
 from leveret.tasks.signature import Signature
 from leveret.tasks.workflows.reader import NO_TIMEOUT_CONSUMER_ARGUMENTS
 
-from .lock import RETAKE_INTERVAL_S, RETAKES_MAX, hold_lock
+from .lock import RETAKE_INTERVAL_S, hold_lock
 from .scheduler import ScheduleEntry, Scheduler, Service, evaluate_lazy_arguments
 
 if TYPE_CHECKING:
@@ -77,6 +76,7 @@ STANDBY_POLL_INTERVAL_S: Final = 2.0
 SLEEP_MAX_S: Final = 60.0
 """The longest time that the scheduler sleeps. The limit lets it notice changes of the system
 clock."""
+LOAD_WARNING_AFTER_S: Final = 5.0
 SERVICE_STOP_TIMEOUT_S: Final = 5.0
 """The timeout for stopping a custom scheduler."""
 _ORIGINAL_APPLY_ENTRY: Final = Scheduler.apply_entry
@@ -215,8 +215,9 @@ class Beat:
         # When the marker is delivered back, all earlier changes have been applied. Publish it
         # first: without a leader, the queue would report that it has no consumers.
         await publish_marker()
-        deliveries = await _consume_alone(channel, schedule_queue(self.app))
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._warn_unless_active_soon)
+            deliveries = await _consume_alone(channel, schedule_queue(self.app))
             nursery.start_soon(self._repeat_until_active, publish_marker)
             async for message in deliveries:
                 try:
@@ -241,10 +242,22 @@ class Beat:
 
     async def _repeat_until_active(self, publish_marker: Callable[[], Awaitable[None]]) -> None:
         """Replace a marker that a purge, or a former scheduler of an older version, has dropped."""
-        await trio.sleep(STANDBY_POLL_INTERVAL_S)
-        while not self._is_active():
+        pause_s = STANDBY_POLL_INTERVAL_S
+        while True:
+            await trio.sleep(pause_s)
+            if self._is_active():
+                return
             await publish_marker()
-            await trio.sleep(STANDBY_POLL_INTERVAL_S)
+            pause_s = min(2 * pause_s, SLEEP_MAX_S)
+
+    async def _warn_unless_active_soon(self) -> None:
+        await trio.sleep(LOAD_WARNING_AFTER_S)
+        if not self._is_active():
+            log.warning(
+                "no periodic tasks are sent until the scheduler has read the queue %s. Check "
+                "whether the queue is paused, or whether another program consumes from it",
+                schedule_queue(self.app).name,
+            )
 
     async def _on_marker(self, marker: str, message: Message, *, own_marker: str) -> None:
         """Hold the newest marker, and become active if it is this term's."""
@@ -369,6 +382,7 @@ class Beat:
                     # detected.
                     if entry.name not in self._last_sent:
                         await self._store_last_sent(transport, entry.name, now - RESEND_WINDOW)
+                        await self._wait_until_active()  # a new term may be reloading the times
                 due[entry.name] = entry, at
             self._next_ticks = due
             for entry, _ in list(due.values()):
@@ -509,14 +523,7 @@ async def _consume_alone(channel: Channel, queue: Queue) -> Deliveries:
 
     An exclusive consumer would crash a former scheduler of an older version when it reconnects.
     """
-    for attempt in count():
-        if not (await declare_bound_queue(channel, queue)).consumer_count:
-            break
-        if attempt == 2 * RETAKES_MAX:
-            log.warning(
-                "periodic tasks are not sent while another program consumes from the queue %s",
-                queue.name,
-            )
+    while (await declare_bound_queue(channel, queue)).consumer_count:  # noqa: ASYNC110 - no event
         await trio.sleep(RETAKE_INTERVAL_S)
     deliveries = channel.consume(queue.name, prefetch=0, arguments=NO_TIMEOUT_CONSUMER_ARGUMENTS)
     await deliveries._start_consumer(is_resumable=False)

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from leveret.amqp.errors import IN_EXCLUSIVE_USE
-from leveret.client import ClientError, ConnectionLost
+from leveret.amqp.spec import CONNECTION_FORCED
+from leveret.client import ClientError, ConnectionClosed, ConnectionLost
 from leveret.client.errors import is_transient
 from leveret.tasks.endpoint.async_transport import RETRY_DELAY_S, is_closed
 
@@ -48,14 +49,24 @@ async def hold_lock(
         except* ClientError as errors:
             if is_closed(transport.connection):
                 raise
-            error = errors.exceptions[0]
-        assert isinstance(error, ClientError)
+            error: ClientError | ExceptionGroup[ClientError] = errors
+        while isinstance(error, ExceptionGroup):
+            error = error.exceptions[0]
+        if _is_disconnect(error):
+            continue  # at once, to be ahead of the standby schedulers
         if IN_EXCLUSIVE_USE in str(error):
             if not retakes_left:
                 return
             retakes_left -= 1
-        elif not (isinstance(error, ConnectionLost) or is_transient(error)):
+        elif not is_transient(error):
             log.warning("the scheduler (beat) was interrupted; trying again. Reason: %s", error)
             transport.forget_declaration(lock)  # an operator may have deleted it
             await trio.sleep(RETRY_DELAY_S)
         await trio.sleep(RETAKE_INTERVAL_S)
+
+
+def _is_disconnect(error: ClientError) -> bool:
+    """Return whether the connection broke, or was closed by an operator or a stopping node."""
+    return isinstance(error, ConnectionLost) or (
+        isinstance(error, ConnectionClosed) and error.reply_code == CONNECTION_FORCED
+    )

@@ -457,6 +457,9 @@ class Service:
                     continue
                 pause_s = self.scheduler.tick()
                 if pause_s and pause_s > 0:
+                    # Another scheduler may take over at any moment, and would repeat unsaved runs.
+                    if self.scheduler._tasks_since_sync and not self.scheduler.sync_every_tasks:
+                        self.scheduler._do_sync()
                     self._is_shutdown.wait(pause_s)
                     if self.scheduler.should_sync():
                         self.scheduler._do_sync()
