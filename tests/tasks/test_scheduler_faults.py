@@ -1,4 +1,4 @@
-"""What holds for periodic tasks when schedulers lose their lock; see `scheduler_faults.py`."""
+"""Periodic tasks while schedulers lose their lock. `scheduler_faults.py` runs more seeds."""
 
 import logging
 from datetime import timedelta
