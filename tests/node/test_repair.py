@@ -18,6 +18,7 @@ from leveret.node.repair.offline import CannotRepair, repair_folder
 from leveret.storage.cache import CommandCache
 from leveret.storage.end_marker import JournalEnd
 from leveret.storage.reader import SegmentReader
+from leveret.storage.reserve import RESERVE_FILE
 from leveret.storage.segments import list_segments, segment_name
 from leveret.transport import NodeId
 
@@ -192,6 +193,33 @@ def test_one_whole_replica_is_enough(harm: Harm, is_orderly: bool) -> None:
         assert ALL == await consume(world, A)
 
     play(main)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize("queues", [0, 100, 1500])
+def test_a_bit_may_flip_in_every_snapshot_file_of_every_node(queues: int, nodes: int) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        await filled(world)
+        client = await connected(world, A)
+        names = [Random(number).randbytes(120).hex() for number in range(queues)]
+        for name in names:
+            await client.call(spec.QueueDeclare(queue=name, durable=True), spec.QueueDeclareOk)
+        await client.close()
+        await trio.sleep(7)
+        await stop(world, *world.nodes, is_orderly=True)
+        for host in world.hosts.values():
+            host.has_bad_disk = True
+            for name in host.disk.list("snapshots"):
+                if name != RESERVE_FILE:
+                    host.disk.flip_bit(name=f"snapshots/{name}")
+
+        assert await start(world, *world.nodes)
+        assert ALL == await consume(world, A)
+        client = await connected(world, A)
+        for name in names[::50]:
+            await client.call(spec.QueueDeclare(queue=name, passive=True), spec.QueueDeclareOk)
+
+    play(main, nodes=nodes)
 
 
 async def after_a_truncated_and_a_lagging_node_met(world: SimulatedCluster) -> list[int]:

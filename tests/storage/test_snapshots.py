@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from random import Random
+from unittest.mock import Mock
+
 import pytest
 from trio.testing import MockClock
 
-from leveret.storage import CorruptSnapshot, Snapshot, SnapshotFiles, SyncFailed
+from leveret.storage import CorruptSnapshot, Snapshot, SnapshotFiles, SyncFailed, bitflips
 from tests.storage.support import new_disk
 
 FILE = "snapshots/003-00000000000000000040.state"
+CHECKSUMS = FILE.replace(".state", ".checksums")
 
 
 async def test_a_saved_snapshot_survives_a_power_loss(autojump_clock: MockClock) -> None:
@@ -83,14 +87,91 @@ async def test_every_flipped_bit_is_found(autojump_clock: MockClock) -> None:
             SnapshotFiles(disk).newest(3, log_first_index=30)
 
 
-async def test_a_full_disk_leaves_the_older_one_and_no_litter(autojump_clock: MockClock) -> None:
+async def repaired_state(disk) -> bytes | None:
+    snapshots = SnapshotFiles(disk)
+    if not await snapshots.repair(3, log_first_index=30):
+        return None
+    return SnapshotFiles(disk.power_loss()).newest(3, log_first_index=30).state
+
+
+@pytest.mark.parametrize("size", [16 << 10, (16 << 10) + 1, 300_000, 3 << 20])
+async def test_a_bit_in_each_block_is_corrected(autojump_clock: MockClock, size: int) -> None:
+    for seed in range(3):
+        disk, rng = new_disk(seed), Random(seed)
+        state = rng.randbytes(size)
+        await SnapshotFiles(disk).save(3, 40, 7, 6, state)
+        end = len(disk.read_content(FILE))
+        start = end - size
+        for offset in rng.randrange(start), start, rng.randrange(start + 4096, end - 4096), end - 1:
+            disk.flip_bit(name=FILE, offset=offset)
+        disk.flip_bit(name=CHECKSUMS)
+
+        assert state == await repaired_state(disk)
+
+
+@pytest.mark.parametrize("harm", ["lost", "cut", "garbled"])
+async def test_without_its_checksums_the_whole_file_is_searched(
+    autojump_clock: MockClock, harm: str
+) -> None:
+    disk, state = new_disk(), Random(1).randbytes(20_000)
+    await SnapshotFiles(disk).save(3, 40, 7, 6, state)
+    disk.flip_bit(name=FILE, offset=5000)
+    if harm == "lost":
+        disk.lose_file(CHECKSUMS)
+    elif harm == "cut":
+        disk.truncate_file(CHECKSUMS, 13)
+    else:
+        disk.overwrite(CHECKSUMS, 3, b"garbled")
+
+    assert state == await repaired_state(disk)
+
+
+async def test_worse_damage_costs_the_search_of_one_block(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = new_disk()
+    await SnapshotFiles(disk).save(3, 40, 7, 6, Random(1).randbytes(250_000))
+    disk.overwrite(FILE, 100_000, bytes(100_000))
+    search = Mock(wraps=bitflips.correct_bit)
+    monkeypatch.setattr(bitflips, "correct_bit", search)
+
+    assert await repaired_state(disk) is None
+    assert 4096 == sum(call.args[2] - call.args[1] for call in search.call_args_list)
+
+
+async def test_checksums_are_deleted_with_their_snapshot(autojump_clock: MockClock) -> None:
+    disk = new_disk()
+    snapshots = SnapshotFiles(disk)
+    await snapshots.save(3, 9, 1, 1, bytes(20_000))
+    await snapshots.save(3, 40, 7, 6, bytes(20_000))
+    assert [CHECKSUMS, FILE] == [f"snapshots/{name}" for name in disk.list("snapshots")]
+
+    snapshots.remove(3)
+
+    assert not disk.list("snapshots")
+
+
+async def test_a_large_one_is_saved_in_the_reserve(autojump_clock: MockClock) -> None:
+    disk = new_disk()
+    snapshots = SnapshotFiles(disk, reserve_bytes=20_100)
+    disk.faults.capacity_bytes = disk.used_bytes()
+
+    await snapshots.save(3, 40, 7, 6, bytes(20_000))
+
+    assert [FILE] == [f"snapshots/{name}" for name in disk.list("snapshots")]
+
+
+@pytest.mark.parametrize("size", [1000, 20_000, 200_000])
+async def test_a_full_disk_leaves_the_older_one_and_no_litter(
+    autojump_clock: MockClock, size: int
+) -> None:
     disk = new_disk()
     snapshots = SnapshotFiles(disk)
     await snapshots.save(3, 9, 1, 1, b"old")
     disk.faults.capacity_bytes = disk.used_bytes() + 100
 
     with pytest.raises(OSError, match="No space"):
-        await snapshots.save(3, 40, 7, 6, bytes(1000))
+        await snapshots.save(3, 40, 7, 6, bytes(size))
 
     assert 1 == len(disk.list("snapshots"))
     found = snapshots.newest(3, log_first_index=1)

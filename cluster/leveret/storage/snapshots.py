@@ -3,6 +3,9 @@
 For example, `snapshots/003-00000000000000004711.state` is group 3 after entry 4711. Files are
 written atomically and have a checksum. Always save a snapshot before trimming or resetting the log.
 
+A large snapshot also has a `.checksums` file, which locates flipped bits (see `bitflips`). Only a
+repair reads this file, so it may be missing, and older versions ignore it.
+
 On a full disk, a reserve file is released to make room. Without a snapshot, the log could never be
 trimmed.
 """
@@ -18,15 +21,19 @@ from functools import partial
 
 from xxhash import xxh3_64_intdigest
 
-from leveret.storage.bitflips import correct_bit_async
+from leveret.actors.pacing import run_paced
+from leveret.storage.bitflips import block_checksums, correct_bit_async, correct_blocks
 from leveret.storage.disk import TEMPORARY_SUFFIX, Disk
 from leveret.storage.errors import CorruptSnapshot
 from leveret.storage.reserve import DiskReserve, is_disk_full
 
 SNAPSHOTS_FOLDER = "snapshots"
 _SUFFIX = ".state"
+_CHECKSUMS_SUFFIX = ".checksums"
+_BLOCK_CHECKSUMS_BYTES_MIN = 16 << 10
+"""A smaller snapshot is quick to search as a whole, which saves the syncs of a second file."""
 _REMOVAL_FILE = f"{SNAPSHOTS_FOLDER}/%03d.left"
-_FILE_PATTERN = re.compile(rf"([0-9]{{3}})-([0-9]{{20}}){re.escape(_SUFFIX)}")
+_FILE_PATTERN = re.compile(r"([0-9]{3})-([0-9]{20})(\..+)")
 _MAGIC = b"LvrtSnp1"
 _CHECKSUM = struct.Struct("<Q")
 _HEADER = struct.Struct("<8sQQQQQ")  # magic, group, index, term, previous term, size of the state
@@ -80,17 +87,21 @@ class SnapshotFiles:
         """
         header = _HEADER.pack(_MAGIC, group, index, term, prev_term, len(state))
         checksum = _CHECKSUM.pack(xxh3_64_intdigest(state, xxh3_64_intdigest(header)))
+        buffers = [checksum + header, state]
         try:
-            await self._write(group, index, [checksum + header, state])
+            if len(state) >= _BLOCK_CHECKSUMS_BYTES_MIN:
+                await self._write_block_checksums(group, index, buffers)
+            await self._write(group, index, buffers)
             for older in self._snapshot_indexes(group):
                 if older < index:
                     self._disk.remove(_file_name(group, older))
+            self._remove_unused_checksums(group)
         finally:
             self._reserve.allocate()
         self._groups_with_snapshot.add(group)
         if group in self._duplicated_groups:
             with suppress(OSError):
-                await self._disk.write_atomically(_COPY_FILE % group, [checksum + header, state])
+                await self._disk.write_atomically(_COPY_FILE % group, buffers)
 
     def newest(self, group: int, *, log_first_index: int) -> Snapshot | None:
         """Return the newest undamaged snapshot of `group`, or None if the log needs none.
@@ -128,18 +139,14 @@ class SnapshotFiles:
         return _is_intact(data), len(data)
 
     async def repair(self, group: int, *, log_first_index: int) -> bool:
-        """Restore a damaged snapshot from its copy, or by correcting a flipped bit, if that works.
+        """Restore a damaged snapshot from its copy, or by correcting flipped bits, if that works.
 
         Raises:
             OSError, SyncFailed: as `save`.
         """
         snapshot = _decode(self._read(_COPY_FILE % group), group)
         if snapshot is None or snapshot.index <= log_first_index:
-            data = bytearray(
-                self._read(_file_name(group, max(self._snapshot_indexes(group), default=0)))
-            )
-            await correct_bit_async(data, partial(_is_intact, data))
-            snapshot = _decode(bytes(data), group)
+            snapshot = _decode(await self._read_corrected(group), group)
         if snapshot is None or snapshot.index <= log_first_index:
             return False
         await self.save(group, snapshot.index, snapshot.term, snapshot.prev_term, snapshot.state)
@@ -156,6 +163,7 @@ class SnapshotFiles:
         for index in self._snapshot_indexes(group):
             if index > after:
                 self._disk.remove(_file_name(group, index))
+        self._remove_unused_checksums(group)
 
     async def mark_removed(self, group: int, index: int) -> None:
         """Record durably that entry `index` removed this node from `group`.
@@ -206,9 +214,31 @@ class SnapshotFiles:
             except OSError as error:
                 self._remove_temporary(group)
                 if not (is_disk_full(error) and self._reserve.release()):
+                    self._remove_unused_checksums(group)
                     raise
             else:
                 return
+
+    async def _write_block_checksums(
+        self, group: int, index: int, buffers: Sequence[bytes]
+    ) -> None:
+        """Write a snapshot's block checksums if there is room. The reserve is for the snapshot."""
+        checksums = await run_paced(block_checksums(buffers))
+        try:
+            name = _file_name(group, index, _CHECKSUMS_SUFFIX)
+            await self._disk.write_atomically(name, [checksums])
+        except OSError:
+            self._remove_temporary(group)
+
+    async def _read_corrected(self, group: int) -> bytes:
+        """Return the newest snapshot file, with its flipped bits corrected if that is possible."""
+        index = max(self._snapshot_indexes(group), default=0)
+        data = bytearray(self._read(_file_name(group, index)))
+        checksums = self._read(_file_name(group, index, _CHECKSUMS_SUFFIX))
+        view = memoryview(data)
+        if not await correct_blocks([view[:_STATE_OFFSET], view[_STATE_OFFSET:]], checksums):
+            await correct_bit_async(data, partial(_is_intact, data))
+        return bytes(data)
 
     def _read(self, name: str, *, bypass_cache: bool = False) -> bytes:
         """Return a file's contents, or empty bytes if it is missing."""
@@ -226,10 +256,17 @@ class SnapshotFiles:
             file.close()
         return b"".join(parts)
 
-    def _snapshot_indexes(self, group: int) -> list[int]:
-        """Return the indexes of the group's snapshots, in ascending order."""
+    def _snapshot_indexes(self, group: int, suffix: str = _SUFFIX) -> list[int]:
+        """Return the indexes of the group's files with `suffix`, in ascending order."""
         found = map(_FILE_PATTERN.fullmatch, self._disk.list(SNAPSHOTS_FOLDER))
-        return sorted(int(file[2]) for file in found if file and int(file[1]) == group)
+        return sorted(
+            int(file[2]) for file in found if file and (int(file[1]), file[3]) == (group, suffix)
+        )
+
+    def _remove_unused_checksums(self, group: int) -> None:
+        for index in self._snapshot_indexes(group, _CHECKSUMS_SUFFIX):
+            if index not in self._snapshot_indexes(group):
+                self._disk.remove(_file_name(group, index, _CHECKSUMS_SUFFIX))
 
     def _remove_temporary(self, group: int) -> None:
         for name in self._disk.list(SNAPSHOTS_FOLDER):
@@ -237,8 +274,8 @@ class SnapshotFiles:
                 self._disk.remove(f"{SNAPSHOTS_FOLDER}/{name}")
 
 
-def _file_name(group: int, index: int) -> str:
-    return f"{SNAPSHOTS_FOLDER}/{group:03d}-{index:020d}{_SUFFIX}"
+def _file_name(group: int, index: int, suffix: str = _SUFFIX) -> str:
+    return f"{SNAPSHOTS_FOLDER}/{group:03d}-{index:020d}{suffix}"
 
 
 def _is_intact(data: bytes | bytearray) -> bool:
