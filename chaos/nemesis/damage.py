@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from random import Random
@@ -19,8 +18,6 @@ from leveret.cli.local.faults import FaultNotApplicable
 from leveret.management.operations.repair import ClusterScrubStatus
 
 SCRUB_TIMEOUT_S: Final = 60.0
-DAMAGED_COPIES_MAX: Final = 2
-"""Of a group's three snapshots. If all are damaged, only a small one can be corrected."""
 
 
 def _data_file_sizes(folder: Path) -> dict[Path, int]:
@@ -32,26 +29,14 @@ def _data_file_sizes(folder: Path) -> dict[Path, int]:
     return {path: size for path, size in sizes.items() if size}
 
 
-def flip_random_bits(folders: Sequence[Path], rng: Random) -> None:
-    """Flip three bits in each data folder, but leave one replica of each group's snapshot."""
-    damaged_copies: Counter[str | None] = Counter()
-    for folder in folders:
-        sizes = _data_file_sizes(folder)
-        allowed = [
-            path for path in sizes if damaged_copies[_snapshot_group(path)] < DAMAGED_COPIES_MAX
-        ]
-        chosen = rng.choices(allowed, k=3) if allowed else []
-        damaged_copies.update({_snapshot_group(path) for path in chosen} - {None})
-        for path in chosen:
-            with suppress(FileNotFoundError), path.open("r+b") as file:
-                at = rng.randrange(sizes[path])
-                byte = os.pread(file.fileno(), 1, at) or b"\0"
-                os.pwrite(file.fileno(), bytes([byte[0] ^ 1 << rng.randrange(8)]), at)
-                os.fsync(file.fileno())
-
-
-def _snapshot_group(path: Path) -> str | None:
-    return path.name.partition("-")[0] if path.suffix == ".state" else None
+def _flip_random_bits(folder: Path, rng: Random) -> None:
+    sizes = _data_file_sizes(folder)
+    for path in rng.choices(list(sizes), k=3) if sizes else ():
+        with suppress(FileNotFoundError), path.open("r+b") as file:
+            at = rng.randrange(sizes[path])
+            byte = os.pread(file.fileno(), 1, at) or b"\0"
+            os.pwrite(file.fileno(), bytes([byte[0] ^ 1 << rng.randrange(8)]), at)
+            os.fsync(file.fileno())
 
 
 def _truncate_random_files(folder: Path, rng: Random) -> None:
@@ -64,8 +49,8 @@ def _truncate_random_files(folder: Path, rng: Random) -> None:
 @asynccontextmanager
 async def flip_bits(target: FaultTarget) -> AsyncIterator[None]:
     """Flip bits in the data files of running nodes. Then either kill the nodes or run a scrub."""
-    folders = [node.folder for node in target.nodes]
-    await trio.to_thread.run_sync(flip_random_bits, folders, target.rng)
+    for node in target.nodes:
+        await trio.to_thread.run_sync(_flip_random_bits, node.folder, target.rng)
     if target.rng.random() < 0.5:
         for node in target.nodes:
             node.kill()
