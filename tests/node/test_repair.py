@@ -441,6 +441,30 @@ def test_a_single_node_rebuilds_its_queues_without_their_snapshots() -> None:
     play(main, nodes=1)
 
 
+def test_a_dry_run_leaves_the_repair_to_the_operator_even_if_nothing_is_lost() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        await filled_after_a_snapshot(world)
+        assert ALL[:145] == await consume(world, A, at_most=145)
+        await trio.sleep(2)
+        await stop(world, A, B, C)
+        for node in world.nodes:
+            garble(world, node, 142)
+        assert not await start(world, A, B, C, within_s=15)
+        await stop(world, A)
+        host = world.hosts[A]
+
+        for is_dry_run in True, False:
+            before = {*host.disk.list("snapshots")} - {RESERVE_FILE}
+            assert Losses() == await repair_folder(host.disk, pytest.fail, is_dry_run=is_dry_run)
+            assert is_dry_run == (before == {*host.disk.list("snapshots")} - {RESERVE_FILE})
+            host.disk = host.disk.crash()
+
+        assert await start(world, A, B, C, within_s=20)
+        assert ALL[145:] == await consume(world, C)
+
+    play(main)
+
+
 def test_a_cluster_that_has_lost_an_entry_everywhere_goes_on_after_one_command() -> None:
     async def main(world: SimulatedCluster) -> None:
         await filled_after_a_snapshot(world)

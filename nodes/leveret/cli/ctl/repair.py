@@ -143,8 +143,12 @@ def _repair(target: CtlTarget, *, yes: bool, dry_run: bool) -> None:
             call_node_blocking(folder, "repair", Losses, agreed=losses.entries)
         next_step = "The queues continue without these messages."
     else:
-        losses = _repair_stopped_node(folder, is_agreed)
-        next_step = "You can start the node now."
+        losses = _repair_stopped_node(folder, is_agreed, is_dry_run=dry_run)
+        next_step = (
+            "To repair the folder, leave out --dry-run."
+            if dry_run
+            else "You can start the node now."
+        )
     if as_json:
         print_json(losses)
     elif not (losses.messages or losses.notes):
@@ -171,7 +175,9 @@ def _find_running_or_stopped_node(data_dir: Path | None, name: str | None) -> Pa
         return folder
 
 
-def _repair_stopped_node(folder: Path, confirm_losses: Callable[[Losses], bool]) -> Losses:
+def _repair_stopped_node(
+    folder: Path, confirm_losses: Callable[[Losses], bool], *, is_dry_run: bool
+) -> Losses:
     if not (folder / "segments").is_dir():
         raise DataUnusable(f"{folder} is not the data folder of a node; check --data-dir")
     owner = folder.stat()
@@ -184,7 +190,7 @@ def _repair_stopped_node(folder: Path, confirm_losses: Callable[[Losses], bool])
     logging.getLogger("leveret").addHandler(logging.NullHandler())
     try:
         with closing(RealDisk(folder)) as disk:
-            return trio.run(partial(repair_folder, disk, confirm_losses))
+            return trio.run(partial(repair_folder, disk, confirm_losses, is_dry_run=is_dry_run))
     except FolderInUse:
         raise OperationFailed(
             f"the node of {folder} is still starting. If its log names this command, stop the "

@@ -18,8 +18,12 @@ class CannotRepair(Exception):
     """The folder can't be repaired offline; the message says why and what to do."""
 
 
-async def repair_folder(disk: Disk, confirm: Callable[[Losses], bool]) -> Losses:
+async def repair_folder(
+    disk: Disk, confirm: Callable[[Losses], bool], *, is_dry_run: bool = False
+) -> Losses:
     """Find the lost data, discard it if `confirm` returns True, and describe it.
+
+    is_dry_run: repair only what a start would repair too, even if no data is lost.
 
     Raises:
         CannotRepair: nothing was changed.
@@ -39,7 +43,8 @@ async def repair_folder(disk: Disk, confirm: Callable[[Losses], bool]) -> Losses
         async with open_for_recovery(disk, member, config, groups=1) as folder:
             await attempt_local_recovery(folder)
             losses = await folder.salvage.plan()
-            if not (losses.notes or losses.messages) or confirm(losses):
+            is_agreed = not (losses.notes or losses.messages) or confirm(losses)
+            if is_agreed and not is_dry_run:
                 await folder.salvage.commit()
                 with suppress(FileNotFoundError):
                     disk.remove(RECOVERY_BLOCKED_FILE)
