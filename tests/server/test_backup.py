@@ -25,7 +25,7 @@ from leveret.node import definitions
 from leveret.node.definitions import schema
 from leveret.server.backup import back_up
 from leveret.server.restore import CannotRestore, restore
-from leveret.storage import CorruptJournal, RealDisk
+from leveret.storage import CorruptJournal, CorruptSnapshot, RealDisk
 from leveret.testing import broker
 from leveret.testing.disk import MemoryDisk
 from tests.support.http_api import managed
@@ -333,18 +333,33 @@ async def test_groups_copied_up_to_several_moments_are_found_out(
     assert await lost_between_groups(monkeypatch)
 
 
-def test_a_back_up_is_restored_to_an_empty_folder_alone(tmp_path: Path) -> None:
-    async def make() -> None:
-        async with managed() as here, connect(here.cluster.url) as client:
-            async with client.channel() as channel:
-                await channel.declare_queue("q", durable=True)
-                await channel.publish(b"hay", "q")
-            disk = RealDisk(tmp_path / "monday")
-            asked = Door(here.controls[1])
-            await back_up(disk, asked, now_ms=NOW_MS, on_progress=lambda *_: None)
-            disk.close()
+async def back_up_to(folder: Path) -> None:
+    async with managed() as here:
+        async with connect(here.cluster.url) as client, client.channel() as channel:
+            await channel.declare_queue("q", durable=True)
+            await channel.publish(b"hay", "q")
+        disk = RealDisk(folder)
+        await back_up(disk, Door(here.controls[1]), now_ms=NOW_MS, on_progress=lambda *_: None)
+        disk.close()
 
-    trio.run(make)
+
+def test_a_restore_corrects_a_bit_in_a_snapshot_and_refuses_worse(tmp_path: Path) -> None:
+    monday = tmp_path / "monday"
+    trio.run(back_up_to, monday)
+    [snapshot] = monday.glob("snapshots/000-*.state")
+    whole = snapshot.read_bytes()
+
+    snapshot.write_bytes(whole[:-1] + bytes([whole[-1] ^ 1]))
+    restore(monday, tmp_path / "new")
+    assert whole == (tmp_path / "new" / "snapshots" / snapshot.name).read_bytes()
+
+    snapshot.write_bytes(whole[:-1])
+    with pytest.raises(CorruptSnapshot):
+        restore(monday, tmp_path / "other")
+
+
+def test_a_back_up_is_restored_to_an_empty_folder_alone(tmp_path: Path) -> None:
+    trio.run(back_up_to, tmp_path / "monday")
     monday, used, new = (tmp_path / name for name in ("monday", "used", "new"))
     used.mkdir()
     (used / "member").write_text("somebody's")

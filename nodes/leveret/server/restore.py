@@ -13,7 +13,15 @@ import trio
 
 from leveret.node.members.force_new_cluster import FORCE_NEW_CLUSTER_FILE, ForceNewCluster
 from leveret.node.members.membership import MEMBER_FILE, read_membership
-from leveret.storage import CorruptJournal, Disk, Journal, JournalConfig, RealDisk, SnapshotFiles
+from leveret.storage import (
+    CorruptJournal,
+    CorruptSnapshot,
+    Disk,
+    Journal,
+    JournalConfig,
+    RealDisk,
+    SnapshotFiles,
+)
 from leveret.storage.segments import segment_name
 from leveret.transport.security import sync_folder
 
@@ -80,7 +88,7 @@ def restore(backup_folder: Path, folder: Path) -> RestoreResult:
 
 
 async def _verify_copy(disk: Disk, backup_folder: Path) -> RestoreResult:
-    """Read the whole copy to check it for damage, and return its description."""
+    """Check the whole copy for damage, correct its snapshots, and return its description."""
     member = read_membership(disk)
     if member is None or not ForceNewCluster(disk).is_restored:
         raise CannotRestore(
@@ -91,7 +99,11 @@ async def _verify_copy(disk: Disk, backup_folder: Path) -> RestoreResult:
         for number in sorted(journal.damaged_segments):
             raise CorruptJournal(segment_name(number), 0, "the journal file is damaged or missing")
         for log in journal.logs:
-            snapshots.newest(log.group_id, log_first_index=log.first_index)
+            try:
+                snapshots.newest(log.group_id, log_first_index=log.first_index)
+            except CorruptSnapshot:
+                if not await snapshots.repair(log.group_id, log_first_index=log.first_index):
+                    raise
     finally:
         snapshots.close()
         journal.close()
