@@ -126,6 +126,34 @@ async def test_without_its_checksums_the_whole_file_is_searched(
     assert state == await repaired_state(disk)
 
 
+async def test_the_checksums_of_other_blocks_may_be_damaged(autojump_clock: MockClock) -> None:
+    disk, state = new_disk(), Random(1).randbytes(300_000)
+    await SnapshotFiles(disk).save(3, 40, 7, 6, state)
+    disk.overwrite(CHECKSUMS, 20, bytes(50))
+    disk.flip_bit(name=FILE, offset=300_000)
+    disk.flip_bit(name=CHECKSUMS, offset=len(disk.read_content(CHECKSUMS)) - 9)
+
+    assert state == await repaired_state(disk)
+
+
+@pytest.mark.parametrize("harm", ["lose_file", "flip_bit"])
+async def test_a_scrub_replaces_the_checksums_only_of_an_intact_snapshot(
+    autojump_clock: MockClock, harm: str
+) -> None:
+    disk, state = new_disk(), Random(1).randbytes(300_000)
+    snapshots = SnapshotFiles(disk)
+    await snapshots.save(3, 40, 7, 6, state)
+    checksums = disk.read_content(CHECKSUMS)
+    getattr(disk, harm)(name=CHECKSUMS)
+
+    assert (await snapshots.scrub(3))[0]
+    disk.flip_bit(name=FILE)
+    assert not (await snapshots.scrub(3))[0]
+
+    assert checksums == disk.read_content(CHECKSUMS)
+    assert state == await repaired_state(disk)
+
+
 async def test_worse_damage_costs_the_search_of_one_block(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

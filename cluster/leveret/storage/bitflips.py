@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final
 
 import trio
-from xxhash import xxh3_64_digest
+from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
 from leveret.actors.pacing import Steps, paced
 
@@ -24,6 +24,8 @@ SEARCH_BYTES_MAX: Final = 256 << 10
 
 _BLOCK_BYTES: Final = 4096
 _CHECKSUM_BYTES: Final = 8
+_DAMAGED_CHECKSUMS_MAX: Final = _BLOCK_BYTES // _CHECKSUM_BYTES
+"""One disk sector of checksums may be damaged. Each of them costs a futile search of its block."""
 _BIT_MASKS: Final = tuple(1 << bit for bit in range(8))
 # Searching this many bytes between two trio checkpoints takes up to 7 ms.
 _BYTES_PER_CHECKPOINT: Final = 32
@@ -59,7 +61,7 @@ async def correct_bit_async(data: bytearray | memoryview, is_valid: Callable[[],
     return False
 
 
-def block_checksums(buffers: Sequence[bytes]) -> Steps[bytes]:
+def block_checksums(buffers: Sequence[bytes | memoryview]) -> Steps[bytes]:
     """Return the checksums with which `correct_blocks` can correct `buffers`."""
     checksums = bytearray()
     for block in _blocks(buffers):
@@ -69,21 +71,21 @@ def block_checksums(buffers: Sequence[bytes]) -> Steps[bytes]:
 
 
 async def correct_blocks(buffers: Sequence[memoryview], stored_checksums: bytes) -> bool:
-    """Correct one flipped bit in each block, and stop at the first block with worse damage.
+    """Correct one flipped bit in each block. The caller must verify the result.
 
-    Return whether the checksums were usable. They may have a flipped bit themselves.
+    Return whether the checksums were intact. If so, no other search can find more.
     """
-    stored = memoryview(bytearray(stored_checksums))
-    checksums = stored[:-_CHECKSUM_BYTES]
-    is_valid = partial(_matches, checksums, stored[-_CHECKSUM_BYTES:])
-    if not (is_valid() or await correct_bit_async(stored, is_valid)):
-        return False
+    checksums = stored_checksums[:-_CHECKSUM_BYTES]
+    are_intact = stored_checksums.endswith(xxh3_64_digest(checksums))
+    failures_left = 0 if are_intact else _DAMAGED_CHECKSUMS_MAX
     offsets = range(0, len(checksums), _CHECKSUM_BYTES)
     async for at, block in paced(zip(offsets, _blocks(buffers), strict=False)):
-        is_valid = partial(_matches, block, checksums[at : at + _CHECKSUM_BYTES])
+        is_valid = partial(_matches, block, int.from_bytes(checksums[at : at + _CHECKSUM_BYTES]))
         if not (is_valid() or await correct_bit_async(block, is_valid)):
-            break
-    return True
+            if not failures_left:
+                break
+            failures_left -= 1
+    return are_intact
 
 
 def _blocks(buffers: Sequence[bytes | memoryview]) -> Iterator[memoryview]:
@@ -93,5 +95,6 @@ def _blocks(buffers: Sequence[bytes | memoryview]) -> Iterator[memoryview]:
             yield view[start : start + _BLOCK_BYTES]
 
 
-def _matches(data: memoryview, checksum: memoryview) -> bool:
-    return checksum == xxh3_64_digest(data)
+def _matches(block: memoryview, checksum: int) -> bool:
+    # The checksum may have a flipped bit too.
+    return (xxh3_64_intdigest(block) ^ checksum).bit_count() <= 1

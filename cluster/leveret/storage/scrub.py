@@ -72,7 +72,7 @@ class Scrubber:
         sizes = journal.durable_segment_sizes()
         self.total_bytes = sum(sizes.values())
         for group in [one.group_id for one in journal.logs]:
-            is_intact, size = self._snapshots.verify(group)
+            is_intact, size = await self._snapshots.scrub(group)
             if not is_intact:
                 self._on_bad_snapshot(group)
             await trio.sleep(size / self._bytes_per_s)

@@ -4,7 +4,7 @@ For example, `snapshots/003-00000000000000004711.state` is group 3 after entry 4
 written atomically and have a checksum. Always save a snapshot before trimming or resetting the log.
 
 A large snapshot also has a `.checksums` file, which locates flipped bits (see `bitflips`). Only a
-repair reads this file, so it may be missing, and older versions ignore it.
+repair needs this file, so it may be missing, and older versions ignore it.
 
 On a full disk, a reserve file is released to make room. Without a snapshot, the log could never be
 trimmed.
@@ -12,6 +12,7 @@ trimmed.
 
 from __future__ import annotations
 
+import logging
 import re
 import struct
 from collections.abc import Collection, Sequence
@@ -19,6 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
+import trio
 from xxhash import xxh3_64_intdigest
 
 from leveret.actors.pacing import run_paced
@@ -26,6 +28,8 @@ from leveret.storage.bitflips import block_checksums, correct_bit_async, correct
 from leveret.storage.disk import TEMPORARY_SUFFIX, Disk
 from leveret.storage.errors import CorruptSnapshot
 from leveret.storage.reserve import DiskReserve, is_disk_full
+
+log = logging.getLogger(__name__)
 
 SNAPSHOTS_FOLDER = "snapshots"
 _SUFFIX = ".state"
@@ -72,6 +76,8 @@ class SnapshotFiles:
         self._disk = disk
         self._duplicated_groups = duplicated_groups
         self._groups_with_snapshot: set[int] = set()
+        self._checksums_lock = trio.Lock()
+        """Keeps a scrub and a save from writing the same file at once."""
         # Delete the temporary files that an earlier process left behind.
         for name in disk.list(SNAPSHOTS_FOLDER):
             if name.endswith(TEMPORARY_SUFFIX):
@@ -89,8 +95,7 @@ class SnapshotFiles:
         checksum = _CHECKSUM.pack(xxh3_64_intdigest(state, xxh3_64_intdigest(header)))
         buffers = [checksum + header, state]
         try:
-            if len(state) >= _BLOCK_CHECKSUMS_BYTES_MIN:
-                await self._write_block_checksums(group, index, buffers)
+            await self._ensure_block_checksums(group, index, buffers)
             await self._write(group, index, buffers)
             for older in self._snapshot_indexes(group):
                 if older < index:
@@ -130,13 +135,18 @@ class SnapshotFiles:
             )
         return None
 
-    def verify(self, group: int) -> tuple[bool, int]:
-        """Check a group's snapshot on disk. Return whether it is intact, and its size."""
+    async def scrub(self, group: int) -> tuple[bool, int]:
+        """Check a group's snapshot on disk, and replace missing or damaged block checksums.
+
+        Return whether the snapshot is intact, and its size.
+        """
         if group not in self._groups_with_snapshot and not self._snapshot_indexes(group):
             return True, 0
         index = max(self._snapshot_indexes(group), default=0)
         data = self._read(_file_name(group, index), bypass_cache=True)
-        return _is_intact(data), len(data)
+        if is_intact := _is_intact(data):
+            await self._ensure_block_checksums(group, index, _header_and_state(data))
+        return is_intact, len(data)
 
     async def repair(self, group: int, *, log_first_index: int) -> bool:
         """Restore a damaged snapshot from its copy, or by correcting flipped bits, if that works.
@@ -151,6 +161,7 @@ class SnapshotFiles:
             return False
         await self.save(group, snapshot.index, snapshot.term, snapshot.prev_term, snapshot.state)
         self.remove(group, after=snapshot.index)
+        log.warning("repaired the damaged snapshot of a Raft group", extra={"group": group})
         return True
 
     def remove(self, group: int, *, after: int = 0) -> None:
@@ -219,24 +230,29 @@ class SnapshotFiles:
             else:
                 return
 
-    async def _write_block_checksums(
-        self, group: int, index: int, buffers: Sequence[bytes]
+    async def _ensure_block_checksums(
+        self, group: int, index: int, buffers: Sequence[bytes | memoryview]
     ) -> None:
-        """Write a snapshot's block checksums if there is room. The reserve is for the snapshot."""
-        checksums = await run_paced(block_checksums(buffers))
-        try:
-            name = _file_name(group, index, _CHECKSUMS_SUFFIX)
-            await self._disk.write_atomically(name, [checksums])
-        except OSError:
-            self._remove_temporary(group)
+        """Store a large snapshot's block checksums, if there is room without the reserve."""
+        if len(buffers[-1]) < _BLOCK_CHECKSUMS_BYTES_MIN:
+            return
+        name = _file_name(group, index, _CHECKSUMS_SUFFIX)
+        async with self._checksums_lock:
+            checksums = await run_paced(block_checksums(buffers))
+            try:
+                if self._read(name, bypass_cache=True) != checksums:
+                    await self._disk.write_atomically(name, [checksums])
+            except OSError:
+                with suppress(OSError):
+                    self._disk.remove(name + TEMPORARY_SUFFIX)
 
     async def _read_corrected(self, group: int) -> bytes:
         """Return the newest snapshot file, with its flipped bits corrected if that is possible."""
         index = max(self._snapshot_indexes(group), default=0)
         data = bytearray(self._read(_file_name(group, index)))
         checksums = self._read(_file_name(group, index, _CHECKSUMS_SUFFIX))
-        view = memoryview(data)
-        if not await correct_blocks([view[:_STATE_OFFSET], view[_STATE_OFFSET:]], checksums):
+        had_checksums = await correct_blocks(_header_and_state(data), checksums)
+        if not (had_checksums or _is_intact(data)):
             await correct_bit_async(data, partial(_is_intact, data))
         return bytes(data)
 
@@ -276,6 +292,11 @@ class SnapshotFiles:
 
 def _file_name(group: int, index: int, suffix: str = _SUFFIX) -> str:
     return f"{SNAPSHOTS_FOLDER}/{group:03d}-{index:020d}{suffix}"
+
+
+def _header_and_state(data: bytes | bytearray) -> tuple[memoryview, memoryview]:
+    view = memoryview(data)
+    return view[:_STATE_OFFSET], view[_STATE_OFFSET:]
 
 
 def _is_intact(data: bytes | bytearray) -> bool:

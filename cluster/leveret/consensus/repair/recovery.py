@@ -137,7 +137,12 @@ class GroupRecovery:
             removed_at, self._is_removal_file_damaged, self.needs_catch_up = 0, True, True
         try:
             snapshot = self._snapshots.newest(group_id, log_first_index=group_log.first_index)
-        except CorruptSnapshot:
+        except CorruptSnapshot as error:
+            log.warning(
+                "the snapshot of a Raft group is damaged; check this node's disk. The node tries "
+                "to repair it",
+                extra={"group": group_id, "reason": str(error)},
+            )
             if group_log.first_index == 1:
                 self._snapshots.remove(group_id)
             elif not await self._snapshots.repair(group_id, log_first_index=group_log.first_index):
@@ -195,7 +200,9 @@ class GroupRecovery:
             )
             if is_source and await self._adopt_snapshot(rpc, node, response):
                 return True
-        return self._set_blocker("its snapshot is damaged", responses)
+        return self._set_blocker(
+            f"its snapshot of Raft group {self.log.group_id} is damaged", responses
+        )
 
     async def _restore_entries(self, rpc: RepairRpc) -> bool:
         group_log, needed = self.log, self.entries_to_repair[:FETCH_ENTRIES_MAX]
