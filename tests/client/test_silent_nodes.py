@@ -19,7 +19,7 @@ import trio
 from trio.testing import MockClock
 
 from leveret import testing
-from leveret.client import Channel, connect
+from leveret.client import Channel, connect, sockets
 from leveret.node.configuration.sections import ConsensusSection
 from leveret.tasks import App
 from leveret.tasks.worker.executor import REDELIVERY_GRACE_S
@@ -460,3 +460,27 @@ async def test_a_network_that_is_slow_to_answer_gets_its_time(
         async with connect(here.cluster.url) as connection:
             assert connection.is_connected
             here.network.client_bytes_per_s = float("inf")
+
+
+@pytest.mark.parametrize("iteration_s", [0.01, 0.05, 0.08, 0.11, 0.2])
+async def test_a_busy_program_reconnects_at_the_first_attempt(
+    autojump_clock: MockClock, iteration_s: float
+) -> None:
+    streams, addresses = [], []
+
+    async def dial_in_as_many_steps_as_tls(address, *options):
+        addresses.append(address)
+        for _ in range(10):
+            autojump_clock.jump(iteration_s if streams else 0)
+            await trio.lowlevel.checkpoint()
+        streams.append(await sockets.dial(address, *options))
+        return streams[-1]
+
+    async with (
+        testing.cluster(3, settings=DEFAULT_TIMES) as cluster,
+        connect(cluster.url, dial=dial_in_as_many_steps_as_tls) as connection,
+    ):
+        streams[0].close()
+        await trio.sleep(PAUSE_MAX_S)
+
+        assert (1, 2) == (connection.recoveries, len(addresses))

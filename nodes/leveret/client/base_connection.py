@@ -54,6 +54,13 @@ class BaseConnection:
         self._reply_timeout_s = self._reconnect_policy.greeting_timeout_s
         return self._reply_timeout_s
 
+    def _reply_deadline(self, now_s: float) -> float:
+        """Return the deadline for the next reply of the handshake.
+
+        Call this also after dialing. With TLS, a busy program may have used most of the timeout.
+        """
+        return min(self._handshake_deadline_s, now_s + self._reply_timeout_s)
+
     def _start_handshake(self, address: Address) -> None:
         self._address = address
         self._follow_password_file()
@@ -144,7 +151,7 @@ class BaseConnection:
             return deadline_s
         if core.state is State.SHAKING:
             self._reply_timeout_s = self._reconnect_policy.login_timeout_s
-            return min(self._handshake_deadline_s, now_s() + self._reply_timeout_s)
+            return self._reply_deadline(now_s())
         self._reconnect_policy.add_announced_addresses(
             core.server_properties.get("cluster_addresses")
         )

@@ -31,6 +31,9 @@ from .results import ConnectionStatistics, connection_statistics
 from .sockets import Stream
 from .transport_errors import describe_transport_error
 
+DIAL_TICKS: Final = 16
+"""The timeout for dialing lasts at least this many event loop iterations. TCP and TLS take about
+ten, so a busy program would otherwise give up on healthy nodes."""
 FINAL_READ_TIMEOUT_S: Final = 0.5
 """Time to keep reading after a write has failed, in case the broker sent a close reason."""
 RECEIVE_BYTES_MIN: Final = 16 * 1024
@@ -284,30 +287,47 @@ class Connection(ConnectionIO):
         Returns whether the connection became ready, and the error that ended it.
         """
         core = self._core
-        timeout_s = self._start_attempt(self._loop.now())
-        deadline = self._loop.now() + timeout_s
-        stream = None
-        try:
-            with self._loop.cancel_scope(deadline):
-                name = self._reconnect_policy.server_hostname(address)
-                stream = await self._dial(address, self._target.tls, name)
-        except sockets.DISCONNECT_ERRORS as stream_error:
-            return False, ConnectionLost(describe_transport_error(stream_error))
-        if stream is None:
-            return False, ConnectionLost(f"no answer within {timeout_s:g} s")
+        stream = await self._dial_in_time(address, self._start_attempt(self._loop.now()))
+        if isinstance(stream, ConnectionLost):
+            return False, stream
         if core.state is State.CLOSED:
             stream.close()
             return False, ConnectionLost("the connection was closed by the program")
         self._stream, self._unsent = stream, b""
         try:
             self._start_handshake(address)
-            error = await self._run_session(stream, deadline)
+            error = await self._run_session(stream, self._reply_deadline(self._loop.now()))
         finally:
             with self._send_lock:
                 stream.close()
         was_ready = core.was_ready
         core.on_connection_lost(error)
         return was_ready, core.wire.failure or error
+
+    async def _dial_in_time(self, address: Address, timeout_s: float) -> Stream | ConnectionLost:
+        """Return a stream to `address`, or the reason why there is none."""
+        loop, started_s = self._loop, self._loop.now()
+        name = self._reconnect_policy.server_hostname(address)
+        result: Stream | ConnectionLost = ConnectionLost(f"no answer within {timeout_s:g} s")
+
+        async def time_out() -> None:
+            for tick in range(1, DIAL_TICKS + 1):
+                await loop.sleep_until(started_s + timeout_s * tick / DIAL_TICKS)
+            nursery.cancel_scope.cancel()
+
+        try:
+            async with loop.open_nursery() as nursery:
+                nursery.start_soon(time_out)
+                try:
+                    result = await self._dial(address, self._target.tls, name)
+                except sockets.DISCONNECT_ERRORS as error:
+                    result = ConnectionLost(describe_transport_error(error))
+                nursery.cancel_scope.cancel()
+        except BaseException:
+            if not isinstance(result, ConnectionLost):
+                result.close()
+            raise
+        return result
 
     async def _run_session(self, stream: Stream, deadline: float) -> ClientError:
         """Read and write until the transport fails or closes, and return the reason."""

@@ -240,7 +240,6 @@ class Connection(ConnectionIO):
         core = self._core
         target = self._target
         timeout_s = self._start_attempt(time.monotonic())
-        deadline = time.monotonic() + timeout_s
         try:
             name = self._reconnect_policy.server_hostname(address)
             transport = dial(address, target.tls, name, timeout_s)
@@ -256,7 +255,7 @@ class Connection(ConnectionIO):
             self._flush()
         error: ClientError
         try:
-            error = self._run_session(transport, deadline)
+            error = self._run_session(transport, self._reply_deadline(time.monotonic()))
         except OSError as socket_error:
             error = ConnectionLost(describe_transport_error(socket_error))
         except Exception as bug:
