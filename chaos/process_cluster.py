@@ -24,14 +24,16 @@ ROOT: Final = Path(__file__).parents[1]
 USER: Final = "chaos"
 POLL_INTERVAL_S: Final = 0.1
 REQUEST_TIMEOUT_S: Final = 2.0
-_TRACEBACK: Final = re.compile(r"Traceback \(most recent call last\):\n(?: .*\n)*(.*)")
+_TRACEBACK: Final = re.compile(
+    r"(?m)^(.*?)Traceback \(most recent call last\):\n(?:\1 .*\n)*\s*(.*)"
+)
 
 
 def find_tracebacks(folder: Path) -> Iterator[str]:
     """Report each node whose log has a traceback, which no fault may cause."""
     for log in sorted(folder.glob("node-*.log")):
         if errors := _TRACEBACK.findall(log.read_text(errors="replace")):
-            yield f"tracebacks in {log.name}: {len(errors)}, such as {errors[0]}"
+            yield f"tracebacks in {log.name}: {len(errors)}, such as {errors[0][1]}"
 
 
 class NodeProcess(LeveretProcess):

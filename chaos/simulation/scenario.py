@@ -244,7 +244,7 @@ def simulate(
     async def main(world: SimulatedCluster) -> None:
         with StorageInvariants(world).checked():
             problems = await _run_until_broken(world, plan, history)
-        problems += world.failures + world.apply_recorder.problems
+        problems += world.failures + world.apply_recorder.problems + world.logged_exceptions
         results.append(
             (
                 trio.current_time(),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 from pathlib import Path
+from textwrap import indent
 
 import pytest
 import trio
@@ -38,8 +39,10 @@ async def test_a_node_that_is_killed_while_it_stops_has_failed_unless_a_fault_di
     assert cluster.failures == ([] if is_fault else ["node 1 ended on SIGTERM with code -9"])
 
 
-def test_a_traceback_in_a_log_is_a_failure(tmp_path: Path) -> None:
+@pytest.mark.parametrize("margin", ["", "    "])
+def test_a_traceback_in_a_log_is_a_failure(tmp_path: Path, margin: str) -> None:
     traceback = 'Traceback (most recent call last):\n  File "a.py", line 1\n    x\nOSError: no\n'
+    traceback = indent(traceback, margin)
     (tmp_path / "node-1.log").write_text("info ready\n")
     (tmp_path / "node-2.log").write_text(f"info ready\n{traceback}info again\n{traceback}")
 

@@ -46,11 +46,11 @@ class GroupSnapshotStore:
     async def mark_removed(self, index: int) -> bool:
         try:
             await self._snapshots.mark_removed(self._log.group_id, index)
-        except OSError:
-            log.exception(
+        except OSError as error:
+            log.error(  # noqa: TRY400 - a full disk is no bug
                 "this node is leaving a Raft group, but could not save that change to disk; "
                 "trying again",
-                extra={"group": self._log.group_id},
+                extra={"group": self._log.group_id, "error": str(error)},
             )
             await trio.sleep(SAVE_RETRY_DELAY_S)
             return False
@@ -72,10 +72,11 @@ class GroupSnapshotStore:
                 await self._snapshots.save(
                     self._log.group_id, position.index, position.term, position.previous_term, state
                 )
-            except OSError:
+            except OSError as error:
                 # The log still has the entries, so nothing is lost.
-                log.exception(
-                    "could not save a snapshot of a Raft group; trying again", extra=fields
+                log.error(  # noqa: TRY400 - a full disk is no bug
+                    "could not save a snapshot of a Raft group; trying again",
+                    extra={**fields, "error": str(error)},
                 )
                 await trio.sleep(SAVE_RETRY_DELAY_S)
                 return False

@@ -40,9 +40,9 @@ class PoisonCommandStore:
                     file.write([poison.command])
             finally:
                 file.close()
-        except OSError:
-            log.exception(
+        except OSError as error:
+            log.error(  # noqa: TRY400 - a full disk is no bug
                 "could not write a diagnostic file about a failed Raft command; the node "
                 "continues to run",
-                extra={"file": name},
+                extra={"file": name, "error": str(error)},
             )
