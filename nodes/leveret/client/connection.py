@@ -286,10 +286,33 @@ class Connection(ConnectionIO):
 
         Returns whether the connection became ready, and the error that ended it.
         """
+        loop, started_s = self._loop, self._loop.now()
+        timeout_s, dialing = self._start_attempt(started_s), loop.cancel_scope()
+
+        async def time_out() -> None:
+            for tick in range(1, DIAL_TICKS + 1):
+                await loop.sleep_until(started_s + timeout_s * tick / DIAL_TICKS)
+            dialing.cancel()
+
+        timer, stream = await loop.start_background(time_out), None
+        try:
+            try:
+                with dialing:
+                    name = self._reconnect_policy.server_hostname(address)
+                    stream = await self._dial(address, self._target.tls, name)
+            except sockets.DISCONNECT_ERRORS as error:
+                return False, ConnectionLost(describe_transport_error(error))
+            finally:
+                timer.cancel_scope.cancel()
+            if stream is None:
+                return False, ConnectionLost(f"no answer within {timeout_s:g} s")
+            return await self._use_stream(address, stream)
+        finally:
+            await timer.join()  # only now, so that the login doesn't wait for it
+
+    async def _use_stream(self, address: Address, stream: Stream) -> tuple[bool, ClientError]:
+        """Log in, run the session and close the stream. The result is that of `_connect_once`."""
         core = self._core
-        stream = await self._dial_in_time(address, self._start_attempt(self._loop.now()))
-        if isinstance(stream, ConnectionLost):
-            return False, stream
         if core.state is State.CLOSED:
             stream.close()
             return False, ConnectionLost("the connection was closed by the program")
@@ -303,31 +326,6 @@ class Connection(ConnectionIO):
         was_ready = core.was_ready
         core.on_connection_lost(error)
         return was_ready, core.wire.failure or error
-
-    async def _dial_in_time(self, address: Address, timeout_s: float) -> Stream | ConnectionLost:
-        """Return a stream to `address`, or the reason why there is none."""
-        loop, started_s = self._loop, self._loop.now()
-        name = self._reconnect_policy.server_hostname(address)
-        result: Stream | ConnectionLost = ConnectionLost(f"no answer within {timeout_s:g} s")
-
-        async def time_out() -> None:
-            for tick in range(1, DIAL_TICKS + 1):
-                await loop.sleep_until(started_s + timeout_s * tick / DIAL_TICKS)
-            nursery.cancel_scope.cancel()
-
-        try:
-            async with loop.open_nursery() as nursery:
-                nursery.start_soon(time_out)
-                try:
-                    result = await self._dial(address, self._target.tls, name)
-                except sockets.DISCONNECT_ERRORS as error:
-                    result = ConnectionLost(describe_transport_error(error))
-                nursery.cancel_scope.cancel()
-        except BaseException:
-            if not isinstance(result, ConnectionLost):
-                result.close()
-            raise
-        return result
 
     async def _run_session(self, stream: Stream, deadline: float) -> ClientError:
         """Read and write until the transport fails or closes, and return the reason."""
