@@ -18,6 +18,7 @@ from leveret.consensus.repair.repairer import correct_flipped_bit
 from leveret.storage import (
     DamagedEntry,
     Journal,
+    JournalConfig,
     RealDisk,
     Scrubber,
     SnapshotFiles,
@@ -302,6 +303,40 @@ async def test_the_scrub_finds_damage_that_nobody_has_read_at_a_bounded_rate(
             journal.damaged_segments,
             bad,
         )
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+@pytest.mark.parametrize("size", [10, 1000])
+async def test_the_scrub_checks_many_entries_in_each_step(
+    autojump_clock: MockClock, size: int, is_damaged: bool
+) -> None:
+    """Each step costs a loop iteration, which takes milliseconds on a busy node."""
+
+    class Steps(trio.abc.Instrument):
+        count = 0
+
+        def before_task_step(self, task: trio.lowlevel.Task) -> None:
+            self.count += task.name.endswith("Scrubber.run")
+
+    disk, steps = new_disk(), Steps()
+    config = JournalConfig(cache_bytes=SMALL.cache_bytes)
+    async with running(disk, config) as journal, trio.open_nursery() as nursery:
+        for index in range(1, 10_001):
+            journal.log(1).append(command(index, size=size), index, 1)
+        await settle(journal)
+        damaged = [9, 900] if is_damaged else []
+        for index in damaged:
+            disk.flip_bit(name=segment_name(1), offset=find(disk, 1, b"%d/1;" % index))
+        scrubber = Scrubber(journal, SnapshotFiles(disk), bytes_per_s=32 << 20, on_bad_snapshot=id)
+        trio.lowlevel.add_instrument(steps)
+        nursery.start_soon(scrubber.run, 3600)
+        scrubber.start()
+
+        await trio.sleep(60)
+
+        assert (1, damaged) == (scrubber.completed_pass_count, [*journal.log(1).damaged_entries])
+        assert 0 < steps.count < 200
         nursery.cancel_scope.cancel()
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final
 
 import trio
 
-from leveret.actors.pacing import run_paced
+from leveret.actors.pacing import Steps, run_paced
 from leveret.storage.errors import DamagedEntry
 from leveret.storage.journal import Journal
 from leveret.storage.log import GroupLog
@@ -122,14 +122,29 @@ class Scrubber:
     async def _check_entries(self, segment_number: int) -> None:
         """Check each entry of a damaged segment, and rewrite or report the damaged ones."""
         for group_log in self._journal.logs:
-            for index in await run_paced(group_log.table.indexes_in_segment(segment_number)):
-                row = group_log.locate(index)
-                if row is None or row.segment != segment_number:
-                    continue
+            indexes = iter(await run_paced(group_log.table.indexes_in_segment(segment_number)))
+            cost = None
+            while cost != 0:
+                cost = await run_paced(self._check_batch(group_log, segment_number, indexes))
+                # Sleep once for each batch, since even the shortest sleep takes a millisecond.
+                await trio.sleep(cost / self._bytes_per_s)
+        await self._journal.wait_durable(self._journal.appended_count)
+
+    def _check_batch(
+        self, group_log: GroupLog, segment_number: int, indexes: Iterator[int]
+    ) -> Steps[int]:
+        """Check the next entries of `indexes`. Return their cost in bytes, or 0 at the end."""
+        cost = 0
+        for index in indexes:
+            row = group_log.locate(index)
+            if row is not None and row.segment == segment_number:
                 if self._files.read_entry(group_log.group_id, row) is None:
                     self._rewrite_from_cache(group_log, index)
-                await trio.sleep((row.length + _RECORD_COST_BYTES) / self._bytes_per_s)
-        await self._journal.wait_durable(self._journal.appended_count)
+                cost += row.length + _RECORD_COST_BYTES
+                if cost >= _READ_BYTES:
+                    break
+            yield
+        return cost
 
     def _rewrite_from_cache(self, group_log: GroupLog, index: int) -> None:
         """Rewrite an entry if it is still in memory; otherwise the log marks it as damaged."""
