@@ -128,12 +128,21 @@ class Nemesis:
 
     async def lose_acks(self, _: LocalNode, hold_s: float) -> None:
         """Break each consumer's connection just as it sends an acknowledgement."""
+        hit = []
+
+        async def break_at_ack(connection: ProxiedConnection) -> None:
+            connection.silent_after_acks = connection.observer.ack_count
+            await wait_until(lambda: connection.is_silent, ACK_TIMEOUT_S)
+            if connection.is_silent:
+                hit.append(connection)
+                await trio.sleep(hold_s)
+                await self._break([connection])
+
         with self._affecting() as connections:
-            for connection in connections:
-                connection.silent_after_acks = connection.observer.ack_count
-            await wait_until(lambda: any(one.is_silent for one in connections), ACK_TIMEOUT_S)
-            await trio.sleep(hold_s)
-            await self._break(hit := [one for one in connections if one.is_silent])
+            async with trio.open_nursery() as nursery:
+                for connection in connections:
+                    if connection.observer.activity.consumed_queues:
+                        nursery.start_soon(break_at_ack, connection)
         if not hit:
             raise faults.FaultNotApplicable("no consumer acknowledged a message at that time")
 
@@ -142,19 +151,20 @@ class Nemesis:
         victims = [one for one in self._programs if one.activity.is_supervised and one.process]
         if not victims:
             raise faults.FaultNotApplicable("the commands of --kill had ended")
-        with self._affecting() as connections:
-            # Just after an acknowledgement, a consumer that sends it too early loses the message.
-            acks = {
-                one.observer: one.observer.ack_count
-                for one in connections
-                if one.observer.activity.is_supervised
-            }
-            await wait_until(lambda: any(one.ack_count > acks[one] for one in acks), ACK_TIMEOUT_S)
-            for program in victims:
-                program.kill()
-            await wait_until(lambda: not any(one.process for one in victims), float("inf"))
+        with self._affecting():
+            async with trio.open_nursery() as nursery:
+                for program in victims:
+                    nursery.start_soon(self._kill_after_ack, program, hold_s)
+
+    async def _kill_after_ack(self, program: Program, hold_s: float) -> None:
+        # Just after an acknowledgement, a consumer that sends it too early loses the message.
+        observers = (one.observer for one in self._proxy.connections)
+        acks = {one: one.ack_count for one in observers if one.activity is program.activity}
+        await wait_until(lambda: any(one.ack_count > acks[one] for one in acks), ACK_TIMEOUT_S)
+        if program.process:
+            program.kill()
+            await wait_until(lambda: not program.process, float("inf"))
             await trio.sleep(hold_s)
-        for program in victims:
             program.start()
 
 
