@@ -13,7 +13,6 @@ from leveret.cli.chaos.nemesis import Nemesis
 from leveret.cli.chaos.observations import Activity
 from leveret.cli.chaos.observer import PROTOCOL_HEADER, ConnectionObserver
 from leveret.cli.chaos.proxy import ProxiedConnection
-from leveret.cli.local.children import POLL_INTERVAL_S
 from leveret.cli.local.faults import FaultNotApplicable
 
 INTERVALS_S = [one for count in (1, 2, 3) for one in combinations([0.33, 1.77, 4.11], count)]
@@ -82,4 +81,4 @@ async def test_each_program_is_killed_just_after_its_own_ack(autojump_clock, nur
     idle, *busy = await inject(Nemesis.kill_programs, nursery, [60, *intervals_s])
 
     assert all(one.process and len(one.kill_delays_s) == 1 for one in (idle, *busy))
-    assert max(one.kill_delays_s[0] for one in busy) <= POLL_INTERVAL_S
+    assert max(one.kill_delays_s[0] for one in busy) == 0

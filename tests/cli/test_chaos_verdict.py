@@ -107,6 +107,16 @@ def test_redeliveries_are_named_only_if_the_check_fails():
     assert kinds(activity, check=Exit(1, "")) == ["check-failed", "repeats"]
 
 
+@pytest.mark.parametrize(("repeated", "is_named"), [("fast", True), ("slow", False)])
+def test_a_queue_without_redeliveries_is_not_judged(repeated, is_named):
+    activity = observe([*consume("fast"), *consume("slow")])
+    activity.redelivered[repeated] = 1
+
+    verdict = judge(Observations([activity], FAULTS, check=Exit(0, "")))
+
+    assert any("`slow` can run twice" in line for line in verdict.not_judged) == is_named
+
+
 def test_messages_just_before_the_first_fault_are_no_pass():
     seen = Observations([observe(consume())], [Fault(6.5, 7.0, "reset", (1,))])
 

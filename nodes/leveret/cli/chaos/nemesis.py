@@ -131,7 +131,7 @@ class Nemesis:
         hit = []
 
         async def break_at_ack(connection: ProxiedConnection) -> None:
-            connection.silent_after_acks = connection.observer.ack_count
+            connection.on_ack = connection.silence
             await wait_until(lambda: connection.is_silent, ACK_TIMEOUT_S)
             if connection.is_silent:
                 hit.append(connection)
@@ -158,9 +158,12 @@ class Nemesis:
 
     async def _kill_after_ack(self, program: Program, hold_s: float) -> None:
         # Just after an acknowledgement, a consumer that sends it too early loses the message.
-        observers = (one.observer for one in self._proxy.connections)
-        acks = {one: one.ack_count for one in observers if one.activity is program.activity}
-        await wait_until(lambda: any(one.ack_count > acks[one] for one in acks), ACK_TIMEOUT_S)
+        acked = trio.Event()
+        for connection in self._proxy.connections:
+            if connection.observer.activity is program.activity:
+                connection.on_ack = acked.set
+        with trio.move_on_after(ACK_TIMEOUT_S):
+            await acked.wait()
         if program.process:
             program.kill()
             await wait_until(lambda: not program.process, float("inf"))

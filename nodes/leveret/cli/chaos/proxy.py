@@ -27,8 +27,8 @@ class ProxiedConnection:
     def __init__(self, node: LocalNode, observer: ConnectionObserver) -> None:
         self.node = node
         self.observer = observer
-        self.silent_after_acks: int | None = None
-        """If set, the connection goes silent when the client has sent more acks than this."""
+        self.on_ack: Callable[[], None] | None = None
+        """Called when the client has sent an acknowledgement, before that is forwarded."""
         self._resumed: trio.Event | None = None
         self._scope = trio.CancelScope()
 
@@ -43,7 +43,7 @@ class ProxiedConnection:
 
     def resume(self) -> None:
         """Forward what has been held up."""
-        resumed, self._resumed, self.silent_after_acks = self._resumed, None, None
+        resumed, self._resumed, self.on_ack = self._resumed, None, None
         if resumed is not None:
             resumed.set()
 
@@ -72,9 +72,10 @@ class ProxiedConnection:
         observe = observer.on_client_data if is_from_client else observer.on_broker_data
         with suppress(*_STREAM_ERRORS):
             while data := await source.receive_some(CHUNK_BYTES):
+                ack_count = observer.ack_count
                 observe(data)
-                if self.silent_after_acks not in {None, observer.ack_count}:
-                    self.silence()
+                if self.on_ack and observer.ack_count > ack_count:
+                    self.on_ack()
                 await chunks.send(data)
         if is_from_client and self.is_silent:
             self.reset()

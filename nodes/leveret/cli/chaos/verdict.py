@@ -189,6 +189,8 @@ def _not_judged(seen: Observations) -> Iterator[str]:
                 f"Whether `{command}` had finished: the run stopped it. If the check needs all of "
                 "its messages, raise --seconds."
             )
+    if seen.check is not None and (queues := _queues_without_repeats(seen)):
+        yield f"Whether the handlers of {_names(queues)} can run twice: no message came again."
     if not any(one.is_supervised for one in seen.activities):
         yield (
             "Whether your own processes may die. Start them with --kill instead of --run for that."
@@ -201,6 +203,14 @@ def _not_judged(seen: Observations) -> Iterator[str]:
     for reason in dict.fromkeys(left_out.values()):
         kinds = ", ".join(kind for kind in left_out if left_out[kind] == reason)
         yield f"Faults that were left out, because {reason}: {kinds}."
+
+
+def _queues_without_repeats(seen: Observations) -> set[str]:
+    consumed = {
+        name for one in seen.activities for name in one.consumed_queues - one.auto_ack_queues
+    }
+    repeated = {name for one in seen.activities for name in +one.redelivered}
+    return consumed - repeated - {TEMPORARY}
 
 
 def _names(names: Iterable[str]) -> str:
