@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 import trio
 
-from leveret.cli.chaos.observations import Stall
+from leveret.cli.chaos.observations import Activity, Stall
 from leveret.cli.chaos.plan import FaultParameters, FaultStep, generate_steps
 from leveret.cli.chaos.programs import Program
 from leveret.cli.chaos.proxy import ProxiedConnection, Proxy
@@ -58,6 +58,15 @@ class Nemesis:
         yield connections
         for connection in connections:
             connection.resume()
+
+    @contextmanager
+    def _watching_acks(self, watcher: Callable[[ProxiedConnection], None]) -> Iterator[None]:
+        """Watch new connections too, since the previous fault may still make clients reconnect."""
+        self._proxy.ack_watchers.append(watcher)
+        try:
+            yield
+        finally:
+            self._proxy.ack_watchers.remove(watcher)
 
     async def _break(self, connections: Sequence[ProxiedConnection]) -> None:
         for connection in connections:
@@ -128,21 +137,24 @@ class Nemesis:
 
     async def lose_acks(self, _: LocalNode, hold_s: float) -> None:
         """Break each consumer's connection just as it sends an acknowledgement."""
-        hit = []
+        hit = set[Activity]()
 
-        async def break_at_ack(connection: ProxiedConnection) -> None:
-            connection.on_ack = connection.silence
-            await wait_until(lambda: connection.is_silent, ACK_TIMEOUT_S)
-            if connection.is_silent:
-                hit.append(connection)
-                await trio.sleep(hold_s)
-                await self._break([connection])
+        async def break_later(connection: ProxiedConnection) -> None:
+            await trio.sleep(hold_s)
+            await self._break([connection])
 
-        with self._affecting() as connections:
+        def on_ack(connection: ProxiedConnection) -> None:
+            activity = connection.observer.activity
+            if not connection.is_silent and (connection in older or activity not in hit):
+                hit.add(activity)
+                connection.observer.on_fault(self.latest_fault)
+                connection.silence()
+                nursery.start_soon(break_later, connection)
+
+        with self._affecting() as older:
             async with trio.open_nursery() as nursery:
-                for connection in connections:
-                    if connection.observer.activity.consumed_queues:
-                        nursery.start_soon(break_at_ack, connection)
+                with self._watching_acks(on_ack):
+                    await trio.sleep(ACK_TIMEOUT_S)
         if not hit:
             raise faults.FaultNotApplicable("no consumer acknowledged a message at that time")
 
@@ -159,10 +171,13 @@ class Nemesis:
     async def _kill_after_ack(self, program: Program, hold_s: float) -> None:
         # Just after an acknowledgement, a consumer that sends it too early loses the message.
         acked = trio.Event()
-        for connection in self._proxy.connections:
+
+        def on_ack(connection: ProxiedConnection) -> None:
             if connection.observer.activity is program.activity:
-                connection.on_ack = acked.set
-        with trio.move_on_after(ACK_TIMEOUT_S):
+                connection.observer.on_fault(self.latest_fault)
+                acked.set()
+
+        with self._watching_acks(on_ack), trio.move_on_after(ACK_TIMEOUT_S):
             await acked.wait()
         if program.process:
             program.kill()

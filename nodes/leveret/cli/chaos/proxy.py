@@ -24,11 +24,15 @@ _STREAM_ERRORS: Final = (OSError, trio.BrokenResourceError)
 class ProxiedConnection:
     """One connection between a client and a node."""
 
-    def __init__(self, node: LocalNode, observer: ConnectionObserver) -> None:
+    def __init__(
+        self,
+        node: LocalNode,
+        observer: ConnectionObserver,
+        on_ack: Callable[[ProxiedConnection], None],
+    ) -> None:
         self.node = node
         self.observer = observer
-        self.on_ack: Callable[[], None] | None = None
-        """Called when the client has sent an acknowledgement, before that is forwarded."""
+        self._on_ack = on_ack
         self._resumed: trio.Event | None = None
         self._scope = trio.CancelScope()
 
@@ -43,7 +47,7 @@ class ProxiedConnection:
 
     def resume(self) -> None:
         """Forward what has been held up."""
-        resumed, self._resumed, self.on_ack = self._resumed, None, None
+        resumed, self._resumed = self._resumed, None
         if resumed is not None:
             resumed.set()
 
@@ -74,8 +78,8 @@ class ProxiedConnection:
             while data := await source.receive_some(CHUNK_BYTES):
                 ack_count = observer.ack_count
                 observe(data)
-                if self.on_ack and observer.ack_count > ack_count:
-                    self.on_ack()
+                if observer.ack_count > ack_count:
+                    self._on_ack(self)
                 await chunks.send(data)
         if is_from_client and self.is_silent:
             self.reset()
@@ -114,6 +118,7 @@ class Proxy:
         self, find_activity: Callable[[int, int], Activity], now_s: Callable[[], float]
     ) -> None:
         self.connections: list[ProxiedConnection] = []
+        self.ack_watchers: list[Callable[[ProxiedConnection], None]] = []
         self._find_activity = find_activity
         self._now_s = now_s
         self._temporary_queues: set[str] = set()
@@ -126,7 +131,7 @@ class Proxy:
             activity.nodes.add(node.id)
             observer = ConnectionObserver(activity, self._temporary_queues, self._now_s)
             async with await trio.open_tcp_stream(*node.address) as server:
-                connection = ProxiedConnection(node, observer)
+                connection = ProxiedConnection(node, observer, self.on_ack)
                 self.connections.append(connection)
                 try:
                     await connection.run(client, server)
@@ -134,6 +139,11 @@ class Proxy:
                     self.connections.remove(connection)
                     if observer.fault:
                         observer.on_lost(self._consumed_by(activity))
+
+    def on_ack(self, connection: ProxiedConnection) -> None:
+        """Tell the watchers of a client's acknowledgement, before it is forwarded."""
+        for watcher in self.ack_watchers:
+            watcher(connection)
 
     def _consumed_by(self, activity: Activity) -> set[str]:
         """Return the queues that a command is consuming now."""
