@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import trio
+
 from leveret.cli.chaos import reaper
 from leveret.cli.chaos.observations import Activity
 from leveret.cli.local.children import ChildProcess, log_tail, stop_children
@@ -58,14 +60,21 @@ async def stop_programs(programs: Sequence[Program]) -> None:
     await stop_children(programs, 2 * reaper.STOP_TIMEOUT_S)
 
 
-def find_owner(programs: Sequence[Program], client_port: int, server_port: int) -> Program | None:
+async def find_owner(
+    programs: Sequence[Program], client_port: int, server_port: int
+) -> Program | None:
     """Return the program that has opened a local TCP connection."""
-    name, tree = _socket_name(client_port, server_port), reaper.ProcessTree()
-    for program in programs:
-        for pid in () if program.pid is None else tree.descendants(program.pid):
-            if name in _open_files(pid):
+    running = {program.pid: program for program in programs if program.pid is not None}
+
+    def search() -> Program | None:
+        name, tree = _socket_name(client_port, server_port), reaper.ProcessTree()
+        for root, program in running.items():
+            if any(name in _open_files(pid) for pid in tree.descendants(root)):
                 return program
-    return None
+        return None
+
+    # /proc is slow. If it held up the proxy, logins would time out and cause more connections.
+    return await trio.to_thread.run_sync(search)
 
 
 def _socket_name(client_port: int, server_port: int) -> str | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
@@ -115,7 +115,7 @@ class Proxy:
     """
 
     def __init__(
-        self, find_activity: Callable[[int, int], Activity], now_s: Callable[[], float]
+        self, find_activity: Callable[[int, int], Awaitable[Activity]], now_s: Callable[[], float]
     ) -> None:
         self.connections: list[ProxiedConnection] = []
         self.ack_watchers: list[Callable[[ProxiedConnection], None]] = []
@@ -127,7 +127,7 @@ class Proxy:
         """Forward one client. If the node is down, the client's connection closes at once."""
         with suppress(*_STREAM_ERRORS):
             ports = client.socket.getpeername()[1], client.socket.getsockname()[1]
-            activity = self._find_activity(*ports)
+            activity = await self._find_activity(*ports)
             activity.nodes.add(node.id)
             observer = ConnectionObserver(activity, self._temporary_queues, self._now_s)
             async with await trio.open_tcp_stream(*node.address) as server:

@@ -90,8 +90,8 @@ class ApplicationRun:
         """Return the time since the run began."""
         return trio.current_time() - self._started_s
 
-    def _find_activity(self, client_port: int, server_port: int) -> Activity:
-        owner = find_owner([*self.programs, self._check], client_port, server_port)
+    async def _find_activity(self, client_port: int, server_port: int) -> Activity:
+        owner = await find_owner([*self.programs, self._check], client_port, server_port)
         return self._strangers if owner is None else owner.activity
 
     async def run(self) -> None:
