@@ -13,9 +13,15 @@ CLUSTERS := tests/chaos tests/foreign tests/cluster
 # Long tests with a simulated clock. They run at idle priority.
 SIMULATED := tests/chaos/test_simulation.py tests/chaos/test_mutations.py tests/chaos/test_model.py \
 	tests/consensus/test_simulation.py tests/consensus/test_idle_groups.py
+# The other files whose soak tests have a simulated clock.
+SIMULATED_SOAK := tests/tasks/workflows/test_generated.py tests/tasks/test_scheduler_faults.py \
+	tests/size/test_size.py tests/node/test_sparse_entries.py tests/management/test_audit.py \
+	tests/client/test_silent_nodes.py tests/links/test_copies.py
+IDLE := $(if $(shell command -v chrt),chrt --idle 0,nice -n 19)
 # .ci/stages.py sets REPORT, to count the tests.
 PYTEST = -m pytest -q $(REPORT)
 SLOWEST := --durations=15
+SOAK := -o faulthandler_timeout=0 --soak -m soak
 # All other tests are unit tests.
 NOT_UNIT := $(shell grep '^tests/' tests/not-unit.txt)
 NEWER := 3.12 3.13 3.14
@@ -32,8 +38,8 @@ QUICK := tests/actors tests/catalog tests/cli tests/storage tests/testing tests/
 NODE := docs/examples/amqplib tests/management/page
 
 .DEFAULT_GOAL := help
-.PHONY: help cluster unit test soak soak-tests check chaos bench docs site release upgrade lint unit-tests \
-	packages clusters simulated quick quick-oldest client-oldest
+.PHONY: help cluster unit test soak soak-tests soak-simulated check chaos bench docs site release \
+	upgrade lint unit-tests packages clusters simulated quick quick-oldest client-oldest
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-10s %s\n", $$1, $$2 }'
@@ -50,10 +56,16 @@ test: $(VENV)/.installed ## everything: check, all tests, some with old dependen
 		check packages site quick-oldest client-oldest
 
 soak: $(VENV)/.installed ## for hours: long ranges of seeds, RabbitMQ 4.2 from the PATH, newer Pythons
-	@$(BIN)/python .ci/stages.py soak-tests $(NEWER:%=unit-%)
+	@$(BIN)/python .ci/stages.py --background soak-simulated soak-tests $(NEWER:%=unit-%)
 
 soak-tests: $(VENV)/.installed docs/examples/amqplib/node_modules/.installed
-	$(BIN)/python $(PYTEST) $(SHARED) $(SLOWEST) -o faulthandler_timeout=0 --soak -m soak
+	$(BIN)/python $(PYTEST) $(SHARED) $(SLOWEST) $(SOAK) \
+		$(SIMULATED:%=--ignore=%) $(SIMULATED_SOAK:%=--ignore=%)
+
+# One file can take half an hour, so the cores share the tests of a file.
+soak-simulated: $(VENV)/.installed
+	$(IDLE) $(BIN)/python $(PYTEST) -n auto --dist worksteal $(SLOWEST) $(SOAK) \
+		$(SIMULATED) $(SIMULATED_SOAK)
 
 check: lint ## what needs no broker: format, lints, types, import rules, layout
 	$(BIN)/mypy --strict cluster nodes chaos
@@ -81,8 +93,7 @@ clusters: $(VENV)/.installed
 
 # These tests limit their own CPU time. They may wait long for the CPU, so the timeout is off.
 simulated: $(VENV)/.installed
-	$(if $(shell command -v chrt),chrt --idle 0,nice -n 19) \
-		$(BIN)/python $(PYTEST) $(SHARED) $(SLOWEST) -o faulthandler_timeout=0 $(SIMULATED)
+	$(IDLE) $(BIN)/python $(PYTEST) $(SHARED) $(SLOWEST) -o faulthandler_timeout=0 $(SIMULATED)
 
 chaos: $(VENV)/.installed ## faults against a cluster; pass options by ARGS="..."
 	$(BIN)/python -m chaos $(ARGS)
