@@ -367,6 +367,25 @@ def test_an_operator_sees_what_no_node_has_whole_and_goes_on_without_it(nodes: i
     play(main, nodes=nodes)
 
 
+@pytest.mark.parametrize("hesitation_s", [20, 23, 26])
+def test_no_node_reports_a_loss_that_the_operator_has_accepted(hesitation_s: int) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        await filled(world)
+        for node in world.nodes:
+            garble(world, node, 0)
+        forget_caches(world)
+        await ask(world, scrub, start=True)
+        await trio.sleep(hesitation_s)
+        assert all(one.lost for one in (await ask(world, scrub, start=False)).nodes)
+
+        await ask(world, repair, agreed=(await ask(world, repair)).entries)
+
+        assert await is_whole_again(world)
+        assert [0, 0, 0] == [one.lost for one in (await ask(world, scrub, start=False)).nodes]
+
+    play(main)
+
+
 @pytest.mark.parametrize("is_orderly", [False, True])
 @pytest.mark.parametrize("harm", [flip, garble])
 def test_a_single_node_starts_if_nobody_needs_what_is_damaged(harm: Harm, is_orderly: bool) -> None:

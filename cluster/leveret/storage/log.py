@@ -103,7 +103,6 @@ class GroupLog:
     needs_rollback: the log has lost such an entry, so the state machine must be rebuilt.
     damaged_entries: the term of each entry that is unreadable until `repair`. None means that the
         term is unknown too, and `term_at` must not be used.
-    lost_indexes: the damaged live entries of which no node has an intact copy.
     on_damage: called when another entry is found to be damaged.
     """
 
@@ -128,7 +127,7 @@ class GroupLog:
         Those entries are now garbage."""
         self.damaged_entries: dict[int, int | None] = {}
         self.repair_count = 0
-        self.lost_indexes: set[int] = set()
+        self._marked_lost: set[int] = set()
         self.on_damage: Callable[[], None] = lambda: None
         self.sync_barrier = journal.sync_barrier
         self.written_state = WrittenState()
@@ -333,7 +332,7 @@ class GroupLog:
         if self._is_sparse_in_log(command, index):
             return
         del self.damaged_entries[index]
-        self.lost_indexes.discard(index)
+        self._marked_lost.discard(index)
         self.repair_count += 1
         if self.fetched_entries.pop(index, None) is None:
             self.table.merge([EntryLocation(index, term, UNWRITTEN_SEGMENT, 0, len(command))])
@@ -364,6 +363,15 @@ class GroupLog:
         self.damaged_entries.update(terms)
         self.on_damage()
 
+    def mark_lost(self, index: int) -> None:
+        """Record that no node has an intact copy of a damaged entry."""
+        self._marked_lost.add(index)
+
+    @property
+    def lost_indexes(self) -> set[int]:
+        """The damaged live entries of which no node has an intact copy."""
+        return self._marked_lost & self.damaged_entries.keys()
+
     def set_damaged_entry_terms(self, terms: Mapping[int, int]) -> None:
         """Set the terms of damaged entries to the values that the group's snapshot records."""
         self.mark_damaged({at: term for at, term in terms.items() if at in self.damaged_entries})
@@ -379,7 +387,6 @@ class GroupLog:
             self.damaged_entries = {
                 at: term for at, term in self.damaged_entries.items() if at not in dead
             }
-            self.lost_indexes -= dead
 
     def align_with_snapshot(self, index: int, term: int, previous_term: int) -> None:
         """Make the log continue the snapshot at `index`, keeping all entries that match it.

@@ -158,7 +158,6 @@ class Repairer:
                 if index in group_log.damaged_entries:
                     await self._repair_locally(group, index, responses, is_live=index in live)
             await self._journal.wait_durable(self._journal.appended_count)
-        group_log.lost_indexes &= group_log.damaged_entries.keys()
         if self.repaired_count > before:
             log.warning(
                 "repaired damaged entries in the log of a Raft group; no message is lost",
@@ -206,7 +205,7 @@ class Repairer:
                 extra={"group": group.group_id, "entry": index},
             )
         if is_live:
-            group_log.lost_indexes.add(index)
+            group_log.mark_lost(index)
 
     async def _try_bit_correction(
         self,

@@ -208,9 +208,9 @@ def _describe_losses(losses: Losses) -> str:
     lines = []
     for lost in losses.messages:
         numbers = ", ".join(f"{a} to {b}" if a < b else str(a) for a, b in lost.ranges)
+        what = "message is lost (number" if lost.count == 1 else "messages are lost (numbers"
         lines.append(
-            f"Queue {lost.queue!r} in {lost.vhost!r}: {lost.count} waiting messages are lost "
-            f"(numbers {numbers})."
+            f"Queue {lost.queue!r} in {lost.vhost!r}: {lost.count} waiting {what} {numbers})."
         )
         lines += [
             escape_invisible(f"  {one.number}  {one.routing_key}  {one.body_start}")
