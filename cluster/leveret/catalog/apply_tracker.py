@@ -4,7 +4,8 @@ A change commits with a majority, so other nodes may apply it a few milliseconds
 got its reply. A client that declares on one node and publishes on another could then be routed by
 stale bindings. So, as in RabbitMQ, the reply waits for every connected node, for at most
 `APPLY_TIMEOUT_S`. A node that has timed out is skipped until it responds again, so that it doesn't
-slow down the cluster.
+slow down the cluster. Such a node knows that it may have missed a change, and catches up before it
+routes a message.
 """
 
 from __future__ import annotations
@@ -18,8 +19,10 @@ from leveret.transport import NodeId, Peers
 CHANNEL: Final = "catalog-reached"
 """The peer channel on which nodes exchange their applied indexes."""
 
-APPLY_TIMEOUT_S: Final = 1.0
-"""The timeout for other nodes to apply a change before the client gets its reply."""
+APPLY_TIMEOUT_S: Final = 2.0
+"""The timeout for other nodes to apply a change before the client gets its reply.
+
+It must exceed the 1.5 s within which a node notices a pause or a stalled link."""
 
 
 class ApplyProgress(Protocol):
@@ -59,6 +62,11 @@ class ApplyTracker:
         group.on_applied(self._on_applied)
         links.on_message(CHANNEL, self._on_peer_message)
         links.on_down(self._on_link_down)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether another node has asked for an entry that this node hasn't applied yet."""
+        return bool(self._indexes_awaited_by_peer)
 
     async def wait(self) -> None:
         """Wait until all connected nodes have reached this node's current applied index.

@@ -214,10 +214,15 @@ class Catalog:
         """Like `barrier`, but call back instead of waiting, however long it takes."""
         self._group.barrier(callback)
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether another node has reported a change that the model lacks."""
+        return self._apply_tracker.is_behind
+
     async def wait_applied_on_all(self) -> None:
         """Wait until all connected nodes have applied the catalog as far as this node.
 
-        A node that doesn't respond within one second is skipped.
+        A node that doesn't respond within `APPLY_TIMEOUT_S` is skipped.
         """
         await self._apply_tracker.wait()
 

@@ -301,6 +301,11 @@ class Peers:
         return link is not None and not link.is_stalled
 
     @property
+    def has_stalled_link(self) -> bool:
+        """Whether a link is up, but carries no data."""
+        return not all(map(self._is_responsive, self.up_nodes))
+
+    @property
     def has_responsive_majority(self) -> bool:
         """Whether this node and the peers whose links haven't stalled are a majority."""
         return 2 * (1 + sum(map(self._is_responsive, self._members))) > 1 + len(self._members)

@@ -23,6 +23,7 @@ from .announcements.event_exchange import EventExchange
 from .announcements.firehose import Firehose
 from .announcements.system_publisher import SystemPublisher
 from .arguments import decode_arguments
+from .catalog_lease import CatalogLease
 from .connection_counts import ConnectionCounts
 from .direct_reply_to import ReplyRouter
 from .exchange import ExchangeActor, RoutingState, headers_of
@@ -93,6 +94,7 @@ class ActorDirectory:
     __slots__ = (
         "__dict__",  # for the cached property
         "_actor_states",
+        "_catalog_lease",
         "_compile_selector",
         "_default_delivery_limit",
         "_durability",
@@ -205,6 +207,7 @@ class ActorDirectory:
         self._links = links
         self.lapses = LapseCounter()
         self.lapses.watch(links)
+        self._catalog_lease = CatalogLease(catalog, links)
         self._supervisor = supervisor
         self.queue_actors: dict[int, Ref[QueueMessage]] = {}
         """The running queue actors, by uid."""
@@ -269,6 +272,7 @@ class ActorDirectory:
                 return ExchangeActor(
                     partial(self._routers.router, vhost, name),
                     self.queue,
+                    lease=self._catalog_lease,
                     state=state,
                     publish_reply=reply,
                     trace=self.firehose.trace_publish,
@@ -291,7 +295,7 @@ class ActorDirectory:
         if router is None or batch.cc_keys or batch.firehose_origin is not None:
             return False
         queues = router.cached_queues(batch.routing_key)
-        if not 0 < len(queues) <= DIRECTLY_ROUTED_QUEUES_MAX:
+        if not 0 < len(queues) <= DIRECTLY_ROUTED_QUEUES_MAX or self._catalog_lease.is_expired():
             return False
         refs = []
         for queue in queues:

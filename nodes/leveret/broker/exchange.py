@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from leveret.actors import Ref
     from leveret.catalog.model import Queue
 
+    from .catalog_lease import CatalogLease
     from .publishing.batch import ChannelIdentity
     from .routing.router import Router, RoutingIterator
 
@@ -33,6 +34,8 @@ WORK_PER_QUEUE: Final = 20
 """The fixed cost, in microseconds, of sending a batch to one queue. Each message adds one."""
 LARGE_MESSAGE_BYTES: Final = 8 * 1024
 """The batch size above which parsing headers counts as work, even for a single message."""
+CLOSE_POLL_INTERVAL_S: Final = 0.5
+"""How often an exchange that waits for the catalog checks whether it has to stop."""
 
 
 class RoutingState:
@@ -84,6 +87,9 @@ class ExchangeActor(Actor[PublishBatch]):
     __slots__ = (
         "_find_queue",
         "_get_router",
+        "_held_count",
+        "_is_rejecting",
+        "_lease",
         "_paused_routing",
         "_publish_reply",
         "_state",
@@ -96,6 +102,7 @@ class ExchangeActor(Actor[PublishBatch]):
         get_router: Callable[[], Router | None],
         find_queue: Callable[[int], Ref[PublishBatch] | None],
         *,
+        lease: CatalogLease | None = None,
         state: RoutingState | None = None,
         publish_reply: Callable[[PublishBatch], None] | None = None,
         trace: Callable[[ChannelIdentity, PublishBatch, Iterable[str]], None] | None = None,
@@ -104,12 +111,17 @@ class ExchangeActor(Actor[PublishBatch]):
 
         get_router: returns the exchange's router, or None if the exchange was deleted.
         find_queue: looks up a queue's actor by uid.
+        lease: says when the routers may be outdated.
         state: the state left by the previous actor, after a crash.
         publish_reply: handles direct reply-to batches. Only the default exchange has this callback.
         trace: called for each traced batch, with the names of its destination queues.
         """
         self._get_router = get_router
         self._find_queue = find_queue
+        self._lease = lease
+        self._held_count = 0
+        """How many batches in the mailbox arrived before the last renewal of the lease began."""
+        self._is_rejecting = False
         self._state = state or RoutingState()
         self._publish_reply = publish_reply
         self._trace = trace
@@ -151,6 +163,14 @@ class ExchangeActor(Actor[PublishBatch]):
         wait until it is finished.
         """
         state = self._state
+        if self._held_count:
+            self._held_count -= 1
+        elif self._lease is not None and self._lease.is_expired() and not self._is_rejecting:
+            self.ref.push_front(batch)
+            raise EndSlice(partial(self._wait_for_catalog, self._lease))
+        if self._is_rejecting and batch is not state.batch:
+            batch.reject()
+            return
         if state.batch is not None and batch is not state.batch:
             state.backlog.append(batch)
             return
@@ -170,6 +190,13 @@ class ExchangeActor(Actor[PublishBatch]):
         if self._work_done >= STEP_WORK_MAX:
             self._work_done = 0
             raise EndBatch
+
+    async def _wait_for_catalog(self, lease: CatalogLease) -> None:
+        """Hold the mailbox until the routers are current. Reject it if the exchange has stopped."""
+        self._held_count, is_current = self.ref.queued, lease.renew()
+        while not (self.ref.is_closed or await is_current.wait(CLOSE_POLL_INTERVAL_S)):
+            pass
+        self._is_rejecting = self.ref.is_closed
 
     def _route_step(self, batch: PublishBatch) -> bool:
         """Start or resume routing a batch. Return whether all of its queues have received it."""

@@ -380,13 +380,14 @@ class PublishHandler:
         if batch.is_refused and self._transaction.is_selected:
             self._transaction.has_refused_publish = True
 
-    async def wait_routed(self) -> None:
-        """Wait until the exchanges have routed all earlier publishes of this channel."""
+    async def wait_routed(self, within_s: float) -> bool:
+        """Wait until all earlier publishes of this channel are routed. False means a timeout."""
         last = self._last_batch
-        if last is not None and not last.is_routed:
-            routed = Latch()
-            last.on_routed = routed.open
-            await routed.wait()
+        if last is None or last.is_routed:
+            return True
+        routed = Latch()
+        last.on_routed = routed.open
+        return await routed.wait(within_s)
 
     async def wait_stored(self, within_s: float = math.inf) -> bool:
         """Wait until the queues have stored all earlier publishes of this channel.

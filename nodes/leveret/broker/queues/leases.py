@@ -52,7 +52,7 @@ class LapseCounter:
         return self._count
 
     def add(self) -> None:
-        """Count a lapse that a queue has noticed."""
+        """Count a lapse that the caller has noticed."""
         self._count += 1
 
 

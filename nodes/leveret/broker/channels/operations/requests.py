@@ -2,8 +2,8 @@
 
 A node replies to a metadata request only after committing a command or a barrier to the catalog's
 log, so a partitioned node never replies. A client can at once use what it has declared, through any
-node. Only publish, get and look-ups by key rely on this node's possibly stale catalog, because
-their outcome is decided by the queue's own log.
+node. Only get and look-ups by key rely on this node's possibly stale catalog, because their outcome
+is decided by the queue's own log. Publishes rely on `CatalogLease`.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ _ChangedEntity = TypeVar("_ChangedEntity", bound=Entity)
 
 REQUEST_TIMEOUT_S: Final = 30.0
 """How long an operation waits for a majority or a leader before it fails."""
+ROUTING_CHECK_INTERVAL_S: Final = 0.5
 NO_LEADER_TIMEOUT_S: Final = 2.0
 """How long declare and consume wait for a leaderless queue before they succeed anyway.
 
@@ -144,13 +145,22 @@ async def change_catalog(
         AmqpError: 506 if no majority is reachable.
     """
     catalog = channel.services.catalog
-    await channel.publish_handler.wait_routed()
+    await _wait_routed(channel)
     try:
         result = await catalog.change(command, REQUEST_TIMEOUT_S, channel.connection.session.user)
     except CatalogTimeout:
         raise no_majority_error() from None
     await catalog.wait_applied_on_all()
     return result
+
+
+async def _wait_routed(channel: ChannelState) -> None:
+    """Wait until the channel's earlier publishes are routed, which may need a majority."""
+    while not await channel.publish_handler.wait_routed(ROUTING_CHECK_INTERVAL_S):
+        try:
+            await channel.services.catalog.barrier(REQUEST_TIMEOUT_S)
+        except CatalogTimeout:
+            raise no_majority_error() from None
 
 
 def share_sync_if_history(channel: ChannelState, queue: str) -> None:
@@ -169,7 +179,7 @@ async def submit_queue_declaration(
 
     The connection becomes the owner of an exclusive queue even if this call is cancelled.
     """
-    await channel.publish_handler.wait_routed()
+    await _wait_routed(channel)
     await channel.services.catalog.wait_for_format(command)
     answers: list[CommandResult[Queue] | Refusal] = []
     answered = Latch()

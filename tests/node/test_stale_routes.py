@@ -1,0 +1,194 @@
+"""A message is routed by every change that was confirmed before it was sent, on any node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+
+import pytest
+import trio
+
+from chaos.simulation.client import ChannelClosed, ConnectionLost
+from chaos.simulation.mutations import SourceEdit, source_edits_applied
+from chaos.simulation.world import SimulatedCluster, run_simulated_cluster
+from leveret.amqp import Ack, ContentReceived, MethodReceived, spec
+from leveret.consensus.replicas.replicas import LOG_CHANNEL_PREFIX
+from leveret.transport import NodeId
+from leveret.transport.relay import RELAY_CHANNEL
+
+from .test_stale_deliveries import PatientClient, client_of, freeze, play
+from .test_written_in_a_cluster import start
+
+ROUNDS = 12
+FULL = {"x-max-length": 0, "x-overflow": "reject-publish"}
+LEASE = "leveret.broker.catalog_lease:CatalogLease.__init__"
+MISTAKES = {
+    "a stalled link": SourceEdit(LEASE, "links.has_stalled_link", "False"),
+    "a closed link": SourceEdit(LEASE, "lambda _: lapses.add()", "lambda _: None"),
+    "a backlog": SourceEdit(LEASE, "catalog.is_behind", "False"),
+    "a short wait": SourceEdit(
+        "leveret.catalog.apply_tracker:ApplyTracker.wait", "wait(APPLY_TIMEOUT_S)", "wait(1)"
+    ),
+}
+
+
+def changes(name: str) -> dict[str, tuple[list, list, str, set[str]]]:
+    """Return what exists, what changes, the exchange to publish to, and the right outcomes."""
+    exchange = spec.ExchangeDeclare(exchange=name, type="fanout")
+    queue, delete = spec.QueueDeclare(queue=name, durable=True), spec.QueueDelete(queue=name)
+    bind = spec.QueueBind(queue=name, exchange=name)
+    bind_other = spec.QueueBind(queue="synced", exchange=name)
+    unbind = spec.QueueUnbind(queue=name, exchange=name)
+    full = spec.QueueDeclare(queue=name, durable=True, arguments=FULL)
+    return {
+        "new queue": ([], [queue], "", {"ack 1"}),
+        "first binding": ([exchange, queue], [bind], name, {"ack 1"}),
+        "second binding": ([exchange, queue, bind_other], [bind], name, {"ack 1"}),
+        "no binding": ([exchange, queue, bind], [unbind], name, {"return 0"}),
+        "replaced queue": ([queue], [delete, queue], "", {"ack 1"}),
+        "full queue": ([queue], [delete, full], "", {"nack 0"}),
+        "no exchange": (
+            [exchange, queue, bind],
+            [spec.ExchangeDelete(exchange=name)],
+            name,
+            {"404 0", "nack 0"},
+        ),
+    }
+
+
+def block(
+    world: SimulatedCluster, node: NodeId, *, others=None, sends=False, resets=False
+) -> Callable[[], None]:
+    network, own = world.network, world.hosts[node].address
+    peers = [world.hosts[one].address for one in others or world.nodes if one != node]
+    for peer in peers:
+        network.block(peer, own)
+        if not sends:
+            network.block(own, peer)
+        if resets:
+            network.reset_connections(own, peer)
+
+    def heal() -> None:
+        network.blocked_paths.clear()
+        network.resume_stalled()
+
+    return heal
+
+
+def delay(world: SimulatedCluster, node: NodeId, channel: str) -> Callable[[], None]:
+    """Hold up one channel of a node's links, as a backlog would."""
+    handlers, held = world.replicas(node)._peers._handlers, []
+    receive, handlers[channel] = handlers[channel], lambda *message: held.append(message)
+
+    def heal() -> None:
+        handlers[channel] = receive
+        for message in held:
+            receive(*message)
+
+    return heal
+
+
+def cut_from_leader(world: SimulatedCluster, node: NodeId) -> Callable[[], None]:
+    return block(world, node, others=[world.leader(0)])
+
+
+def cut_with_slow_relay(world: SimulatedCluster, node: NodeId) -> Callable[[], object]:
+    cures = cut_from_leader(world, node), delay(world, node, RELAY_CHANNEL)
+    return lambda: [heal() for heal in cures]
+
+
+FAULTS = {
+    "behind": partial(delay, channel=f"{LOG_CHANNEL_PREFIX} 0"),
+    "frozen": freeze,
+    "cut off": block,
+    "deaf": partial(block, sends=True),
+    "reset": partial(block, resets=True),
+    "cut from the leader": cut_from_leader,
+    "slow relay": cut_with_slow_relay,
+}
+
+
+async def call_all(client: PatientClient, methods: list) -> None:
+    for method in methods:
+        await client.call(method, getattr(spec, f"{type(method).__name__}Ok"), within_s=20)
+
+
+async def outcome(client: PatientClient) -> str:
+    while True:
+        try:
+            event = await client.next_event(within_s=20)
+        except ChannelClosed as closed:
+            return str(closed.code)
+        match event:
+            case Ack():
+                return "ack"
+            case ContentReceived():
+                return "return"
+            case MethodReceived(method=spec.BasicNack()):
+                return "nack"
+            case None:
+                return "hang"
+
+
+async def try_change(world: SimulatedCluster, rng: Random, name: str) -> str | None:
+    """Change something while a node has a fault, and then publish through that node."""
+    victim, healthy = rng.sample(world.nodes, 2)
+    fault, change = rng.choice(list(FAULTS)), rng.choice(list(changes(name)))
+    existing, changed, exchange, expected = changes(name)[change]
+    operator, publisher = await client_of(world, healthy), await client_of(world, victim)
+    await call_all(publisher, [spec.ConfirmSelect(), *existing])
+    await publisher.publish("", "synced", b"earlier")
+    assert await outcome(publisher) == "ack"
+    await trio.sleep(rng.random())
+    heal = FAULTS[fault](world, victim)
+    try:
+        await trio.sleep(rng.choice([0, 0, rng.uniform(0, 4)]))
+        await call_all(operator, changed)
+        await publisher.publish(exchange, name, b"later")
+        await trio.sleep(rng.choice([0.01, rng.random()]))
+    finally:
+        heal()
+    answer = await outcome(publisher)
+    await trio.sleep(6)
+    counts = await operator.call(spec.QueueDeclare(queue=name, passive=True), spec.QueueDeclareOk)
+    operator.drop()
+    publisher.drop()
+    found = f"{answer} {counts.message_count}"
+    return None if found in expected else f"{fault}, {change}: {found}"
+
+
+def stale_routes(seed: int) -> list[str]:
+    async def main(world: SimulatedCluster) -> list[str]:
+        await start(world)
+        rng = Random(seed)
+        found = [await try_change(world, rng, f"q{number}") for number in range(ROUNDS)]
+        return [*filter(None, found), *world.failures]
+
+    return run_simulated_cluster(seed, main)[0]
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 60))]
+)
+def test_no_fault_lets_a_node_route_by_an_old_catalog(seed: int) -> None:
+    assert [] == stale_routes(seed)
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_some_seed_finds_a_planted_mistake(mistake: str) -> None:
+    with source_edits_applied([MISTAKES[mistake]]):
+        assert any(map(stale_routes, range(30)))
+
+
+def test_a_change_that_waits_for_a_held_message_ends_without_a_majority() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        node, *_ = await start(world)
+        client = await client_of(world, node)
+        block(world, node, resets=True)
+        await trio.sleep(0.1)
+        await client.publish("", "synced", b"held")
+        with pytest.raises(ConnectionLost, match=r"506 .* no majority"):
+            await client.call(spec.QueueDeclare(queue="new"), spec.QueueDeclareOk, within_s=40)
+
+    play(main)
