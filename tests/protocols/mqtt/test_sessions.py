@@ -25,6 +25,7 @@ from leveret.protocols.mqtt.packets import (
 )
 from leveret.testing import Cluster, cluster
 from tests.protocols.mqtt.talk import Said, dial, join
+from tests.support.partitions import Partitions
 
 SETTINGS = {"mqtt.listen": "127.0.0.1:0", "mqtt.session_expiry_max_s": 20}
 
@@ -236,6 +237,27 @@ async def test_the_wills_of_a_killed_node_are_published_by_another(
     await trio.sleep(1)  # nobody is told when it is stored
     await late.subscribe(SubscriptionRequest("will/#", 1))
     assert Publish("will/lost", b"gone", 1, retain=True, packet_id=1) == await late.hear()
+
+
+@pytest.mark.parametrize("cut_s", [4, 8, 9, 14, 40])
+@pytest.mark.parametrize("node", [1, 3])
+async def test_a_node_that_was_cut_off_publishes_no_will_of_the_others(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, node: int, cut_s: int
+) -> None:
+    network = Partitions(monkeypatch)
+    async with cluster(3, settings=SETTINGS) as nodes:
+        network.watch(nodes)
+        listener, _ = await join(nodes, 2, "listener", will=Will("will/2", b"gone", 1))
+        await listener.subscribe(SubscriptionRequest("will/#", 1))
+        await trio.sleep(1)  # for the other nodes to hear of it
+
+        network.cut(node, {1, 2, 3} - {node})
+        await trio.sleep(cut_s)
+        network.heal()
+        await trio.sleep(15)
+
+        await listener.say(Publish("will/end", b""))
+        assert Publish("will/end", b"") == await listener.hear()
 
 
 async def test_the_wills_of_a_node_that_is_soon_back_are_published(

@@ -1,8 +1,8 @@
 """Publishes the Will Messages of MQTT clients, even if their node fails.
 
 Each node sends its clients' wills to the others, which keep them in memory. When a node has been
-unreachable for `node.lost_after_s`, the lowest-numbered remaining node publishes them, if it can
-reach a majority. Clients that have reconnected by then are skipped.
+unreachable for `node.lost_after_s`, the lowest-numbered remaining node publishes them, if it had a
+majority all that time. Clients that have reconnected by then are skipped.
 """
 
 from __future__ import annotations
@@ -174,10 +174,17 @@ class WillRegistry:
         remote_entry = self._remote_wills.get(node)
 
         async def publish_after_delay() -> None:
-            await trio.sleep(self._lost_after_s)
-            if node not in self._links.up_nodes and remote_entry is self._remote_wills.get(node):
-                _, wills = self._remote_wills.pop(node)
-                await self._publish_for_lost_node(node, wills)
+            links, lapses = self._links, self._directory.lapses
+            while True:
+                had_majority, lapse_count = links.has_responsive_majority, lapses.count()
+                await trio.sleep(self._lost_after_s)
+                if node in links.up_nodes or remote_entry is not self._remote_wills.get(node):
+                    return
+                # To a node that is frozen or cut off itself, all others look lost.
+                if had_majority and links.has_responsive_majority and lapse_count == lapses.count():
+                    break
+            _, wills = self._remote_wills.pop(node)
+            await self._publish_for_lost_node(node, wills)
 
         if remote_entry is not None:
             self._start_background(publish_after_delay)
