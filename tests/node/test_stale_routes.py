@@ -37,6 +37,7 @@ def changes(name: str) -> dict[str, tuple[list, list, str, set[str]]]:
     """Return what exists, what changes, the exchange to publish to, and the right outcomes."""
     exchange = spec.ExchangeDeclare(exchange=name, type="fanout")
     queue, delete = spec.QueueDeclare(queue=name, durable=True), spec.QueueDelete(queue=name)
+    delete_exchange = spec.ExchangeDelete(exchange=name)
     bind = spec.QueueBind(queue=name, exchange=name)
     bind_other = spec.QueueBind(queue="synced", exchange=name)
     unbind = spec.QueueUnbind(queue=name, exchange=name)
@@ -48,12 +49,13 @@ def changes(name: str) -> dict[str, tuple[list, list, str, set[str]]]:
         "no binding": ([exchange, queue, bind], [unbind], name, {"return 0"}),
         "replaced queue": ([queue], [delete, queue], "", {"ack 1"}),
         "full queue": ([queue], [delete, full], "", {"nack 0"}),
-        "no exchange": (
-            [exchange, queue, bind],
-            [spec.ExchangeDelete(exchange=name)],
+        "replaced exchange": (
+            [exchange, queue],
+            [delete_exchange, exchange, bind],
             name,
-            {"404 0", "nack 0"},
+            {"ack 1"},
         ),
+        "no exchange": ([exchange, queue, bind], [delete_exchange], name, {"404 0", "nack 0"}),
     }
 
 
@@ -83,8 +85,8 @@ def delay(world: SimulatedCluster, node: NodeId, channel: str) -> Callable[[], N
 
     def heal() -> None:
         handlers[channel] = receive
-        for message in held:
-            receive(*message)
+        while held:
+            receive(*held.pop(0))
 
     return heal
 
@@ -95,6 +97,7 @@ def cut_from_leader(world: SimulatedCluster, node: NodeId) -> Callable[[], None]
 
 def cut_with_slow_relay(world: SimulatedCluster, node: NodeId) -> Callable[[], object]:
     cures = cut_from_leader(world, node), delay(world, node, RELAY_CHANNEL)
+    world.network.call_at(trio.current_time() + 8, cures[1])  # The change may need the relay.
     return lambda: [heal() for heal in cures]
 
 

@@ -273,6 +273,7 @@ class ActorDirectory:
                     partial(self._routers.router, vhost, name),
                     self.queue,
                     lease=self._catalog_lease,
+                    on_deleted=partial(self.remove_exchange, vhost, name),
                     state=state,
                     publish_reply=reply,
                     trace=self.firehose.trace_publish,
@@ -619,7 +620,9 @@ class ActorDirectory:
             tell(ref, FeaturesChanged(self.queue_features(queue)))
 
     def remove_exchange(self, vhost: str, name: str) -> None:
-        """Stop the actor of a deleted exchange, if it is running."""
+        """Stop the actor of a deleted exchange, unless it waits for the rest of the changes."""
+        if (state := self.routing_states.get((vhost, name))) is not None and state.is_held:
+            return
         self.routing_states.pop((vhost, name), None)
         ref = self._exchanges.pop((vhost, name), None)
         if ref is not None:

@@ -48,6 +48,7 @@ class RoutingState:
     __slots__ = (
         "backlog",
         "batch",
+        "is_held",
         "publish_in",
         "publish_out",
         "sub_batches",
@@ -64,6 +65,8 @@ class RoutingState:
         fan-outs."""
         self.backlog: deque[PublishBatch] = deque()
         """The batches that arrived while the routing of `batch` was paused."""
+        self.is_held = False
+        """Whether batches wait for the catalog, in which the exchange may go and come back."""
         self.publish_in = 0
         self.publish_out = 0
         self.unroutable = 0
@@ -90,6 +93,7 @@ class ExchangeActor(Actor[PublishBatch]):
         "_held_count",
         "_is_rejecting",
         "_lease",
+        "_on_deleted",
         "_paused_routing",
         "_publish_reply",
         "_state",
@@ -103,6 +107,7 @@ class ExchangeActor(Actor[PublishBatch]):
         find_queue: Callable[[int], Ref[PublishBatch] | None],
         *,
         lease: CatalogLease | None = None,
+        on_deleted: Callable[[], None] = lambda: None,
         state: RoutingState | None = None,
         publish_reply: Callable[[PublishBatch], None] | None = None,
         trace: Callable[[ChannelIdentity, PublishBatch, Iterable[str]], None] | None = None,
@@ -112,6 +117,7 @@ class ExchangeActor(Actor[PublishBatch]):
         get_router: returns the exchange's router, or None if the exchange was deleted.
         find_queue: looks up a queue's actor by uid.
         lease: says when the routers may be outdated.
+        on_deleted: stops the actor if the exchange was deleted while it was held.
         state: the state left by the previous actor, after a crash.
         publish_reply: handles direct reply-to batches. Only the default exchange has this callback.
         trace: called for each traced batch, with the names of its destination queues.
@@ -119,6 +125,7 @@ class ExchangeActor(Actor[PublishBatch]):
         self._get_router = get_router
         self._find_queue = find_queue
         self._lease = lease
+        self._on_deleted = on_deleted
         self._held_count = 0
         """How many batches in the mailbox arrived before the last renewal of the lease began."""
         self._is_rejecting = False
@@ -166,6 +173,7 @@ class ExchangeActor(Actor[PublishBatch]):
         if self._held_count:
             self._held_count -= 1
         elif self._lease is not None and self._lease.is_expired() and not self._is_rejecting:
+            state.is_held = True
             self.ref.push_front(batch)
             raise EndSlice(partial(self._wait_for_catalog, self._lease))
         if self._is_rejecting and batch is not state.batch:
@@ -196,6 +204,9 @@ class ExchangeActor(Actor[PublishBatch]):
         self._held_count, is_current = self.ref.queued, lease.renew()
         while not (self.ref.is_closed or await is_current.wait(CLOSE_POLL_INTERVAL_S)):
             pass
+        self._state.is_held = False
+        if not self.ref.is_closed and self._get_router() is None:
+            self._on_deleted()
         self._is_rejecting = self.ref.is_closed
 
     def _route_step(self, batch: PublishBatch) -> bool:
