@@ -136,6 +136,14 @@ def forget_caches(world: SimulatedCluster) -> None:
         world.replicas(node).journal.cache = CommandCache(1 << 18)
 
 
+async def filled_with_a_lost_message(world: SimulatedCluster) -> None:
+    """Have the first message damaged on every node."""
+    await filled(world)
+    for node in world.nodes:
+        garble(world, node, 0)
+    forget_caches(world)
+
+
 def play(main: Callable[[SimulatedCluster], Awaitable[None]], *, nodes: int = 3) -> None:
     async def checked(world: SimulatedCluster) -> None:
         await main(world)
@@ -347,10 +355,7 @@ def test_a_scrub_repairs_damage_before_the_other_copies_are_gone() -> None:
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_an_operator_sees_what_no_node_has_whole_and_goes_on_without_it(nodes: int) -> None:
     async def main(world: SimulatedCluster) -> None:
-        await filled(world)
-        for node in world.nodes:
-            garble(world, node, 0)
-        forget_caches(world)
+        await filled_with_a_lost_message(world)
         with pytest.raises((ChannelClosed, ConnectionLost), match="leveret ctl repair"):
             await (await connected(world, A)).call(spec.BasicGet(queue="q"), spec.BasicGetOk)
         await publish(world, A, range(COUNT, COUNT + 1))
@@ -370,10 +375,7 @@ def test_an_operator_sees_what_no_node_has_whole_and_goes_on_without_it(nodes: i
 @pytest.mark.parametrize("hesitation_s", [20, 23, 26])
 def test_no_node_reports_a_loss_that_the_operator_has_accepted(hesitation_s: int) -> None:
     async def main(world: SimulatedCluster) -> None:
-        await filled(world)
-        for node in world.nodes:
-            garble(world, node, 0)
-        forget_caches(world)
+        await filled_with_a_lost_message(world)
         await ask(world, scrub, start=True)
         await trio.sleep(hesitation_s)
         assert all(one.lost for one in (await ask(world, scrub, start=False)).nodes)

@@ -369,7 +369,7 @@ class GroupLog:
 
     @property
     def lost_indexes(self) -> set[int]:
-        """The damaged live entries of which no node has an intact copy."""
+        """The damaged live entries that have no intact copy on any node."""
         return self._marked_lost & self.damaged_entries.keys()
 
     def set_damaged_entry_terms(self, terms: Mapping[int, int]) -> None:

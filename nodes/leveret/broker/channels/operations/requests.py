@@ -125,12 +125,16 @@ async def sync_catalog(channel: ChannelState) -> None:
     pipeline = channel.pipeline
     if pipeline is not None and pipeline.has_passed_barrier:
         return
+    await _pass_barrier(channel)
+    if pipeline is not None:
+        pipeline.has_passed_barrier = True
+
+
+async def _pass_barrier(channel: ChannelState) -> None:
     try:
         await channel.services.catalog.barrier(REQUEST_TIMEOUT_S)
     except CatalogTimeout:
         raise no_majority_error() from None
-    if pipeline is not None:
-        pipeline.has_passed_barrier = True
 
 
 async def change_catalog(
@@ -157,10 +161,7 @@ async def change_catalog(
 async def _wait_routed(channel: ChannelState) -> None:
     """Wait until the channel's earlier publishes are routed, which may need a majority."""
     while not await channel.publish_handler.wait_routed(ROUTING_CHECK_INTERVAL_S):
-        try:
-            await channel.services.catalog.barrier(REQUEST_TIMEOUT_S)
-        except CatalogTimeout:
-            raise no_majority_error() from None
+        await _pass_barrier(channel)
 
 
 def share_sync_if_history(channel: ChannelState, queue: str) -> None:
