@@ -73,7 +73,7 @@ def wait_format(member: LeveretProcess, number: int) -> None:
         time.sleep(0.1)
 
 
-@pytest.mark.parametrize("old_format", [1, 3, 4, pytest.param(5, marks=pytest.mark.soak), 6])
+@pytest.mark.parametrize("old_format", [1, 3, 4, pytest.param(5, marks=pytest.mark.soak), 6, 7])
 def test_a_cluster_is_upgraded_node_by_node_and_back_by_one_under_load(
     members: list[LeveretProcess],
     old: dict[str, str],

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-NEWEST_FORMAT: Final = 7
+NEWEST_FORMAT: Final = 8
 """The newest format version that this release supports.
 
 1: the first release.
@@ -29,7 +29,9 @@ acknowledgements; nodes report to new leaders; resumed and relayed links; key in
 requeues that recall read-ahead messages; the audit trail, and the users of events;
 labels of messages, moves and joined messages; the plan of a move, and its shovels' keys;
 sparse entries; read requests with a term; counts that include delayed messages;
-paused replicas on full disks; announced pauses; attachments of frames."""
+paused replicas on full disks; announced pauses; attachments of frames.
+8: nodes compare their clocks.
+"""
 
 
 @dataclass(frozen=True, slots=True)
