@@ -16,8 +16,6 @@ import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
-from textwrap import dedent
-from typing import NamedTuple
 
 import click
 import pytest
@@ -28,15 +26,14 @@ from leveret.cli.main import cli
 from leveret.node.configuration.sources import load_config
 from leveret.tasks.config.settings import SETTINGS
 from tests.support import draw_architecture, nodes, write_readme, write_reference
+from tests.support.code_blocks import FENCE, ROOT, Block, blocks_of, run_program, with_numbers
 
-ROOT = Path(__file__).parents[1]
 PAGES = sorted(
     path
     for path in [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
     if "node_modules" not in path.parts
 )
 LINK = re.compile(r"\]\((?!https?:|mailto:)([^)#\s]*)(?:#([^)\s]*))?\)")
-FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
 CITED_TEST = re.compile(r"`(tests/[\w/]+\.py)(?:::(\w+))?`")
 # Four or more plain words in a row: the part of a message that has no values in it.
 PHRASE = re.compile(r"(?<![\w'=/.-])[A-Za-z][a-z]*(?: [a-z]+(?![\w'=/-])){3,}")
@@ -53,23 +50,8 @@ CONVERSATIONS = (
 """Pages whose programs run one behind the other against a broker that the test starts."""
 
 
-class Block(NamedTuple):
-    page: Path
-    line: int
-    kind: str
-    text: str
-
-
 def name(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
-
-
-def blocks_of(page: Path) -> list[Block]:
-    text = page.read_text(encoding="utf-8")
-    return [
-        Block(page, text.count("\n", 0, match.start()) + 1, match[2], dedent(match[3]))
-        for match in FENCE.finditer(text)
-    ]
 
 
 def blocks(kind: str) -> list[object]:
@@ -336,32 +318,6 @@ def run_programs(
         if behind and behind[0].kind == "output":
             assert behind[0].text == printed
     assert programs
-
-
-def with_numbers(text: str, numbers: dict[str, int]) -> str:
-    for pattern, number in numbers.items():
-        text = re.sub(pattern, str(number), text)
-    return text
-
-
-def run_program(
-    block: Block, folder: Path, numbers: dict[str, int], arguments: tuple[str, ...] = ()
-) -> str:
-    """Run a program of a page with other ports or times, and return what it printed."""
-    source = with_numbers(block.text, numbers)
-    source = source.replace("trio.sleep(1)", "trio.sleep(0)")  # for somebody who looks on
-    done = subprocess.run(
-        [sys.executable, "-c", source, *arguments],
-        cwd=folder,
-        capture_output=True,
-        text=True,
-        timeout=90,
-        check=False,
-    )
-    # paho-mqtt 2.2 complains when its own helpers close a connection, with any broker.
-    errors = re.sub(r"^Client is not connected\. .*\n", "", done.stderr, flags=re.MULTILINE)
-    assert (done.returncode, errors) == (0, "")
-    return done.stdout
 
 
 @pytest.mark.parametrize("page", ["testing.md", "workflows.md"])

@@ -304,6 +304,16 @@ def test_every_module_is_imported_by_another_or_is_an_entry() -> None:
     assert dead == []
 
 
+def test_no_test_module_is_imported() -> None:
+    guilty = {
+        f"{name(path)} imports {found[0]}"
+        for path in ALL_CODE
+        for imported in imports(path, for_types=True)
+        if (found := re.match(r"tests(\.\w+)*?\.test_\w+", imported))
+    }
+    assert guilty == set(), "move what tests share to tests/support"
+
+
 def test_every_package_is_imported_by_something_outside_it() -> None:
     used = {
         found

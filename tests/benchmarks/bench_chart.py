@@ -13,7 +13,7 @@ from pathlib import Path
 import certifi
 
 from tests.support import nodes
-from tests.test_deploying import DEPLOY, LEVERET, environment_of_image
+from tests.support.image import DEPLOY, LEVERET, environment_of_image
 
 
 def test_pods_join_and_leave_with_the_number_of_replicas(tmp_path: Path) -> None:

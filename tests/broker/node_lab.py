@@ -40,8 +40,7 @@ from leveret.protocols.amqp091.connection import Amqp091Connection
 from leveret.protocols.amqp10.filters import compile_selector
 from leveret.protocols.stream.messages import to_stored_record
 from leveret.server.environment import SYSTEM_ENVIRONMENT
-from leveret.transport import NodeId
-from tests.support.links import carried
+from tests.support.links import Links
 
 M = TypeVar("M")
 
@@ -144,67 +143,6 @@ class Group:
 
 def wall_clock_ms() -> int:
     return 1_000_000_000_000 + int(trio.current_time() * 1000)
-
-
-class Links:
-    """The links to other nodes, whose part the test plays."""
-
-    def __init__(self) -> None:
-        self.up_nodes: frozenset[int] = frozenset()
-        self.overdue_nodes: frozenset[int] = frozenset()
-        self.full: set[int] = set()
-        """Nodes to which too much is on its way."""
-        self.sent: list[tuple[int, object]] = []
-        self.late: list[object] = []
-        """What of it was not urgent."""
-        self.handlers: dict[str, Callable[[NodeId, object], None]] = {}
-        self._up: list[Callable[[NodeId], None]] = []
-        self._down: list[Callable[[NodeId], None]] = []
-
-    def send(self, node: NodeId, channel: str, payload: object, *, is_urgent: bool = True) -> bool:
-        if node in self.up_nodes:
-            self.sent.append((node, carried(payload)))
-            if not is_urgent:
-                self.late.append(self.sent[-1][1])
-        return node in self.up_nodes
-
-    def newest_format(self, node: NodeId) -> int:
-        return 1
-
-    def is_congested(self, node: NodeId) -> bool:
-        return node in self.full
-
-    def on_message(self, channel: str, handler: Callable[[NodeId, object], None]) -> None:
-        self.handlers[channel] = handler
-
-    def on_up(self, handler: Callable[[NodeId], None]) -> None:
-        self._up.append(handler)
-
-    def on_down(self, handler: Callable[[NodeId], None]) -> None:
-        self._down.append(handler)
-
-    def on_overdue(self, handler: Callable[[NodeId], None]) -> None:
-        """No node is ever overdue here."""
-
-    def on_tick(self, handler: Callable[[], None]) -> None:
-        """These links have no ticks."""
-
-    def identity(self, node: NodeId) -> None:
-        """The other nodes have none here."""
-
-    def says(self, node: int, uid: int, *body: object) -> None:
-        """Let the actor of queue `uid` on `node` say something to ours."""
-        self.handlers["queue"](NodeId(node), (uid, body))
-
-    def connect(self, node: int) -> None:
-        self.up_nodes |= {node}
-        for listener in self._up:
-            listener(NodeId(node))
-
-    def cut(self, node: int) -> None:
-        self.up_nodes -= {node}
-        for listener in self._down:
-            listener(NodeId(node))
 
 
 class Client:

@@ -9,7 +9,7 @@ import trio.testing
 from trio.testing import wait_all_tasks_blocked
 
 from leveret.catalog.apply_tracker import APPLY_TIMEOUT_S, ApplyTracker
-from tests.catalog.links import Links
+from tests.support.links import Links
 
 
 class Progress:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pytest
 import trio
 import trio.testing
@@ -12,59 +10,10 @@ from leveret.catalog import commands as c
 from leveret.catalog.catalog import Catalog, CatalogTimeout, ChangeRefused
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import Binding, PasswordHash
-from tests.catalog.links import Links
+from tests.support.catalog_groups import OneNodeGroup
+from tests.support.links import Links
 
 FOUND = c.Bootstrap("lab", 2, "guest", PasswordHash("sha256", b"s", b"h"))
-
-
-class OneNodeGroup:
-    """A group of one: commits in order, at once or, while it has lost its majority, later."""
-
-    def __init__(self, machine: CatalogMachine) -> None:
-        self.has_majority = True
-        self.barriers = 0
-        self.applied_index = 0
-        self._machine = machine
-        self._pending: list[Callable[[], None]] = []
-        self._listeners: list[Callable[[], None]] = []
-
-    def submit(
-        self, command: bytes, on_done: Callable[[object], None], *, required_format: int = 1
-    ) -> None:
-        def apply() -> None:
-            self.applied_index += 1
-            on_done(self._machine.apply(self.applied_index, 0, command, 0))
-
-        self._pending.append(apply)
-        self.commit()
-
-    def barrier(self, on_done: Callable[[], None]) -> None:
-        self.barriers += 1
-        self._pending.append(on_done)
-        self.commit()
-
-    def on_applied(self, listener: Callable[[], None]) -> None:
-        self._listeners.append(listener)
-
-    def restore(self, state: bytes) -> None:
-        self._machine.restore(state)
-        self._tell()
-
-    def commit(self) -> None:
-        if self.has_majority:
-            pending, self._pending = self._pending, []
-            for entry in pending:
-                entry()
-            self._tell()
-
-    def commit_one(self) -> None:
-        """Commit the oldest entry alone, as a majority that comes and goes does."""
-        self._pending.pop(0)()
-        self._tell()
-
-    def _tell(self) -> None:
-        for listener in self._listeners:
-            listener()
 
 
 @pytest.fixture

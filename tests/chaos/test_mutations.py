@@ -34,15 +34,15 @@ from leveret.consensus.messages import VoteGranted, VoteRequest
 from leveret.storage import Journal
 from leveret.storage.segments import segment_name
 from leveret.transport import NodeId
-from tests.broker.queues.test_stream_cluster import StreamChaos, check
-from tests.broker.queues.test_stream_model import Lab as StreamLab
 from tests.chaos.command import chaos
 from tests.consensus.harness import Cluster, Member, three
-from tests.consensus.test_quiescent_groups import (
+from tests.storage.support import SMALL, command, new_disk, running, settle
+from tests.support.broker.stream_chaos import StreamChaos, check
+from tests.support.broker.stream_model import Lab as StreamLab
+from tests.support.consensus.quiescence import (
     follower_in_another_term_unseats,
     silent_leader_is_replaced,
 )
-from tests.storage.support import SMALL, command, new_disk, running, settle
 
 
 @pytest.mark.parametrize("name", MUTATIONS)

@@ -19,7 +19,7 @@ from leveret.tasks.exceptions import (
     TimeLimitExceeded,
     WorkerLostError,
 )
-from tests.client.test_tls import secured  # noqa: F401 - a fixture
+from tests.support.client.tls import secured  # noqa: F401 - a fixture
 
 MILL = """
 import os

@@ -14,7 +14,7 @@ from leveret.client.connection_io import CLOSE_TIMEOUT_MIN_S
 from tests.client import loops
 from tests.client.conftest import fake_connect
 from tests.client.fake_broker import FakeCluster
-from tests.client.test_scopes import use_everything
+from tests.support.client.usage import use_everything
 
 LOOPS = ("asyncio",)
 

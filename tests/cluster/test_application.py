@@ -8,7 +8,7 @@ import pika
 import pytest
 
 from tests.cluster.conftest import Cluster, NodeMaker
-from tests.cluster.test_operating import ctl, data_of
+from tests.support.cluster.ctl import ctl, data_of
 
 
 def connected(url: str) -> pika.BlockingConnection:

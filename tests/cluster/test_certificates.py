@@ -17,8 +17,8 @@ from leveret.cli.control_client import call_node_blocking
 from leveret.cli.exits import OperationFailed
 from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.transport import CertificateAuthority, NodeId
-from tests.cluster.test_operating import data_of
 from tests.support import nodes
+from tests.support.cluster.ctl import data_of
 
 WITHIN_S = 30.0
 

@@ -10,7 +10,7 @@ import pytest
 
 from chaos.pika_load import make_body, parse_body
 from tests.cluster.conftest import Cluster
-from tests.cluster.test_killed_leader import ready_at
+from tests.support.cluster.backlogs import ready_at
 
 WITHIN_S = 45.0
 MESSAGES = 3_000

@@ -17,7 +17,7 @@ from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
 from leveret.node.definitions.files import read_definitions
 from tests.cluster.conftest import Cluster, NodeMaker
-from tests.cluster.test_operating import ctl, data_of
+from tests.support.cluster.ctl import ctl, data_of
 from tests.support.nodes import LeveretProcess
 
 EXPORT = Path(__file__).parents[1] / "node/rabbitmq_3_10_definitions.json"

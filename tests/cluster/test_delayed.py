@@ -10,7 +10,7 @@ import pytest
 
 from chaos.pika_load import Consumer, Publisher
 from tests.cluster.conftest import Cluster, NodeMaker
-from tests.cluster.test_killed_leader import leader_with_backlog
+from tests.support.cluster.backlogs import leader_with_backlog
 
 WITHIN_S = 30.0
 DELAY_MS = 4_000

@@ -10,7 +10,7 @@ import pytest
 from chaos.delivery_check import check_deliveries
 from chaos.pika_load import Consumer, Publisher
 from tests.cluster.conftest import Cluster
-from tests.cluster.test_lost_disks import drain, publish_some
+from tests.support.cluster.backlogs import drain, publish_some
 from tests.support.nodes import LeveretProcess, free_port
 
 PublisherMaker = Callable[..., Publisher]

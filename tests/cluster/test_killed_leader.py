@@ -3,50 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 
-import pika
 import pytest
 
 from chaos.delivery_check import check_deliveries
 from chaos.pika_load import Consumer, Publisher
-from leveret.cli.control_client import call_node_blocking
-from leveret.management.operations.replies import NodeStatus
 from tests.cluster.conftest import Cluster
-
-BACKLOG = 500
-ATTEMPTS = 10
-
-
-def ready_at(cluster: Cluster) -> list[int]:
-    """Return for each node how many messages are in the queues that it leads."""
-    return [
-        call_node_blocking(
-            Path(member.arguments[member.arguments.index("--data-dir") + 1]), "status", NodeStatus
-        ).messages_ready
-        for member in cluster.members
-    ]
-
-
-def declare(url: str, queue: str) -> int:
-    with pika.BlockingConnection(pika.URLParameters(url)) as connection:
-        declared = connection.channel().queue_declare(queue, durable=True)
-        return int(declared.method.message_count)
-
-
-def leader_with_backlog(cluster: Cluster, name: str, publish: Callable[..., Publisher]) -> int:
-    """Put `BACKLOG` messages into a new queue and return the place of the node that leads it."""
-    declare(cluster.url(0), name)
-    for _ in range(ATTEMPTS):
-        before = ready_at(cluster)
-        publish(cluster.url(0), name, count=BACKLOG).wait_all_confirmed(within_s=15)
-        grown = [after - count for after, count in zip(ready_at(cluster), before, strict=True)]
-        if BACKLOG in grown:
-            return grown.index(BACKLOG)
-        # Queues that earlier tests left have moved meanwhile, to where they belong.
-        with pika.BlockingConnection(pika.URLParameters(cluster.url(0))) as connection:
-            connection.channel().queue_purge(name)
-    raise AssertionError(f"no node's messages grew by {BACKLOG}: {grown}")
+from tests.support.cluster.backlogs import BACKLOG, declare, leader_with_backlog
 
 
 @pytest.mark.parametrize("publishes_at", [1, 2], ids=["next", "next but one"])

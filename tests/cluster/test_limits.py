@@ -12,8 +12,9 @@ from leveret.cli.exits import OperationFailed
 from leveret.management.operations.limits import UserLimitsInfo, VirtualHostLimitsInfo
 from leveret.management.operations.virtual_hosts import VirtualHostInfo
 from tests.cluster.conftest import Cluster
-from tests.cluster.test_operating import data_of
-from tests.cluster.test_users import EVERYTHING, client, do, parameters, wait_until
+from tests.support.cluster.ctl import data_of
+from tests.support.cluster.users import EVERYTHING, client, do, parameters
+from tests.support.waiting import wait_until
 
 
 def is_refused(cluster: Cluster, member: int, user: str, vhost: str) -> bool:

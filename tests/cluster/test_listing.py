@@ -19,7 +19,7 @@ from leveret.management.operations.exchanges import BindingInfo, ExchangeInfo
 from leveret.management.operations.queues.listing import PurgeResult, QueueInfo
 from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Cluster
-from tests.cluster.test_operating import data_of
+from tests.support.cluster.ctl import data_of
 from tests.support.nodes import LeveretProcess
 from tests.support.waiting import wait_for
 

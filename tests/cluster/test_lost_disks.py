@@ -7,13 +7,13 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import pika
 import pytest
 
 from chaos.delivery_check import check_deliveries
 from chaos.pika_load import Consumer, Publisher
 from tests.cluster.conftest import Cluster
 from tests.support import nodes
+from tests.support.cluster.backlogs import drain, publish_some
 from tests.support.nodes import LeveretProcess, answers_amqp
 
 PublisherMaker = Callable[..., Publisher]
@@ -52,32 +52,6 @@ def rot(member: LeveretProcess) -> None:
     end = len(bytes(content).rstrip(b"\0"))
     content[end // 2] ^= 1
     segment.write_bytes(content)
-
-
-def publish_some(cluster: Cluster, place: int, queue: str, count: int) -> list[bytes]:
-    """Publish persistent messages one by one, confirmed; return them."""
-    bodies = [f"{place}-{number}-{time.monotonic_ns()}".encode() for number in range(count)]
-    with pika.BlockingConnection(pika.URLParameters(cluster.url(place))) as connection:
-        channel = connection.channel()
-        channel.queue_declare(queue, durable=True)
-        channel.confirm_delivery()
-        for body in bodies:
-            channel.basic_publish("", queue, body, pika.BasicProperties(delivery_mode=2))
-    return bodies
-
-
-def drain(cluster: Cluster, place: int, queue: str, count: int) -> list[bytes]:
-    """Receive and acknowledge so many messages."""
-    bodies: list[bytes] = []
-    with pika.BlockingConnection(pika.URLParameters(cluster.url(place))) as connection:
-        channel = connection.channel()
-        for method, _, body in channel.consume(queue, inactivity_timeout=30):
-            assert method is not None, f"only {len(bodies)} of {count} came"
-            channel.basic_ack(method.delivery_tag)
-            bodies.append(body)
-            if len(bodies) == count:
-                return bodies
-    return bodies
 
 
 @pytest.mark.parametrize("harm", [empty, rot])

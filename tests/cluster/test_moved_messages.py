@@ -16,9 +16,9 @@ from leveret.management.operations.queues.actions import MoveResult
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Cluster, Opener
-from tests.cluster.test_listing import wait_for
-from tests.cluster.test_operating import data_of
-from tests.cluster.test_queue_messages import peek, publish
+from tests.support.cluster.ctl import data_of
+from tests.support.cluster.messages import peek, publish
+from tests.support.waiting import wait_for
 
 WITHIN_S = 60.0
 COUNT = 3_000

@@ -5,8 +5,8 @@ from __future__ import annotations
 from click.testing import CliRunner
 
 from leveret.cli.ctl.command import ctl
-from tests.cluster.test_operating import data_of
 from tests.support import nodes
+from tests.support.cluster.ctl import data_of
 
 WITH_EFFECT = (
     "add_user ann secret",

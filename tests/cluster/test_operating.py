@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,28 +15,15 @@ from leveret.cli.control_client import call_node_blocking
 from leveret.management.operations.replies import ClusterStatus, NodeStatus, RebalanceResult
 from tests.cluster.conftest import Cluster
 from tests.support import nodes
+from tests.support.cluster.ctl import ctl, data_of
 from tests.support.nodes import LeveretProcess
 
 ELECTION_S = 3.0
 """Of the patient cluster: whoever waits for an election waits at least so long."""
 
 
-def data_of(member: LeveretProcess) -> Path:
-    return Path(member.arguments[member.arguments.index("--data-dir") + 1])
-
-
 def status(member: LeveretProcess) -> NodeStatus:
     return call_node_blocking(data_of(member), "status", NodeStatus)
-
-
-def ctl(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "leveret.cli.main", "ctl", *arguments],
-        capture_output=True,
-        text=True,
-        timeout=30,
-        check=False,
-    )
 
 
 @pytest.fixture

@@ -14,9 +14,9 @@ from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.queues.messages import MessageInfo
 from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import NodeMaker, Opener
-from tests.cluster.test_listing import wait_for
-from tests.cluster.test_operating import data_of
+from tests.support.cluster.ctl import data_of
 from tests.support.nodes import LeveretProcess
+from tests.support.waiting import wait_for
 
 WITHIN_S = 30.0
 

@@ -12,7 +12,7 @@ from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing, NodeStatus
 from tests.cluster.conftest import Cluster
-from tests.cluster.test_operating import data_of
+from tests.support.cluster.ctl import data_of
 from tests.support.leaders import wait_spread
 from tests.support.nodes import LeveretProcess
 from tests.support.waiting import wait_until

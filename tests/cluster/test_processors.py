@@ -12,8 +12,8 @@ from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.processors import ProcessorInfo
 from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Cluster
-from tests.cluster.test_listing import wait_for
-from tests.cluster.test_operating import data_of
+from tests.support.cluster.ctl import data_of
+from tests.support.waiting import wait_for
 
 MESSAGES = 4_000
 PARTS = 4

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 
-import pika
 import pytest
 
 from leveret.cli.control_client import call_node_blocking
@@ -14,24 +13,11 @@ from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.queues.messages import MessageInfo
 from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Cluster, Opener
-from tests.cluster.test_listing import wait_for
-from tests.cluster.test_operating import data_of
+from tests.support.cluster.ctl import data_of
+from tests.support.cluster.messages import peek, publish
+from tests.support.waiting import wait_for
 
 DURABLE = pytest.mark.parametrize("durable", [True, False], ids=["durable", "transient"])
-
-
-def peek(cluster: Cluster, place: int, queue: str, **arguments: object) -> list[MessageInfo]:
-    return call_node_blocking(
-        data_of(cluster[place]), "peek", list[MessageInfo], vhost="/", queue=queue, **arguments
-    )
-
-
-def publish(url: str, queue: str, bodies: list[bytes], **properties: object) -> None:
-    with pika.BlockingConnection(pika.URLParameters(url)) as connection:
-        channel = connection.channel()
-        channel.confirm_delivery()
-        for body in bodies:
-            channel.basic_publish("", queue, body, pika.BasicProperties(**properties))
 
 
 @DURABLE

@@ -10,9 +10,9 @@ import pytest
 from leveret.cli.control_client import call_node_blocking
 from leveret.management.operations.replies import ClusterStatus
 from tests.cluster.conftest import Cluster
-from tests.cluster.test_lost_disks import drain, publish_some
-from tests.cluster.test_operating import ctl, data_of
 from tests.support import nodes
+from tests.support.cluster.backlogs import drain, publish_some
+from tests.support.cluster.ctl import ctl, data_of
 
 
 @pytest.fixture

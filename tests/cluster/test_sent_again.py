@@ -18,7 +18,7 @@ import trio
 from chaos.pika_load import Consumer, Publisher, make_body
 from leveret.client import connect as connect_client
 from tests.cluster.conftest import Cluster, NodeMaker
-from tests.cluster.test_killed_leader import declare, leader_with_backlog
+from tests.support.cluster.backlogs import declare, leader_with_backlog
 from tests.support.wire import (
     BASIC_ACK,
     BODY,

@@ -10,7 +10,7 @@ from pika.channel import Channel
 
 from chaos.pika_load import Consumer, Publisher, parse_body
 from tests.cluster.conftest import Cluster
-from tests.cluster.test_killed_leader import ready_at
+from tests.support.cluster.backlogs import ready_at
 
 BACKLOG = 500
 ATTEMPTS = 10

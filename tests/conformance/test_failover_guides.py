@@ -19,7 +19,7 @@ import pytest
 from leveret import client
 from leveret.client import blocking
 from tests.support import nodes
-from tests.test_docs import ROOT, blocks_of
+from tests.support.code_blocks import ROOT, blocks_of
 
 GUIDES = ROOT / "docs/guides"
 WITHIN_S = 90.0

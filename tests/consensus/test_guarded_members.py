@@ -22,7 +22,7 @@ from leveret.consensus.raft.replication import Replication
 from leveret.consensus.raft.safety_guard import SafetyGuard
 from leveret.transport import NodeId
 from tests.consensus.harness import Cluster, Member, Part, guard_with, three
-from tests.consensus.test_safety_guard import replies
+from tests.support.consensus.members import replies
 
 
 class CountsAnyIncarnation(MemberLinks):

@@ -12,19 +12,12 @@ from leveret.consensus.messages import (
     Message,
     StaleTerm,
 )
-from leveret.consensus.raft.replication import Replication
 from leveret.consensus.raft.safety_guard import SafetyGuard
 from leveret.transport import NodeId
 from tests.consensus.harness import Cluster, guard_with, three
+from tests.support.consensus.members import ConfirmsAlone
 
 HEARTBEAT_S = EngineConfig().heartbeat_s
-
-
-class ConfirmsAlone(Replication):
-    """Takes its own word for it that it leads."""
-
-    def confirmed_round(self) -> int:
-        return self.heartbeat_round
 
 
 def quiet() -> Cluster:

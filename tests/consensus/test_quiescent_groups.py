@@ -2,44 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 import pytest
 import trio
 import trio.testing
 
 from leveret.consensus import Durability, Group
-from leveret.consensus.messages import FetchSnapshot, VoteRequest, to_wire
+from leveret.consensus.messages import FetchSnapshot
 from leveret.consensus.snapshots.transfer import SNAPSHOT_PIN_S
 from leveret.transport import NodeId
-from tests.consensus.replicas_world import ALL, ONE, THREE, TWO, World, until, world
+from tests.consensus.replicas_world import ALL, ONE, THREE, TWO, until, world
+from tests.support.consensus.quiescence import (
+    ELECTED_S,
+    follower_in_another_term_unseats,
+    leaders,
+    rest,
+    resting,
+    silence,
+    silent_leader_is_replaced,
+)
 
 GROUPS = 20
-ELECTED_S = 2.5
-"""The longest election timeout twice, and the time in which a node is given up."""
-
-
-def resting(it: World, *nodes: NodeId) -> set[bool]:
-    return {group.is_quiesced for node in nodes or ALL for group in it[node].replicas.groups}
-
-
-async def rest(it: World) -> None:
-    await until(lambda: resting(it) == {True})
-
-
-def leaders(it: World, among: Collection[NodeId] = ALL) -> list[NodeId | None]:
-    """Return who leads each group in its newest term."""
-    found: list[NodeId | None] = []
-    for number in range(it.groups):
-        groups = {node: it[node].replicas.groups[number] for node in among}
-        leads = [(group.term, node) for node, group in groups.items() if group.is_leader]
-        found.append(max(leads)[1] if leads else None)
-    return found
-
-
-def silence(it: World, node: NodeId) -> None:
-    """Let nothing come from or to a node, though its links are up."""
-    it.net.lose = lambda source, target, _: node in (source, target)
 
 
 async def test_an_entry_wakes_its_group_alone_and_lets_it_rest_again(
@@ -110,15 +92,6 @@ async def test_the_groups_of_a_silent_node_do_not_elect_all_at_once(
         assert len(missing) > 3
 
 
-async def silent_leader_is_replaced(within_s: float = ELECTED_S) -> bool:
-    """Whether groups that rest notice that the node of their leader has fallen silent."""
-    async with world(groups=3) as it:
-        await rest(it)
-        silence(it, ONE)
-        await trio.sleep(within_s)
-        return None not in leaders(it, (TWO, THREE))
-
-
 async def test_a_node_that_falls_silent_loses_its_groups(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
@@ -159,19 +132,6 @@ async def test_a_follower_that_does_not_hear_its_leader_wakes_it(
         assert terms == [group.term for group in it[ONE].replicas.groups]
         it.net.lose = lambda *_: False
         await rest(it)
-
-
-async def follower_in_another_term_unseats() -> bool:
-    """Whether a leader that rests hears of a follower's newer term before that one asks around."""
-    async with world() as it:
-        await rest(it)
-        leader, follower = it[ONE].group, it[TWO].group
-        term, last = leader.term, follower.status().last_index
-        # The third one seems to stand, as if it had been told to.
-        request = VoteRequest(term + 1, last + 1, term, is_transfer=True)
-        it.net.transmit(THREE, TWO, "raft", to_wire(0, request))
-        await trio.sleep(0.4)
-        return bool(leader.term > term)
 
 
 async def test_a_leader_that_rests_hears_of_a_newer_term(

@@ -21,6 +21,7 @@ from leveret.consensus.raft.replication import Replication
 from leveret.consensus.raft.safety_guard import SafetyGuard
 from leveret.transport import NodeId
 from tests.consensus.harness import Cluster, Part, entries, guard_with, three
+from tests.support.consensus.members import replies
 
 
 class SendsBeforeDurable(SafetyGuard):
@@ -69,10 +70,6 @@ class SkipsPreVote(SafetyGuard):
 
     def _has_live_leader(self) -> bool:
         return False
-
-
-def replies(messages: list[Message]) -> list[Message]:
-    return [message for message in messages if isinstance(message, AppendEntriesResponse)]
 
 
 def an_acknowledgement_waits_for_the_disk(guard: type[SafetyGuard]) -> None:

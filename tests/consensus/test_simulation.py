@@ -11,7 +11,7 @@ from chaos.simulation.raft import SimulationFailed, run_seed
 from leveret.consensus.raft.replication import Replication
 from leveret.consensus.raft.safety_guard import SafetyGuard
 from tests.consensus.harness import Part, guard_with
-from tests.consensus.test_heartbeats import ConfirmsAlone
+from tests.support.consensus.members import ConfirmsAlone
 
 
 class SendsAsTheCoreSays(Replication):

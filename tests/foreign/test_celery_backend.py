@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.foreign.test_tasks import run, running
+from tests.support.tasks.commands import run, running
 
 pytest.importorskip("celery", reason="celery is not installed: pip install celery")
 

@@ -1,20 +1,15 @@
 """Our task library beside Celery's, on three nodes of which one is killed meanwhile."""
 
-import contextlib
-import os
 import re
-import subprocess
-import sys
 import threading
 import time
 from pathlib import Path
 
 import pytest
 
-from tests.foreign.conftest import WITHIN_S
+from tests.support.tasks.commands import run, running
 
 EXAMPLE = Path(__file__).parents[2] / "docs" / "examples" / "tasks"
-ROOTS = [str(Path(__file__).parents[2] / root) for root in ("cluster", "nodes", ".")]
 
 TOUR = """\
 delay: 8 SUCCESS True True
@@ -85,35 +80,6 @@ except LookupError as error:
 print(sorted(app.control.inspect(timeout=5, limit=2).ping()))
 """
 ANSWERS = ["3", "[0, 2, 4]", "5", "10", "('no hare', 7)", "['ours@host', 'theirs@host']"]
-
-
-@contextlib.contextmanager
-def running(command, folder, log):
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(folder), *ROOTS])}
-    with (folder / log).open("wb") as output:
-        process = subprocess.Popen(
-            [sys.executable, *command], cwd=folder, env=environment, stdout=output, stderr=output
-        )
-        try:
-            yield process
-        finally:
-            process.terminate()
-            process.wait(30)
-
-
-def run(command, folder):
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(folder), *ROOTS])}
-    done = subprocess.run(
-        [sys.executable, *command],
-        cwd=folder,
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=WITHIN_S,
-        check=False,
-    )
-    assert 0 == done.returncode, done.stderr[-3000:]
-    return done.stdout
 
 
 @pytest.fixture

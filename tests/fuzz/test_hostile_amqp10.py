@@ -15,9 +15,9 @@ from leveret.protocols.amqp10.performatives import decode_performative
 from leveret.protocols.amqp10.states import ProtocolHeader
 from leveret.protocols.amqp10.values import Described, Symbol, ULong, encode
 from tests.fuzz.search import LASTING
-from tests.fuzz.test_hostile_clients import ANSWER_WITHIN_S, run
 from tests.protocols.amqp10.talk import GUEST, message, section
-from tests.protocols.amqp10.test_codec import anything, scalars
+from tests.support.amqp10.values import anything, scalars
+from tests.support.fuzzing import ANSWER_WITHIN_S, run
 
 LOGIN = (
     ProtocolHeader.SASL.value

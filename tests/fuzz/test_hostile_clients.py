@@ -9,64 +9,37 @@ from __future__ import annotations
 import contextlib
 import operator
 import struct
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from socket import SHUT_WR
 
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
-from trio.testing import MockClock
 
 from leveret.amqp import Method, spec
 from leveret.amqp.fields import Value
-from leveret.client import connect
-from leveret.client.address import parse_url
-from leveret.client.sockets import DISCONNECT_ERRORS, TcpStream, dial
-from leveret.testing import broker
+from leveret.client.sockets import DISCONNECT_ERRORS, TcpStream
 from tests.amqp.peers import frame
 from tests.amqp.strategies import methods, properties, tables
 from tests.fuzz.search import LASTING
+from tests.support.fuzzing import ANSWER_WITHIN_S, HANDSHAKE, run
 from tests.support.wire import (
     CHANNEL_CLOSE_OK,
     CHANNEL_OPEN,
-    CLIENT_PROPERTIES,
     CONNECTION_CLOSE,
-    CONNECTION_OPEN,
-    CONNECTION_START_OK,
-    CONNECTION_TUNE_OK,
     METHOD,
     PROTOCOL_HEADER,
     close_reason,
-    longstr,
     method,
-    shortstr,
 )
 from tests.support.wire import frame as wire_frame
 
-ANSWER_WITHIN_S = 60.0
-"""In the run's virtual time."""
 PATIENCE_S = 20.0
 """How long the broker may wait for more, likewise."""
 CHANNELS = st.sampled_from([1, 1, 1, 1, 2, 2])
 ANY_CHANNEL = st.sampled_from([0, 1, 2, 3, 2047, 65535])
 NAMES = st.sampled_from(["", "q", "r", "x", "amq.topic", "amq.rabbitmq.reply-to", "amq.foo", "é"])
 REPLY_CODES = set(range(300, 600))
-
-HANDSHAKE = (
-    PROTOCOL_HEADER
-    + wire_frame(
-        METHOD,
-        0,
-        method(
-            CONNECTION_START_OK,
-            CLIENT_PROPERTIES + shortstr("PLAIN") + longstr(b"\0guest\0guest") + shortstr("en_US"),
-        ),
-    )
-    + wire_frame(METHOD, 0, method(CONNECTION_TUNE_OK, struct.pack(">HIH", 2047, 131072, 0)))
-    + wire_frame(METHOD, 0, method(CONNECTION_OPEN, shortstr("/") + b"\0\0"))
-    + wire_frame(METHOD, 1, method(CHANNEL_OPEN, b"\0"))
-    + wire_frame(METHOD, 2, method(CHANNEL_OPEN, b"\0"))
-)
 
 
 ARGUMENTS: st.SearchStrategy[Mapping[str, Value]] = (
@@ -249,32 +222,6 @@ async def assert_an_end_in_order(stream: TcpStream, sent: bytes) -> None:
             assert reason.code in REPLY_CODES
             assert reason.code != 541, f"an error of the broker's own: {reason}"
             assert " - " in reason.text
-
-
-async def assert_others_are_served(url: str) -> None:
-    with trio.fail_after(ANSWER_WITHIN_S):
-        async with connect(url) as connection, connection.channel() as channel:
-            await channel.declare_queue("another's", durable=True)
-            await channel.publish(b"fine", "another's")
-            async for message in channel.consume("another's"):
-                await message.ack()
-                break
-
-
-def run(check: Callable[[str, TcpStream], Awaitable[None]]) -> None:
-    """Run a check with a fresh node's URL and a connection to it, in virtual time."""
-
-    async def main() -> None:
-        async with broker() as b:
-            stream = await dial(parse_url(b.url).addresses[0], None, None)
-            assert isinstance(stream, TcpStream)
-            try:
-                await check(b.url, stream)
-            finally:
-                stream.close()
-            await assert_others_are_served(b.url)
-
-    trio.run(main, clock=MockClock(autojump_threshold=0))
 
 
 @LASTING

@@ -22,7 +22,7 @@ from leveret.testing import broker
 from tests.amqp.peers import frame
 from tests.amqp.strategies import properties
 from tests.fuzz.search import LASTING
-from tests.fuzz.test_hostile_clients import HANDSHAKE, assert_others_are_served
+from tests.support.fuzzing import HANDSHAKE, assert_others_are_served
 from tests.support.wire import (
     BASIC_DELIVER,
     BASIC_GET_OK,

@@ -9,14 +9,9 @@ from chaos.simulation.audit_trail import simulate_audit_trail
 from leveret.broker.announcements import audit
 from leveret.catalog import CatalogMachine
 from leveret.client import ClientError, connect
-from leveret.management.operations.table import SUPERUSER, requests_from
-from tests.management.test_routes import ROWS, _call, _make, peopled
 from tests.support.http_api import managed
-
-
-async def ctl(here, operation: str, /, **arguments: object):
-    with requests_from(audit.Origin("root", "leveret ctl")):
-        return await here.controls[1].invoke(SUPERUSER, operation, arguments)
+from tests.support.management.requests import ctl
+from tests.support.management.routes import ROWS, call_route, make_objects, peopled
 
 
 async def test_every_node_knows_who_did_it_but_no_secret(autojump_clock) -> None:
@@ -75,11 +70,11 @@ async def test_each_route_that_deletes_leaves_an_entry(autojump_clock) -> None:
     async with peopled() as (api, _):
         for route in ROWS:
             if route.startswith("DELETE") and "connections" not in route:
-                status = await _call(api.as_user("administrator inside"), route)
+                status = await call_route(api.as_user("administrator inside"), route)
                 [newest] = await api.get("/api/audit", count="1")
                 if status < 300 and newest["user"] != "administrator inside":
                     silent.append(route)
-                await _make(api)
+                await make_objects(api)
     assert [] == silent
 
 

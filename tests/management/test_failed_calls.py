@@ -9,32 +9,9 @@ from leveret.client import connect
 from leveret.tasks import App, chord
 from leveret.tasks.exceptions import NotRegistered
 from leveret.testing.tasks import worker
-from tests.management.test_workflows import shop_on
 from tests.support.http_api import Api, managed
-
-CALLS = "/api/failed-calls/%2F/celery"
-KEPT = "celery.failed-calls.celery"
-
-
-class Mailer:
-    def __init__(self, backend: str | None = "rpc://", **options: object) -> None:
-        self.app = App("mailer", backend=backend, set_as_current=False)
-        self.is_down = True
-        self.sent: list[object] = []
-
-        @self.app.task(name="mail", shared=False, **options)
-        async def mail(address):
-            if self.is_down:
-                raise (ValueError if address == "bad" else ConnectionError)("<b>down</b> \udc80")
-            self.sent.append(address)
-            return f"to {address}"
-
-        self.mail = mail
-
-    async def send(self, *addresses: object) -> None:
-        for address in addresses:
-            await self.mail.send(address)
-        await trio.sleep(2)
+from tests.support.management.failed_calls import CALLS, KEPT, Mailer, add_user
+from tests.support.management.workflows import shop_on
 
 
 async def change_all(api: Api, path: str, **fields: object) -> int:
@@ -44,13 +21,6 @@ async def change_all(api: Api, path: str, **fields: object) -> int:
         changed, cursor = changed + batch["changed"], batch["next"]
     await trio.sleep(3)
     return changed
-
-
-async def add_user(api: Api, name: str, configure: str, write: str, read: str) -> Api:
-    await api.call("PUT", f"/api/users/{name}", {"password": name, "tags": "management"})
-    rights = {"configure": configure, "write": write, "read": read}
-    await api.call("PUT", f"/api/permissions/%2F/{name}", rights)
-    return api.as_user(name)
 
 
 @pytest.mark.parametrize(

@@ -5,9 +5,9 @@ from __future__ import annotations
 import trio
 
 from leveret.client import connect
-from tests.management.test_audit import ctl
-from tests.management.test_failed_calls import CALLS, KEPT, add_user
 from tests.support.http_api import Api, managed
+from tests.support.management.failed_calls import CALLS, KEPT, add_user
+from tests.support.management.requests import ctl
 
 
 async def problems(api: Api) -> set[tuple[str, str]]:

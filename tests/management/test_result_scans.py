@@ -6,22 +6,14 @@ import json
 
 import trio
 
-from leveret.client import Channel, Properties, connect
+from leveret.client import Properties, connect
 from leveret.management.http import result_scans, task_watches
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
-from leveret.tasks.endpoint.result_cache import describe_run, state_message
 from tests.support.http_api import managed
+from tests.support.management.results import FOX, store
 
 PLACE = "/api/tasks/%2F"
-FOX = {"exc_type": "ValueError", "exc_message": ["a fox"]}
-
-
-async def store(channel: Channel, meta: TaskMeta, name: str, runtime_s: float) -> None:
-    await channel.declare_queue(RESULT_STREAM, arguments={"x-queue-type": "stream"})
-    headers = describe_run(name, "w1", runtime_s)
-    message = state_message(meta, RESULT_STREAM, meta.task_id, "json", run_headers=headers)
-    await channel.publish(message.body, RESULT_STREAM, properties=message.properties)
 
 
 async def test_old_failures_are_found_and_counted_until_they_are_forgotten(

@@ -15,28 +15,12 @@ from leveret.client import connect
 from leveret.management.http import connection as visits
 from leveret.management.http import ports
 from leveret.testing import broker
+from tests.support.management.requests import CALL, call, port_of
 
-CALL = (
-    "GET {} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"
-    "Authorization: Basic Z3Vlc3Q6Z3Vlc3Q=\r\n\r\n"
-)
 EXPIRATION = "/api/health/checks/certificate-expiration"
 ANSWER_BYTES = 10_000_000
 """More than the system holds for a client that does not read."""
 ANSWER = b'{"name":"guest","tags":["administrator"]}'
-
-
-def port_of(url: str) -> int:
-    return int(url.rstrip("/").rpartition(":")[2])
-
-
-async def call(port: int, tls: ssl.SSLContext | None = None, path: str = "/api/whoami") -> bytes:
-    stream: trio.abc.Stream = await trio.open_tcp_stream("127.0.0.1", port)
-    if tls is not None:
-        stream = trio.SSLStream(stream, tls, server_hostname="localhost", https_compatible=True)
-    async with stream:
-        await stream.send_all(CALL.format(path).encode())
-        return b"".join([chunk async for chunk in stream])
 
 
 async def test_https_has_the_certificate_that_amqps_has(tmp_path: Path) -> None:

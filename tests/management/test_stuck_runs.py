@@ -12,8 +12,8 @@ from leveret.management.operations.workflows import watchdog
 from leveret.tasks import App
 from leveret.tasks.workflows import UnknownRun
 from leveret.testing.tasks import worker
-from tests.management.test_workflows import RUNS
 from tests.support.http_api import managed
+from tests.support.management.workflows import RUNS
 
 
 class Office:

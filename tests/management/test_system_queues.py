@@ -12,8 +12,8 @@ from leveret.client import Properties, connect
 from leveret.tasks.calls.dynamic_schedule import schedule_queue
 from leveret.tasks.calls.planner import chord_parts_queue
 from leveret.testing.tasks import worker
-from tests.management.test_workflows import RUNS, Shop, shop_on
 from tests.support.http_api import managed
+from tests.support.management.workflows import RUNS, Shop, shop_on
 
 CLASSIC = {"x-queue-type": "classic"}
 LOOKALIKES = {

@@ -15,6 +15,7 @@ from leveret.management.http import connection
 from leveret.protocols.mqtt.packets import Connect, Publish
 from leveret.testing import broker
 from tests.protocols.mqtt.talk import encode
+from tests.support.management.requests import frame
 
 UPGRADE = (
     b"GET /ws HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
@@ -35,13 +36,6 @@ async def read_all(stream: trio.SocketStream) -> bytes:
     """Read until the node hangs up."""
     with trio.fail_after(30):
         return b"".join([chunk async for chunk in stream])
-
-
-def frame(payload: bytes, first: int = 0x82) -> bytes:
-    """Return a WebSocket message as clients send it, masked with nothing."""
-    size = len(payload)
-    length = bytes((0x80 | size,)) if size < 126 else b"\xff" + size.to_bytes(8, "big")
-    return bytes((first,)) + length + bytes(4) + payload
 
 
 @pytest.mark.parametrize("path", [b"/", b"/api/whoami", b"/api/events?watch=/whoami", None])

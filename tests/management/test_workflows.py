@@ -4,70 +4,15 @@ from __future__ import annotations
 
 import gc
 import weakref
-from contextlib import asynccontextmanager
 from urllib.parse import quote
 
 import pytest
 import trio
 
-from leveret.tasks import App
 from leveret.tasks.workflows import Cancelled
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
-
-RUNS = "/api/workflow-runs/%2F"
-
-
-class Shop:
-    """An app whose code the tests can break."""
-
-    def __init__(self) -> None:
-        self.app = app = App("shop", backend="rpc://", set_as_current=False)
-        self.done: list[tuple[str, str]] = []
-        self.is_closed = self.is_changed = False
-
-        async def charge(key):
-            self.done.append(("charge", key))
-            return {"paid": 7}
-
-        async def refund():
-            self.done.append(("refund", ""))
-
-        @app.task(name="ship", bind=True, shared=False)
-        async def ship(task):
-            self.done.append(("ship", task.request.id))
-            if self.is_closed:
-                raise LookupError("no <b>parcels</b> today")
-
-        @app.workflow(name="order")
-        async def order(flow, number):
-            @flow.query
-            def times(factor):
-                return number * factor
-
-            await (flow.call(refund) if self.is_changed else flow.call(charge, flow.key))
-            try:
-                approval = await flow.wait_for("approved", timeout=3600)
-                await flow.answer([approval])
-                await flow.call(ship)
-            except Exception:
-                await flow.call(refund)
-                raise
-            return approval
-
-        self.order = order
-
-    async def start(self, id_: str = "7"):
-        run = await self.order.start_async(id_, 7)
-        await trio.sleep(3)
-        return run
-
-
-@asynccontextmanager
-async def shop_on(nodes: int = 1):
-    shop = Shop()
-    async with managed(nodes) as here, worker(shop.app, here.cluster.url):
-        yield shop, here
+from tests.support.management.workflows import RUNS, Shop, shop_on
 
 
 def outline(seen) -> list[tuple[str, str]]:

@@ -12,8 +12,8 @@ from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import PasswordHash
 from leveret.node.members.admission import JoinHandler, member_addresses, sync_links_with_catalog
 from leveret.transport import Address, HandshakeRefused, JoinAdmission, JoinRequest, NodeId
-from tests.catalog.links import Links as CatalogLinks
-from tests.catalog.test_catalog import OneNodeGroup
+from tests.support.catalog_groups import OneNodeGroup
+from tests.support.links import Links as CatalogLinks
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
 

@@ -13,10 +13,10 @@ from leveret.management.operations.cluster.leave import cluster_leave
 from leveret.management.operations.table import OperationError
 from leveret.protocols.mqtt.packets import Publish, SubscriptionRequest
 from leveret.testing import broker, cluster
-from tests.management.test_server import call, port_of
 from tests.protocols.mqtt.talk import join
 from tests.support import nodes
 from tests.support.http_api import managed
+from tests.support.management.requests import call, port_of
 
 FROM_AFAR = b"PROXY TCP4 192.0.2.7 192.0.2.1 1234 80\r\n"
 FROM_HERE = b"PROXY TCP4 127.0.0.1 127.0.0.1 1234 80\r\n"

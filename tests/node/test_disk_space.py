@@ -10,9 +10,8 @@ from chaos.simulation.world import SimulatedCluster, wait_until
 from leveret.amqp import ContentReceived, spec
 from leveret.consensus import Replicas
 from leveret.transport import NodeId
-
-from .test_gray_failures import QUEUE, play, term
-from .test_written_in_a_cluster import SHARD, connected, is_confirmed, messages, start
+from tests.support.node.gray_failures import QUEUE, play, term
+from tests.support.node.replication import SHARD, connected, is_confirmed, messages, start
 
 BODY_BYTES = 20_000
 

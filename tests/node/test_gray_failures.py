@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
 import pytest
 import trio
@@ -11,23 +11,12 @@ from chaos.simulation.client import SimulationClient
 from chaos.simulation.world import (
     NORMAL_SYNC_RANGE_S,
     SimulatedCluster,
-    run_simulated_cluster,
     wait_until,
 )
 from leveret.amqp import Ack, ContentReceived, spec
 from leveret.transport import NodeId
-
-from .test_written_in_a_cluster import SHARD, connected, cut, is_confirmed, set_syncs, start
-
-QUEUE = "synced"
-
-
-def play(main: Callable[[SimulatedCluster], Awaitable[None]], *, nodes: int = 3) -> None:
-    async def checked(world: SimulatedCluster) -> None:
-        await main(world)
-        assert [] == world.failures + world.apply_recorder.problems
-
-    run_simulated_cluster(1, checked, nodes=nodes)
+from tests.support.node.gray_failures import QUEUE, play, term
+from tests.support.node.replication import SHARD, connected, cut, is_confirmed, set_syncs, start
 
 
 def is_slow(world: SimulatedCluster, node: NodeId) -> bool:
@@ -38,10 +27,6 @@ def is_slow(world: SimulatedCluster, node: NodeId) -> bool:
 
 def hang(world: SimulatedCluster, node: NodeId, seconds: float) -> None:
     world.hosts[node].disk.faults.hangs_until_s = trio.current_time() + seconds
-
-
-def term(world: SimulatedCluster) -> int:
-    return max(r.groups[SHARD].term for node in world.nodes if (r := world.replicas(node)))
 
 
 async def publish_for(client: SimulationClient, seconds: float, *, within_s: float) -> None:

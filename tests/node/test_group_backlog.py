@@ -16,7 +16,7 @@ from leveret.broker.queues.leader.settler import Settler
 from leveret.management.operations.queues.message_groups import purge_message_group
 from leveret.management.operations.table import OperationError
 from leveret.storage import DamagedEntry, GroupLog
-from tests.node.test_repair import A, ask, play, start, stop
+from tests.support.node.restarts import A, ask, play, start, stop
 
 COUNT, SIZE = 60, 20_000
 

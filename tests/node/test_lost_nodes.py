@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pytest
 import trio
 import trio.testing
@@ -12,44 +10,10 @@ from leveret.catalog import Catalog, CatalogMachine
 from leveret.catalog import commands as c
 from leveret.catalog.model import PasswordHash
 from leveret.node.members.lost_nodes import POLL_INTERVAL_S, LostNodeDetector
-from tests.catalog.links import Links as CatalogLinks
+from tests.support.catalog_groups import Group
+from tests.support.links import Links as CatalogLinks
 
 LOST_AFTER_S = 5.0
-
-
-class Group:
-    """The catalog's group: commits at once, or not before `release`."""
-
-    def __init__(self, machine: CatalogMachine) -> None:
-        self.call_after_pending_applied = 0
-        self.applied_index = 0
-        self.is_held = False
-        self._machine = machine
-        self._held: list[tuple[bytes, Callable[[object], None]]] = []
-        self._listeners: list[Callable[[], None]] = []
-
-    def submit(
-        self, command: bytes, on_done: Callable[[object], None], *, required_format: int = 1
-    ) -> None:
-        self.call_after_pending_applied += 1
-        self._held.append((command, on_done))
-        if not self.is_held:
-            self.release()
-
-    def release(self) -> None:
-        self.is_held = False
-        held, self._held = self._held, []
-        for command, done in held:
-            self.applied_index += 1
-            done(self._machine.apply(self.applied_index, 0, command, 0))
-        for listener in self._listeners:
-            listener()
-
-    def barrier(self, on_done: Callable[[], None]) -> None:
-        self.submit(b"", lambda _: on_done())
-
-    def on_applied(self, listener: Callable[[], None]) -> None:
-        self._listeners.append(listener)
 
 
 class Links:

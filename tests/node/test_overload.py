@@ -11,9 +11,8 @@ from chaos.simulation.network import NetworkConditions
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import Ack
 from leveret.transport import NodeId, TransportConfig
-
-from .test_gray_failures import QUEUE, term
-from .test_written_in_a_cluster import SHARD, connected, start
+from tests.support.node.gray_failures import QUEUE, term
+from tests.support.node.replication import SHARD, connected, start
 
 MBIT_PER_S = 125_000
 

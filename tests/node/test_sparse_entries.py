@@ -25,7 +25,7 @@ from leveret.storage.segments import segment_name
 from leveret.storage.sparse import SparseEntry, SparseLayout, is_sparse
 from leveret.testing.disk import MemoryDisk
 from leveret.transport import TransportConfig
-from tests.node.test_repair import A, B, C, forget_caches, give_up, start, stop
+from tests.support.node.restarts import A, B, C, forget_caches, give_up, start, stop
 
 
 def play(main, *, nodes=3, newest_format=NEWEST_FORMAT) -> None:

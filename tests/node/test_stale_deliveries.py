@@ -2,85 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import NamedTuple
 
 import pytest
 import trio
 
 from chaos.simulation.amqp10 import Amqp10Client
-from chaos.simulation.client import ChannelClosed, ConnectionLost, SimulationClient
-from chaos.simulation.world import AMQP_PORT, STREAM_PORT, SimulatedCluster, run_simulated_cluster
-from leveret.amqp import ContentReceived, Method, Properties, spec
+from chaos.simulation.client import ChannelClosed, ConnectionLost
+from chaos.simulation.world import STREAM_PORT, SimulatedCluster
+from leveret.amqp import ContentReceived, Properties, spec
 from leveret.consensus.raft.replication import Replication
 from leveret.protocols.amqp10 import performatives
 from leveret.transport import NodeId
-from tests.protocols.stream.test_cluster import SINGLE, answer
+from tests.support.node.freezing import Event, PatientClient, client_of, freeze, play
+from tests.support.node.replication import connected, cut, is_confirmed, start
+from tests.support.single_active import SINGLE, answer
 from tests.support.stream_client import Lost, StreamClient
-
-from .test_written_in_a_cluster import connected, cut, is_confirmed, start
 
 QUEUE = "events"
 ORDERED = {"x-group-by": "order", "x-group-limit": 1}
 LEADER, FOLLOWER = 0, 1
 LARGE = bytes(40_000)
 """Twenty of these are far more than a socket buffers."""
-
-
-class Event(NamedTuple):
-    order: int
-    redelivered: bool
-    tag: int
-    token: int
-
-
-class PatientClient(SimulationClient):
-    """A client without heartbeats, which is still connected after a long freeze."""
-
-    async def _send_method(self, channel: int, method: Method) -> None:
-        if isinstance(method, spec.ConnectionTuneOk):
-            self._heartbeat_s = 0
-            method = spec.ConnectionTuneOk(
-                channel_max=method.channel_max, frame_max=method.frame_max, heartbeat=0
-            )
-        await super()._send_method(channel, method)
-
-    is_closed = False
-
-    async def take(self, *, ack: bool, quiet_s: float = 1) -> list[Event]:
-        """Return the deliveries that arrive until the node is quiet, or closes the connection."""
-        events = []
-        try:
-            while event := await self.next_event(within_s=quiet_s):
-                if isinstance(event, ContentReceived):
-                    method, headers = event.method, Properties.decode(event.header).headers
-                    order, token = headers["order"], headers.get("x-fencing-token")
-                    events.append(Event(order, method.redelivered, method.delivery_tag, token))
-                    if ack:
-                        await self.send(spec.BasicAck(delivery_tag=method.delivery_tag))
-        except ConnectionLost:
-            self.is_closed = True
-        return events
-
-
-def play(main: Callable[[SimulatedCluster], Awaitable[None]]) -> None:
-    async def checked(world: SimulatedCluster) -> None:
-        try:
-            await main(world)
-        finally:
-            for host in world.hosts.values():  # A frozen node would never end.
-                if host.process is not None:
-                    host.process.resume()
-        assert world.failures + world.apply_recorder.problems == []
-
-    run_simulated_cluster(1, checked)
-
-
-async def client_of(world: SimulatedCluster, node: NodeId) -> PatientClient:
-    client = PatientClient(world.hosts[node].address, AMQP_PORT)
-    await client.open(within_s=10)
-    return client
 
 
 async def consumer(
@@ -109,12 +52,6 @@ async def handle_elsewhere(world: SimulatedCluster, node: NodeId, count: int) ->
     assert sorted(event.order for event in events) == list(range(count))
     await other.close()
     return events
-
-
-def freeze(world: SimulatedCluster, node: NodeId) -> Callable[[], None]:
-    process = world.pause(node)
-    assert process is not None
-    return process.resume
 
 
 def test_a_thawed_follower_drops_the_deliveries_that_waited_in_its_link() -> None:

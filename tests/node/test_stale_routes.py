@@ -16,9 +16,8 @@ from leveret.amqp import Ack, ContentReceived, MethodReceived, spec
 from leveret.consensus.replicas.replicas import LOG_CHANNEL_PREFIX
 from leveret.transport import NodeId
 from leveret.transport.relay import RELAY_CHANNEL
-
-from .test_stale_deliveries import PatientClient, client_of, freeze, play
-from .test_written_in_a_cluster import start
+from tests.support.node.freezing import PatientClient, client_of, freeze, play
+from tests.support.node.replication import start
 
 ROUNDS = 12
 FULL = {"x-max-length": 0, "x-overflow": "reject-publish"}

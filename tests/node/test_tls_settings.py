@@ -15,10 +15,9 @@ from leveret.client import AuthenticationRefused, connect
 from leveret.node.configuration.sections import SETTINGS, AmqpSection
 from leveret.node.tls import server_context
 from leveret.testing import broker
-from tests.management.test_server import call, port_of
-from tests.management.test_visits import frame
 from tests.support import nodes
 from tests.support.http_api import managed
+from tests.support.management.requests import call, frame, port_of
 
 UPGRADE = (
     b"GET /ws HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"

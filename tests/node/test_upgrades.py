@@ -10,8 +10,8 @@ from leveret.catalog import commands as c
 from leveret.catalog.model import NodeVersion, PasswordHash
 from leveret.node.members.upgrades import POLL_INTERVAL_S, FormatUpgrader
 from leveret.transport import Identity, NodeId
-from tests.catalog.links import Links as CatalogLinks
-from tests.node.test_lost_nodes import Group
+from tests.support.catalog_groups import Group
+from tests.support.links import Links as CatalogLinks
 from tests.transport.support import identity
 
 

@@ -5,68 +5,26 @@ from __future__ import annotations
 import pytest
 import trio
 
-from chaos.simulation.client import SimulationClient
 from chaos.simulation.mutations import mutated
-from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster, wait_until
+from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import Ack, ContentReceived, spec
 from leveret.consensus import NEWEST_FORMAT
 from leveret.consensus.raft import speculative_apply
 from leveret.transport import NodeId
+from tests.support.node.replication import (
+    SHARD,
+    connected,
+    cut,
+    is_confirmed,
+    messages,
+    set_syncs,
+    start,
+)
 
-WRITTEN = {"x-durability": "written"}
 SLOW_S = 0.4
 """What a sync takes."""
 QUICK_S = 0.1
 """Enough for everything but a sync."""
-SHARD = 1
-
-
-async def connected(world: SimulatedCluster, node: NodeId) -> SimulationClient:
-    client = SimulationClient(world.hosts[node].address, AMQP_PORT)
-    await client.open(within_s=10)
-    await client.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
-    return client
-
-
-async def is_confirmed(client: SimulationClient, queue: str, body: bytes, within_s: float) -> bool:
-    await client.publish("", queue, body)
-    return isinstance(await client.next_event(within_s=within_s), Ack)
-
-
-async def messages(world: SimulatedCluster, node: NodeId, queue: str) -> list[bytes]:
-    client, found = await connected(world, node), []
-    await client.send(spec.BasicConsume(queue=queue))
-    while (event := await client.next_event(within_s=3)) is not None:
-        if isinstance(event, ContentReceived):
-            found.append(event.body)
-    client.drop()
-    return found
-
-
-def set_syncs(world: SimulatedCluster, seconds: float) -> None:
-    for host in world.hosts.values():
-        host.disk.faults.sync_duration_range_s = (seconds, seconds)
-
-
-async def start(world: SimulatedCluster) -> list[NodeId]:
-    """Start a cluster with the queues `written` and `synced` in one log; its leader comes first."""
-    world.use_single_shard()
-    world.start()
-    assert await wait_until(lambda: world.are_all_serving, within_s=30)
-    client = await connected(world, world.nodes[0])
-    for queue, arguments in (("written", WRITTEN), ("synced", {})):
-        declare = spec.QueueDeclare(queue=queue, durable=True, arguments=arguments)
-        await client.call(declare, spec.QueueDeclareOk)
-    client.drop()
-    await trio.sleep(15)  # until the nodes have agreed on a format, and leaders stay where they are
-    return sorted(world.nodes, key=lambda node: node != world.leader(SHARD))
-
-
-def cut(world: SimulatedCluster, one: NodeId, other: NodeId, *, is_cut: bool = True) -> None:
-    change = world.network.block if is_cut else world.network.unblock
-    change(world.hosts[one].address, world.hosts[other].address)
-    change(world.hosts[other].address, world.hosts[one].address)
-    world.network.resume_stalled()
 
 
 def what_comes_before_the_disk(queue: str, place: int, newest: int = NEWEST_FORMAT) -> list[str]:

@@ -9,9 +9,9 @@ import trio
 
 from leveret.broker.queues.logs.queue_logs import QueueLogs
 from leveret.processors.aggregate import AggregateActor
+from tests.support.processors import publish
 
 from .harness import lab
-from .test_split_and_transform import publish
 
 
 async def test_what_was_split_is_joined_again_in_order(autojump_clock) -> None:

@@ -8,9 +8,9 @@ import trio
 
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.processors.aggregate import AggregateActor
+from tests.support.processors import publish
 
 from .harness import lab
-from .test_split_and_transform import publish
 
 JOIN = {"type": "aggregate", "src_queue": "in", "dest_queue": "out", "by": "headers.k"}
 

@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from leveret.processors.processor import BUFFERED_BYTES_MAX
+from tests.support.processors import publish
 
 from .harness import lab
-from .test_split_and_transform import publish
 
 
 async def test_what_had_to_wait_comes_in_its_order(autojump_clock) -> None:

@@ -8,9 +8,9 @@ from leveret.catalog.catalog import Catalog
 from leveret.catalog.commands import DeclareQueue
 from leveret.processors import runner
 from leveret.processors.definition import DefinitionError, decode_stored_definition
+from tests.support.processors import publish
 
 from .harness import lab
-from .test_split_and_transform import publish
 
 COMMON = {"type": "transform", "src_exchange": "amq.topic", "dest_queue": "out"}
 

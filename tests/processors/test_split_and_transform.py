@@ -7,15 +7,9 @@ import json
 import msgpack
 import pytest
 
-from leveret.client import Properties
+from tests.support.processors import publish
 
 from .harness import lab
-
-
-async def publish(here, *bodies: bytes, queue: str = "in", **properties: object) -> None:
-    async with here.client.channel() as channel:
-        for body in bodies:
-            await channel.publish(body, queue, properties=Properties(**properties))
 
 
 async def test_each_element_becomes_a_message_with_its_number_and_the_count(autojump_clock) -> None:

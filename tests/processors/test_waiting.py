@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from leveret.client import ClientError
+from tests.support.processors import publish
 
 from .harness import Lab, lab
-from .test_split_and_transform import publish
 
 SPLIT = {"type": "split", "src_queue": "in", "dest_queue": "out"}
 

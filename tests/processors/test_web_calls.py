@@ -18,10 +18,10 @@ from leveret.processors.definition import WebHookDefinition
 from leveret.processors.messages import InputMessage
 from leveret.processors.web_calls import WebCaller
 from leveret.storage import SyncBarrier
+from tests.support.processors import publish
 
 from .harness import lab
 from .service import says, service
-from .test_split_and_transform import publish
 
 HOSTS = {"processors.web_hosts": "api.example.com"}
 CALL = {

@@ -12,7 +12,7 @@ from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.worker import permits
 from leveret.testing.tasks import worker
-from tests.tasks.test_permits import Farm, all_of
+from tests.support.tasks.workers import Farm, all_of
 
 
 async def test_a_new_customer_does_not_wait_for_anothers_backlog(leveret_broker, autojump_clock):

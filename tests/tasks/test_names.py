@@ -4,9 +4,6 @@ import importlib
 import io
 import re
 import socket
-import subprocess
-import sys
-import textwrap
 import threading
 from contextlib import suppress
 
@@ -19,6 +16,7 @@ from leveret.tasks.contrib.abortable import AbortableTask
 from leveret.tasks.contrib.testing.worker import start_worker
 from leveret.tasks.kombu import Connection, Exchange, Queue
 from tests.support.nodes import free_port
+from tests.support.tasks.interpreter import python
 
 NAMES = """
 celery:
@@ -194,18 +192,6 @@ def place_of(module):
         if module.startswith("kombu")
         else (module.replace("celery", "leveret.tasks", 1))
     )
-
-
-def python(program, *args):
-    """Run a program in a process of its own, which may change what an import finds."""
-    done = subprocess.run(
-        [sys.executable, "-c", textwrap.dedent(program), *args],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert "" == done.stderr
-    return done.stdout.split()
 
 
 def test_after_install_as_celery_an_import_of_celery_gives_leveret():

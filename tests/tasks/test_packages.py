@@ -20,7 +20,7 @@ from leveret.tasks.kombu import Exchange, Queue
 from leveret.tasks.kombu.exceptions import ChannelError
 from leveret.tasks.signals import before_task_publish, task_postrun, task_prerun
 from leveret.tasks.worker.request import Request
-from tests.tasks.test_names import python
+from tests.support.tasks.interpreter import python
 
 PATIENT_S = 60
 

@@ -5,48 +5,11 @@ from itertools import pairwise
 import pytest
 import trio
 
-from leveret.tasks import App
 from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
 from leveret.tasks.worker import Worker, permits
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
-from tests.tasks.test_unique import mortal_worker
-
-
-class Farm:
-    """What runs at a time over several workers, and when each run began."""
-
-    def __init__(self, url, **options):
-        self.url = url
-        self.options = options
-        self.running = []
-        self.most = 0
-        self.begun = []
-
-    def app(self):
-        app = App("farm", broker=self.url, backend="rpc://", set_as_current=False)
-
-        @app.task(name="feed", **self.options)
-        async def feed(hare, seconds=10):
-            self.running.append(hare)
-            self.begun.append(trio.current_time())
-            self.most = max(self.most, len(self.running))
-            try:
-                await trio.sleep(seconds)
-            finally:
-                self.running.remove(hare)
-
-        @app.task(name="other")
-        async def other():
-            return trio.current_time()
-
-        return app
-
-
-async def all_of(calls):
-    """Call tasks and wait for all of them."""
-    for result in [await call for call in calls]:
-        await result
+from tests.support.tasks.workers import Farm, all_of, mortal_worker
 
 
 async def test_no_more_run_at_a_time_than_may_in_all_workers(leveret_broker, autojump_clock):

@@ -26,8 +26,8 @@ from leveret.tasks.calls.dynamic_schedule import schedule_queue
 from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
 from leveret.tasks.protocol import serialization
 from leveret.tasks.schedules import as_schedule, to_wire
+from tests.support.tasks.values import Event, Refund
 from tests.tasks.clocks import at_real_speed
-from tests.tasks.test_values_arrive_equal import Event, Refund
 
 
 @cache

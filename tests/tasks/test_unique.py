@@ -4,13 +4,11 @@ import logging
 import os
 import subprocess
 import sys
-from contextlib import asynccontextmanager
 from itertools import count, pairwise
 
 import pytest
 import trio
 
-from leveret.client import ConnectionClosed
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.tasks import App
 from leveret.tasks import Queue as RoutedQueue
@@ -31,22 +29,7 @@ from leveret.tasks.exceptions import (
 from leveret.testing import cluster
 from leveret.testing.blocking import broker as blocking_broker
 from leveret.testing.tasks import worker
-from tests.tasks.kills import Connections
-
-
-@asynccontextmanager
-async def mortal_worker(app, url):
-    """A worker that is killed at the end of the block: no goodbye, nothing given back."""
-    connections = Connections()
-    async with trio.open_nursery() as nursery:
-        with trio.CancelScope() as scope:
-            async with worker(app, url, connect_to=connections.dial) as made:
-                yield made
-                scope.cancel()
-                for connection in connections.made:
-                    connection._scope.cancel()
-                    connection._core.close_with_error(ConnectionClosed("killed"))
-        nursery.cancel_scope.cancel()
+from tests.support.tasks.workers import mortal_worker
 
 
 def runs_of(app, *, seconds=10, **options):

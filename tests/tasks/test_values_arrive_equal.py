@@ -27,6 +27,7 @@ from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.worker.direct_reply import _reply_properties
 from tests.support.generated_types import annotated_values, snapshot
+from tests.support.tasks.values import Charge, Event, Refund
 
 T = TypeVar("T")
 ACCEPT = serialization.content_types(["json", "msgpack"])
@@ -130,16 +131,6 @@ def test_many_more_generated_values_arrive_equal_or_are_refused(case, serializer
 
 
 @dataclass
-class Charge:
-    cents: int
-
-
-@dataclass
-class Refund:
-    cents: int
-
-
-@dataclass
 class LateRefund(Refund):
     days: int
 
@@ -194,7 +185,6 @@ class Paper(Enum):
     UNKNOWN = None
 
 
-Event = Charge | Refund
 NOON = datetime(2030, 1, 2, 12, tzinfo=UTC)
 
 

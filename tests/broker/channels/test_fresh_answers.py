@@ -14,8 +14,8 @@ from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
 from leveret.catalog.apply_tracker import CHANNEL
 from leveret.catalog.commands import DeleteQueue
 from leveret.transport import NodeId
-from tests.broker.connections.test_connection import declared
 from tests.broker.node_lab import Client, Lab, lab
+from tests.support.broker.connections import declared
 
 NO_MAJORITY = "RESOURCE_ERROR - no majority of the cluster's nodes is reachable"
 

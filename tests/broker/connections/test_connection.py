@@ -20,30 +20,10 @@ from leveret.broker.queues.messages import LeaderChanged
 from leveret.broker.queues.protocol import DeliveriesWritten
 from leveret.broker.queues.queue import QueueActor, QueueMessage
 from leveret.catalog.commands import DeleteQueue
-from tests.broker.node_lab import HEADER, Client, Lab, lab
+from tests.broker.node_lab import HEADER, lab
+from tests.support.broker.connections import CHANNEL_CLOSE, counts, declared, held
 
-CHANNEL_CLOSE = spec.ChannelClose(reply_code=200, class_id=0, method_id=0)
 CONNECTION_CLOSE = spec.ConnectionClose(reply_code=200, class_id=0, method_id=0)
-
-
-async def declared(client: Client, name: str = "q", *, exclusive: bool = False) -> None:
-    client.says(1, spec.QueueDeclare(queue=name, durable=not exclusive, exclusive=exclusive))
-    (ok,) = await client.hears_methods()
-    assert isinstance(ok, spec.QueueDeclareOk)
-
-
-def held(node: Lab, name: str = "q") -> tuple[int, int]:
-    """Ready and held messages of a queue that nobody asks about."""
-    state = node.shard_machine.queues[node.queue(name).uid]
-    return state.live_count, state.next_sequence - 1
-
-
-async def counts(client: Client, name: str = "q") -> tuple[int, int]:
-    """Ready messages and consumers, as a passive declaration says."""
-    client.says(1, spec.QueueDeclare(queue=name, passive=True))
-    methods = await client.hears_methods()
-    (ok,) = [m for m in methods if isinstance(m, spec.QueueDeclareOk)]
-    return ok.message_count, ok.consumer_count
 
 
 # Closing while something is under way

@@ -24,8 +24,8 @@ from leveret.broker.connections.server_info import ServerInfo
 from leveret.catalog.commands import PutUser, SetPermission
 from leveret.catalog.model import PasswordHash
 from leveret.protocols.amqp091.connection import AMQP
-from tests.broker.connections.test_server_info import greeting
 from tests.broker.node_lab import lab
+from tests.support.broker.greeting import greeting
 
 CONFIG = ListenerConfig(
     handshake_timeout_s=30,

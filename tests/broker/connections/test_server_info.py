@@ -2,23 +2,8 @@
 
 from __future__ import annotations
 
-from leveret.broker.connections.server_info import ADDRESSES_BYTES_MAX, LoginRules, ServerInfo
-
-
-def greeting(addresses: list[str]) -> ServerInfo:
-    return ServerInfo(
-        product="RabbitMQ",
-        version="3.13.0",
-        own_version="0",
-        cluster_name=lambda: "c",
-        addresses=lambda: addresses,
-        supports_format=lambda _: True,
-        channel_max=1,
-        frame_max=4096,
-        heartbeat_s=0,
-        refused_login_delay_s=0,
-        login_rules={"amqp": LoginRules(("PLAIN",))},
-    )
+from leveret.broker.connections.server_info import ADDRESSES_BYTES_MAX
+from tests.support.broker.greeting import greeting
 
 
 def test_it_names_the_nodes_that_the_cluster_has_at_that_moment() -> None:

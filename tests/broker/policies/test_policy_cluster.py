@@ -11,7 +11,7 @@ from leveret.broker.queues.features import DEFAULT_FEATURES, QueueFeatures
 from leveret.broker.queues.leader.settler import Settler
 from leveret.broker.queues.messages import FeaturesChanged
 from tests.broker.queue_cluster import Node
-from tests.broker.queues.test_queue_cluster import Chaos, check
+from tests.support.broker.queue_chaos import Chaos, check
 
 POLICIES = (DEFAULT_FEATURES, QueueFeatures(max_length=3), QueueFeatures(max_length=40))
 

@@ -15,8 +15,8 @@ from leveret.broker import direct_reply_to
 from leveret.broker.connections.messages import ClientDisconnected
 from leveret.broker.direct_reply_to import REPLY_QUEUE
 from leveret.transport import NodeId
-from tests.broker.connections.test_connection import CHANNEL_CLOSE, declared
 from tests.broker.node_lab import Client, Lab, lab
+from tests.support.broker.connections import CHANNEL_CLOSE, declared
 
 FAR = f"{REPLY_QUEUE}.2.7.secret"
 """The name of a requester on node 2."""

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from leveret.amqp.delivery import Record, encode_record, encode_route
+from leveret.amqp.delivery import Record
 from leveret.amqp.properties import Properties
 from leveret.broker.queues import protocol
 from leveret.broker.queues.actions.message_groups import PurgeGroup
@@ -17,82 +17,10 @@ from leveret.broker.queues.features import DelayedRetry, GroupSettings, QueueFea
 from leveret.broker.queues.group_headers import GroupOptions, read_group, read_options
 from leveret.broker.queues.leader import groups, order
 from leveret.broker.queues.replicated import machine
-from leveret.broker.queues.replicated.incoming import PublisherRange
-from leveret.broker.queues.replicated.message_attributes import read_attributes
 from tests.broker.alone import NODE
-from tests.broker.queues.test_life_model import CONSUMER, PREFETCH, UID, Lab
+from tests.support.broker.queue_model import CONSUMER, PREFETCH, UID, GroupLab
 
 RETRY_MS = 50
-
-
-class GroupLab(Lab):
-    """A leader whose messages are numbered like their sequence numbers."""
-
-    def __init__(self, limit: int = 0, rate: float = 0, **features: object) -> None:
-        self.flagged: set[int] = set()
-        self.seen: set[int] = set()
-        self.durabilities: list[object] = []
-        super().__init__(QueueFeatures(groups=GroupSettings("g", limit, rate), **features))
-        self.names: dict[int, str] = {}
-
-    def submit(self, command, done, *durability) -> None:
-        command = bytes(command)
-        self.durabilities += durability
-        super().submit(command, done)
-
-    def reset_watermark(self) -> None:
-        self.lead.state.delivery_watermark = 1
-
-    def change_leader(self) -> None:
-        self.machine.restore(self.machine.snapshot())
-        self.lead = self.new_lead()
-
-    def hand_on(self, said: protocol.Deliver) -> None:
-        for sequence, is_flagged in zip(said.sequences, said.redelivered, strict=True):
-            assert is_flagged or sequence not in self.seen
-            self.seen.add(sequence)
-            if is_flagged:
-                self.flagged.add(sequence)
-        super().hand_on(said)
-
-    def put(self, names: str, priority: int = 0, ttl: str | None = None, **headers: int) -> None:
-        """Publish one message for each letter, which is the name of its group. "-" has none."""
-        table = {"x-" + name.replace("_", "-"): value for name, value in headers.items()}
-        records = []
-        for name in names:
-            self.names[number := len(self.names) + 1] = name
-            body = b"%d" % number
-            named = {"g": name.strip("-"), **table}
-            properties = Properties(priority=priority, expiration=ttl, headers=named)
-            records.append(encode_record(encode_route("", "q"), properties.encode(len(body)), body))
-        ranges = [PublisherRange("", 0, len(records))]
-        attributes = read_attributes(records, self.features)
-        self.submit(machine.enqueue_with_attributes(UID, records, ranges, attributes), id)
-        self.run()
-
-    def run(self, pass_ms: int = 0) -> None:
-        self.clock_ms += pass_ms
-        self.turn()
-        while self.lead.is_busy:
-            self.turn()
-
-    def ack(self, at: int = 0) -> int:
-        sequence, _ = self.held.pop(at)
-        self.lead.release_acked(NODE, [sequence])
-        self.submit(machine.settle(UID, [(sequence, sequence)]), id)
-        self.run()
-        return sequence
-
-    def requeue(self, at: int = 0) -> int:
-        sequence, _ = self.held.pop(at)
-        self.lead.handle_message(NODE, protocol.Requeue(CONSUMER, [sequence], True))
-        self.run()
-        return sequence
-
-    def drain(self) -> str:
-        while self.held:
-            self.ack()
-        return "".join(map(self.names.get, self.delivered))
 
 
 STEPS = st.lists(

@@ -15,8 +15,7 @@ from leveret.broker.queues.actions.operator_actions import CancelDelayed
 from leveret.broker.queues.leader.heaps import STALE_ENTRIES_MIN, prune
 from leveret.broker.queues.replicated.state import QueueState
 from tests.broker.alone import NODE
-from tests.broker.queues.test_group_model import GroupLab
-from tests.broker.queues.test_life_model import CONSUMER, Lab
+from tests.support.broker.queue_model import CONSUMER, GroupLab, Lab
 from tests.support.calls import calls_of
 
 DAY_MS = 86_400_000

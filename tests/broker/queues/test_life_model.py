@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import cast
 
@@ -10,27 +10,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from leveret.actors import Ref
 from leveret.amqp.delivery import Record, encode_record, encode_route
-from leveret.amqp.fields import Long
 from leveret.amqp.properties import Properties
-from leveret.broker.publishing.batch import PublishBatch
 from leveret.broker.queues import protocol
-from leveret.broker.queues.dead_letters import DeadLetter
 from leveret.broker.queues.features import QueueFeatures
-from leveret.broker.queues.interfaces import TimerHandle
 from leveret.broker.queues.leader.dead_letterer import IN_FLIGHT_MAX
-from leveret.broker.queues.leader.queue_leader import QueueLeader
-from leveret.broker.queues.queue import QueueMessage
 from leveret.broker.queues.replicated import machine
-from leveret.broker.queues.replicated.incoming import PublisherRange
-from leveret.broker.queues.replicated.message_attributes import read_attributes
-from tests.broker.alone import NODE, Alone
-
-UID = 7
-CONSUMER = 5
-PREFETCH = 2
-FAR_MARK = 1 << 30
+from tests.broker.alone import NODE
+from tests.support.broker.queue_model import CONSUMER, PREFETCH, UID, Lab
 
 
 @dataclass
@@ -94,148 +81,6 @@ class Model:
     def takes(self, now_ms: int) -> bool:
         limit = self.features.publish_limit
         return limit is None or limit[0] is None or len(self.ready(now_ms)) < limit[0]
-
-
-class Lab(Alone):
-    """A lead with its log, its clock and one consumer, which no other node can disturb."""
-
-    format = machine.SET_GROUPS_FORMAT
-
-    def __init__(self, features: QueueFeatures) -> None:
-        super().__init__(clock_ms=1_000_000)
-        self.features = features
-        self.pending: list[tuple[bytes, Callable[[object], None]]] = []
-        self.replies: list[object] = []
-        self.letters: list[DeadLetter] = []
-        self.ended: list[tuple[int, str]] = []
-        self.delivered: list[int] = []
-        self.held: list[tuple[int, int]] = []
-        """Sequence and message number of what the consumer holds, in order."""
-        self.requests = 0
-        self.answers: list[protocol.LeaderReply | protocol.ConsumerNotice] = []
-        self.submit(machine.advance_watermark(UID, FAR_MARK), self.replies.append)
-        self.lead = self.new_lead()
-        self.turn()
-
-    def change(self, features: QueueFeatures) -> None:
-        """Let a policy make the queue have other features."""
-        self.features = features
-        self.lead.set_features(features)
-        self.turn()
-
-    def new_lead(self) -> QueueLeader:
-        self.requests += 1
-        lead = QueueLeader(
-            UID,
-            self.features,
-            log=self,
-            context=self,
-            ref=cast("Ref[QueueMessage]", self),
-            deliver_locally=self.hand_on,
-            reply_locally=lambda _, answer: self.answers.append(answer),
-        )
-        held = [sequence for sequence, _ in self.held]
-        attach = protocol.Attach(
-            self.requests,
-            CONSUMER,
-            True,
-            PREFETCH,
-            False,
-            False,
-            0,
-            0,
-            None,
-            0,
-            held,
-        )
-        lead.handle_message(NODE, attach)
-        return lead
-
-    # Of the log and the node
-
-    def cluster_format(self) -> int:
-        return self.format
-
-    def submit(self, command: bytes, done: Callable[[object], None], *_: object) -> None:
-        self.pending.append((command, done))
-
-    def exchange(self, vhost: str, name: str) -> Ref[PublishBatch]:
-        return cast("Ref[PublishBatch]", self)
-
-    def tell(self, message: object) -> None:
-        if isinstance(message, DeadLetter):
-            self.letters.append(message)
-
-    def after(self, delay_s: float, ref: object, message: object) -> TimerHandle:
-        return self
-
-    def cancel(self) -> None:
-        pass
-
-    def hand_on(self, said: protocol.Deliver) -> None:
-        assert said.attachment == self.requests
-        for sequence, record in zip(said.sequences, said.records, strict=True):
-            message = int(Record(record).body)
-            self.delivered.append(message)
-            self.held.append((sequence, message))
-        sizes = sum(map(len, said.records))
-        written = protocol.DeliveriesWritten(
-            said.consumer, said.attachment, len(said.records), sizes
-        )
-        self.lead.handle_message(NODE, written)
-
-    # Of the test
-
-    def turn(self) -> None:
-        """Let the lead and the log work until nothing is left to do."""
-        while True:
-            self.lead.flush()
-            letters, self.letters = self.letters, []
-            for letter in letters:
-                self.ended.append((int(Record(letter.records[0]).body), letter.reason))
-                assert letter.sequence is not None
-                at = letter.sequence
-                self.submit(machine.settle(UID, [(at, at)]), self.replies.append)
-                self.lead.dead_letterer.on_complete(letter)
-            if not self.pending and not self.letters:
-                return
-            self.apply()
-
-    def apply(self) -> None:
-        """Let the log apply what it has, and the lead hear of it."""
-        pending, self.pending = self.pending, []
-        for command, done in pending:
-            self.entries.append(command)
-            done(self.machine.apply(len(self.entries), self.clock_ms, command, 0))
-        self.lead.on_applied(self.machine.take_effects())
-
-    def publish(self, number: int, ttl_ms: int | None, delay_ms: int | None, priority: int) -> None:
-        self.submit_publish(number, ttl_ms, delay_ms, priority)
-        self.turn()
-
-    def submit_publish(
-        self,
-        number: int,
-        ttl_ms: int | None = None,
-        delay_ms: int | None = None,
-        priority: int = 0,
-    ) -> None:
-        body = str(number).encode()
-        properties = Properties(
-            priority=priority,
-            expiration=None if ttl_ms is None else str(ttl_ms),
-            headers=None if delay_ms is None else {"x-delay": Long(delay_ms)},
-        )
-        header = properties.encode(len(body))
-        records = [encode_record(encode_route("", "q"), header, body)]
-        command = machine.enqueue_with_attributes(
-            UID,
-            records,
-            [PublisherRange("", 0, 1)],
-            read_attributes(records, self.features),
-            self.features.publish_limit,
-        )
-        self.submit(command, self.replies.append)
 
 
 def counting(features: QueueFeatures) -> QueueFeatures:

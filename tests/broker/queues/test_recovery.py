@@ -9,7 +9,7 @@ import pytest
 from leveret.broker.queues import recovery
 from leveret.broker.queues.messages import ConfirmedSettle
 from tests.broker.queue_cluster import Client, Cluster, Node
-from tests.broker.queues.test_queue_cluster import Chaos, check
+from tests.support.broker.queue_chaos import Chaos, check
 
 
 class Moves(Chaos):

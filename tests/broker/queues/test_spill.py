@@ -15,7 +15,7 @@ from leveret.broker.queues.logs.spill import FOLDER, SPILL_BYTES_MIN, SpillStore
 from leveret.broker.queues.logs.transient import LocalTransientLog
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.ranges import to_ranges
-from tests.node.test_repair import A, body, connected, consume, play, start, stop
+from tests.support.node.restarts import A, body, connected, consume, play, start, stop
 
 BUDGET = 256 << 10
 

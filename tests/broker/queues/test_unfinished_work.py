@@ -17,8 +17,7 @@ from leveret.broker.queues.leader.dead_letterer import RETRY_DELAY_MS
 from leveret.broker.queues.messages import CommandsApplied
 from leveret.broker.queues.replicated import machine
 from tests.broker.alone import NODE
-from tests.broker.queues.test_group_model import GroupLab
-from tests.broker.queues.test_life_model import CONSUMER, UID, Lab
+from tests.support.broker.queue_model import CONSUMER, UID, GroupLab, Lab
 
 DELAYED = 20
 

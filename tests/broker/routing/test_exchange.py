@@ -23,7 +23,7 @@ from leveret.catalog.model import (
     VirtualHost,
 )
 from tests.broker.node_lab import HEADER
-from tests.broker.routing.test_router import World, chain_of
+from tests.support.broker.routing import World, chain_of
 
 
 class Mailbox:

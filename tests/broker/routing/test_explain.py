@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from leveret.broker.routing.explain import explain_routing
-from tests.broker.routing.test_router import World, alternate
+from tests.support.broker.routing import World, alternate
 
 
 @pytest.mark.parametrize(

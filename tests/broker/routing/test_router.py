@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 
 import pytest
@@ -12,86 +11,12 @@ from hypothesis import strategies as st
 from leveret.broker.routing.router import (
     HOPS_BEFORE_PAUSE_MAX,
     ROUTE_CACHE_SIZE_MAX,
-    Router,
     RouterRegistry,
     RoutingPaused,
 )
 from leveret.catalog import commands as c
-from leveret.catalog.machine import CatalogMachine
-from leveret.catalog.model import DestinationKind, Exchange, PasswordHash
-
-
-def decode(encoded: bytes) -> Mapping[str, object]:
-    """Read arguments, which these tests write as JSON."""
-    try:
-        return dict(json.loads(encoded))
-    except ValueError:
-        return {}
-
-
-def alternate(exchange: Exchange) -> str | None:
-    name = decode(exchange.arguments).get("alternate-exchange")
-    return name if isinstance(name, str) else None
-
-
-class World:
-    """A catalog and the routers that follow it."""
-
-    def __init__(self) -> None:
-        self.machine = CatalogMachine()
-        self.routers = RouterRegistry(self.machine.model, decode=decode, alternate=alternate)
-        self.do(c.Bootstrap("lab", 1, "guest", PasswordHash("sha256", b"", b"")))
-        self.do(c.RegisterNode(1, "n", (), 1))
-
-    def do(self, command: c.AnyCommand) -> None:
-        reply = self.machine.apply(1, 0, c.encode(command), 0)
-        assert isinstance(reply, c.CommandResult), reply
-        self.follow()
-
-    def follow(self) -> None:
-        for event in self.machine.take_events():
-            self.routers.on_catalog_event(event)
-
-    def exchange(self, name: str, kind: str, **arguments: object) -> None:
-        encoded = json.dumps(arguments).encode()
-        self.do(c.DeclareExchange("/", name, kind, True, False, False, encoded))
-
-    def queue(self, name: str) -> None:
-        self.do(c.DeclareQueue("/", name, True, False, False, b"", 1, 1, 0))
-
-    def delete_queue(self, name: str) -> None:
-        queue = self.machine.model.queue("/", name)
-        assert queue is not None
-        self.do(c.DeleteQueue("/", name, queue.uid))
-
-    def bind(
-        self,
-        source: str,
-        destination: str,
-        key: str = "",
-        kind: DestinationKind = "queue",
-        **arguments: object,
-    ) -> None:
-        encoded = json.dumps(arguments).encode()
-        self.do(c.Bind("/", source, kind, destination, key, encoded))
-
-    def unbind(
-        self, source: str, destination: str, key: str = "", kind: DestinationKind = "queue"
-    ) -> None:
-        self.do(c.Unbind("/", source, kind, destination, key, b"{}"))
-
-    def router(self, exchange: str) -> Router:
-        router = self.routers.router("/", exchange)
-        assert router is not None
-        return router
-
-    def route(
-        self, exchange: str, key: str = "", headers: object = None, copies: tuple[str, ...] = ()
-    ) -> list[str]:
-        view = headers if isinstance(headers, dict) else {}
-        queues = self.router(exchange).route(key, lambda: view, cc_keys=copies)
-        assert all(self.machine.model.queue_by_uid(queue.uid) is queue for queue in queues)
-        return [queue.name for queue in queues]
+from leveret.catalog.model import DestinationKind
+from tests.support.broker.routing import World, alternate, chain_of, decode
 
 
 @pytest.fixture
@@ -377,14 +302,6 @@ def test_a_message_goes_to_the_alternate_exchange_if_none_of_its_keys_is_bound(
     assert world.route("main", "a", copies=("none",)) == ["q1"]
     assert world.route("main", "none", copies=("a",)) == ["q1"]
     assert world.route("main", "none", copies=("neither",)) == ["q2"]
-
-
-def chain_of(world: World, length: int) -> None:
-    for number in range(length):
-        world.exchange(f"c{number}", "fanout")
-        if number:
-            world.bind(f"c{number - 1}", f"c{number}", kind="exchange")
-    world.bind(f"c{length - 1}", "q1")
 
 
 def test_routing_through_a_long_chain_pauses_and_then_caches_its_answer(world: World) -> None:

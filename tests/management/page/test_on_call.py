@@ -8,9 +8,9 @@ from leveret.client import connect
 from leveret.tasks import FailedCalls, WorkflowRuns
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
-from tests.management.test_failed_calls import Mailer
-from tests.management.test_workflows import Shop
 from tests.support.browser import Visitor, needs_browser, visited
+from tests.support.management.failed_calls import Mailer
+from tests.support.management.workflows import Shop
 
 pytestmark = needs_browser
 

@@ -20,8 +20,8 @@ from leveret.management.operations.table import OperationError
 from leveret.task_protocol.events import EXCHANGE
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.calls.planner import chord_parts_queue
-from tests.management.test_result_scans import FOX, store
 from tests.support.browser import Visitor, needs_browser, visited
+from tests.support.management.results import FOX, store
 
 pytestmark = needs_browser
 

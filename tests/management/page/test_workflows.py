@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from leveret.testing.tasks import worker
-from tests.management.test_workflows import Shop
 from tests.support.browser import Visitor, needs_browser, visited
+from tests.support.management.workflows import Shop
 
 pytestmark = needs_browser
 

@@ -20,10 +20,10 @@ from leveret.protocols.stream import frames
 from tests.node.auth_backends.clients import connect_as, log_in, with_bearer
 from tests.node.auth_backends.providers import EVERYTHING
 from tests.protocols.amqp10 import talk as amqp10
-from tests.protocols.amqp10.test_management import Manager
 from tests.protocols.mqtt import talk as mqtt
 from tests.protocols.stomp import talk as stomp
 from tests.protocols.stream import talk as stream
+from tests.support.amqp10.management import Manager
 from tests.support.stream_client import Gone, Lost
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")

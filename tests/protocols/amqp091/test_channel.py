@@ -15,8 +15,8 @@ from leveret.broker.channels.publish_handler import CONFIRM_ORDER_TIMEOUT_S, Pub
 from leveret.catalog.commands import DeclareExchange, DeleteExchange, DeleteQueue
 from leveret.catalog.model import EMPTY_TABLE
 from leveret.transport import NodeId
-from tests.broker.connections.test_connection import declared, held
 from tests.broker.node_lab import Client, Lab, lab
+from tests.support.broker.connections import declared, held, tags
 from tests.support.calls import calls_of
 
 
@@ -28,16 +28,6 @@ async def consuming(node: Lab, *, no_ack: bool = False, prefetch: int = 0) -> Cl
     client.says(1, spec.BasicConsume(queue="q", consumer_tag="c", no_ack=no_ack))
     await client.hears()
     return client
-
-
-async def tags(client: Client) -> list[tuple[int, bool]]:
-    events = [e for e in await client.hears() if isinstance(e, ContentReceived)]
-    methods = [e.method for e in events]
-    return [
-        (m.delivery_tag, m.redelivered)
-        for m in methods
-        if isinstance(m, spec.BasicDeliver | spec.BasicGetOk)
-    ]
 
 
 async def test_requeued_messages_come_again_marked_and_in_their_places() -> None:

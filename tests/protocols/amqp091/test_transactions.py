@@ -9,9 +9,8 @@ from leveret.broker.clients.flow_control import IN_FLIGHT_BYTES_MAX
 from leveret.broker.connections.messages import ClientDisconnected
 from leveret.catalog.commands import DeclareExchange, DeleteExchange
 from leveret.catalog.model import EMPTY_TABLE
-from tests.broker.connections.test_connection import CHANNEL_CLOSE, counts, declared
 from tests.broker.node_lab import HEADER, Client, Lab, lab
-from tests.protocols.amqp091.test_channel import tags
+from tests.support.broker.connections import CHANNEL_CLOSE, counts, declared, tags
 
 
 async def transactional(node: Lab) -> Client:

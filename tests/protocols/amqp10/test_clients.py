@@ -12,7 +12,7 @@ import trustme
 from leveret.client import Properties
 from leveret.client.blocking import connect
 from tests.support import nodes
-from tests.test_docs import ROOT, blocks_of, run_program
+from tests.support.code_blocks import ROOT, blocks_of, run_program
 
 pytest.importorskip("proton", reason="Qpid Proton needs a C compiler: see .ci/prepare")
 

@@ -15,8 +15,8 @@ from leveret.protocols.amqp10.login import Amqp10Codec, Amqp10Login
 from leveret.protocols.amqp10.performatives import Open, SaslInit
 from leveret.protocols.amqp10.states import ProtocolHeader
 from leveret.protocols.amqp10.values import Symbol
-from tests.broker.connections.test_server_info import greeting
 from tests.broker.node_lab import lab
+from tests.support.broker.greeting import greeting
 
 
 class ResetAfterOpen:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator
-from typing import Any
 from urllib.parse import quote
 
 import pytest
@@ -14,61 +13,23 @@ from trio.testing import MockClock
 from leveret.client import connect
 from leveret.protocols.amqp10.performatives import (
     Accepted,
-    Attach,
     Detach,
     End,
     Error,
     Flow,
-    Source,
-    Target,
     Transfer,
 )
 from leveret.protocols.amqp10.values import Int, Symbol, UInt, UShort
 from leveret.testing import Cluster, cluster
-from tests.protocols.amqp10.talk import Client, join, message, section, sections_in
+from tests.protocols.amqp10.talk import join, message
+from tests.support.amqp10.management import NODE, Manager
 from tests.support.http_api import managed
-
-PAIRED = {Symbol("paired"): True}
-NODE = "/management"
-ENDS = Source(NODE), Target(NODE)
 
 
 @pytest.fixture
 async def one() -> AsyncIterator[Cluster]:
     async with cluster(1) as nodes:
         yield nodes
-
-
-class Manager:
-    """Sends requests, and returns the status and body of each response."""
-
-    def __init__(self, client: Client) -> None:
-        self.client = client
-        self._count = 0
-
-    async def attach(self, *, credit: int = 100) -> None:
-        say, expect = self.client.say, self.client.expect
-        await say(Attach("m", 0, False, 1, 0, *ENDS, None, None, 0, properties=PAIRED))
-        assert NODE == (await expect(Attach)).target.address
-        assert 8 == (await expect(Flow)).link_credit
-        await say(Attach("m", 1, True, 1, 0, *ENDS, properties=PAIRED))
-        assert NODE == (await expect(Attach)).source.address
-        if credit:
-            await say(Flow(None, 1000, 0, 1000, 1, None, credit))
-
-    async def send(self, method: str, path: str, body: object = None) -> None:
-        self._count += 1
-        request = section(0x73, [self._count, None, path, method, "$me"]) + section(0x77, body)
-        await self.client.say(Transfer(0, self._count, b"r", 0, True), request)
-
-    async def __call__(self, method: str, path: str, body: object = None) -> tuple[int, Any]:
-        await self.send(method, path, body)
-        while isinstance(heard := await self.client.hear(), Flow):
-            pass
-        assert isinstance(heard, Transfer), heard
-        found = sections_in(self.client.payload)
-        assert self._count == found[0x73][5]
-        return int(found[0x73][3]), found[0x77]
 
 
 @pytest.fixture

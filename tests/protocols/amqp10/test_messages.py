@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from leveret.amqp.delivery import encode_record, encode_route
+from leveret.amqp.delivery import encode_record
 from leveret.amqp.fields import Long, Short, Timestamp, Value
 from leveret.amqp.properties import Properties
 from leveret.protocols.amqp10 import values
@@ -25,18 +25,17 @@ from leveret.protocols.amqp10.messages import (
 )
 from leveret.protocols.amqp10.values import Symbol, ULong
 from tests.protocols.amqp10.talk import message, section, sections_in
-from tests.protocols.amqp10.test_codec import anything, scalars, texts, typed
-
-ROUTE = encode_route("x", "k")
-HEADER, ANNOTATIONS, PROPERTIES, APPLICATION, DATA, VALUE = 0x70, 0x72, 0x73, 0x74, 0x75, 0x77
-
-
-def back(payload: bytes) -> dict[int, Any]:
-    """What a consumer of AMQP 1.0 gets of a message that came in `payload`."""
-    found = convert_from_amqp10(payload)
-    return sections_in(
-        convert_to_amqp10(encode_record(ROUTE, found.header, found.body), redelivered=False)
-    )
+from tests.support.amqp10.messages import (
+    ANNOTATIONS,
+    APPLICATION,
+    DATA,
+    HEADER,
+    PROPERTIES,
+    ROUTE,
+    VALUE,
+    back,
+)
+from tests.support.amqp10.values import anything, scalars, texts, typed
 
 
 def from_others(body: bytes = b"", **properties: Any) -> dict[int, Any]:

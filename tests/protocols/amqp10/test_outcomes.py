@@ -28,7 +28,7 @@ from leveret.protocols.amqp10.performatives import (
 from leveret.protocols.amqp10.values import Symbol, Timestamp
 from leveret.testing import Cluster, cluster
 from tests.protocols.amqp10.talk import Client, join, sections_in
-from tests.protocols.amqp10.test_queue_filters import fill, filtering, left_in
+from tests.support.amqp10.messages import fill, filtering, left_in
 
 QUORUM = {"x-queue-type": "quorum"}
 NOTE = Symbol("x-opt-note")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
 from typing import Any
 
 import pytest
@@ -12,21 +11,18 @@ from trio.testing import MockClock
 
 from leveret.broker.queues import protocol
 from leveret.broker.queues.leader import selection
-from leveret.client import Properties, connect
+from leveret.client import connect
 from leveret.protocols.amqp10.performatives import (
     Accepted,
-    Attach,
     Detach,
     Disposition,
     Flow,
     Released,
-    Source,
 )
 from leveret.protocols.amqp10.values import Described, Symbol
 from leveret.testing import Cluster, cluster
 from tests.protocols.amqp10.talk import Client, join
-
-RED = {Symbol("sql-filter"): Described(Symbol("amqp:sql-filter"), "colour = 'red'")}
+from tests.support.amqp10.messages import fill, filtering, left_in
 
 
 @pytest.fixture(autouse=True)
@@ -37,30 +33,6 @@ def _quiet(autojump_clock: MockClock, caplog: pytest.LogCaptureFixture) -> None:
 async def declare(nodes: Cluster, **options: Any) -> None:
     async with connect(nodes.url) as connection, connection.channel() as channel:
         await channel.declare_queue("q", **options)
-
-
-async def fill(nodes: Cluster, numbers: Iterable[int], *, red_every: int = 3) -> None:
-    async with connect(nodes.url) as connection, connection.channel() as channel:
-        for number in numbers:
-            headers = {"colour": "blue" if number % red_every else "red"}
-            body, properties = b"%d" % number, Properties(headers=headers, priority=1)
-            await channel.publish(body, routing_key="q", properties=properties)
-
-
-async def left_in(nodes: Cluster) -> list[int]:
-    found = []
-    async with connect(nodes.url) as connection, connection.channel() as channel:
-        while (got := await channel.get("q")) is not None:
-            found.append(int(got.body))
-            await got.ack()
-    return list(dict.fromkeys(found))  # a message may come twice if the leader changes meanwhile
-
-
-async def filtering(nodes: Cluster, node: int = 1, filters: Any = RED) -> Client:
-    client = await join(nodes, node)
-    await client.say(Attach("red", 0, True, source=Source("/queues/q", filter=filters)))
-    assert filters == (await client.expect(Attach)).source.filter
-    return client
 
 
 async def take(client: Client, count: int) -> list[tuple[int, int]]:

@@ -16,7 +16,7 @@ from leveret.protocols.amqp10.values import Symbol
 from leveret.protocols.stomp.headers import encode_header_lines
 from leveret.protocols.stream.messages import UNVERIFIED_USER_HEADER, to_stored_record
 from tests.protocols.amqp10.talk import message
-from tests.protocols.amqp10.test_messages import PROPERTIES, ROUTE, back
+from tests.support.amqp10.messages import PROPERTIES, ROUTE, back
 
 BOSS, CLERK = (encode_section(PROPERTIES, [None, name, "to"]) for name in (b"boss", b"clerk"))
 

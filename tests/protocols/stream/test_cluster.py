@@ -9,32 +9,19 @@ import trio
 from trio.testing import MockClock
 
 from leveret.protocols.stream import frames
-from leveret.protocols.stream.frames import OffsetSpec, OffsetType, ResponseCode
+from leveret.protocols.stream.frames import ResponseCode
 from leveret.testing import Cluster, cluster
 from tests.protocols.stream.talk import SETTINGS, dial, join, leader_of, send, with_stream
+from tests.support.single_active import SINGLE, answer
 from tests.support.stream_client import (
     Closed,
     Confirmed,
     Delivered,
     Lost,
     StreamClient,
-    Update,
     entry,
     publish_frame,
 )
-
-SINGLE = {"single-active-consumer": "true", "name": "billing"}
-
-
-async def answer(client: StreamClient, *, is_active: bool, offset: int | None = None) -> None:
-    update = await client.hear(Update)
-    assert is_active == update.is_active
-    spec = (
-        OffsetSpec(OffsetType.UNCHANGED)
-        if offset is None
-        else OffsetSpec(OffsetType.OFFSET, offset)
-    )
-    await client.say(frames.ConsumerUpdateResponse, update.correlation_id, ResponseCode.OK, spec)
 
 
 async def member(nodes: Cluster, node: int, stream: str = "s", **properties) -> StreamClient:

@@ -1,0 +1,18 @@
+"""Types of task arguments."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass
+class Charge:
+    cents: int
+
+
+@dataclass
+class Refund:
+    cents: int
+
+
+Event = Charge | Refund
