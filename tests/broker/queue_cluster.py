@@ -92,9 +92,8 @@ class Node:
         self.actor = self.new_actor()
 
     def new_actor(self) -> QueueActor:
-        actor = QueueActor(
-            UID, features=self.features, log=self, context=self, actor_state=self.desk
-        )
+        self.desk.features = self.features
+        actor = QueueActor(UID, log=self, context=self, actor_state=self.desk)
         actor.ref = cast("Ref[QueueMessage]", self.mailbox)
         actor.start()
         return actor
@@ -134,6 +133,11 @@ class Node:
 
     is_draining = False
     lapses = LapseCounter()
+
+    outdated_features: frozenset[int] = frozenset()
+
+    def may_be_outdated(self, uid: int, features: QueueFeatures) -> bool:
+        return False
 
     def cluster_format(self) -> int:
         return NEWEST_FORMAT

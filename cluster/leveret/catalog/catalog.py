@@ -23,6 +23,7 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import Binding, CatalogModel, Entity
+from leveret.catalog.quorum_reads import QuorumReads
 from leveret.consensus import NEWEST_FORMAT, UnknownReply
 from leveret.transport import Peers
 
@@ -74,6 +75,7 @@ class Catalog:
         self.model: CatalogModel = machine.model
         self.index_builders = machine.index_builders
         """They run before a snapshot replaces the model."""
+        self.quorum_reads = QuorumReads()
         self._group = group
         self._machine = machine
         self._listeners: list[Callable[[Event], None]] = []

@@ -67,7 +67,7 @@ class CatalogFollower:
             ):
                 session = self._catalog.model.queue(binding.vhost, binding.destination)
                 if session is not None:
-                    self._directory.on_expiry_changed(session)
+                    self._directory.refresh_features(session.uid)
             case Deleted(Exchange() as exchange):
                 self._directory.publish_cache_version += 1
                 self._directory.remove_exchange(exchange.vhost, exchange.name)
@@ -104,8 +104,7 @@ class CatalogFollower:
             case Deleted(Queue() as queue):
                 system_queues.kinds.pop(queue.uid, None)
         for queue in changed:
-            if queue.uid in self._directory.queue_actors:
-                self._directory.update_policy(queue, self._policies.queue_definition(queue))
+            self._directory.refresh_features(queue.uid)
 
     def _apply_policy_changes(self) -> None:
         """Update the queues whose effective policy has changed."""
@@ -114,17 +113,21 @@ class CatalogFollower:
             # One change can affect several policies, and the first event has handled them all.
             return
         self._applied_policy_version = model.policy_version
-        # Running queues come first, because their clients notice a delay.
+        # A queue that gets work before its slice refreshes its features itself.
+        self._directory.outdated_features.update(self._directory.queue_actors)
         self._policy_changes.extend(chain(self._directory.queue_actors, model.queue_uids()))
 
     def _apply_policy(self, uid: int) -> None:
         queue = self._catalog.model.queue_by_uid(uid)
-        if queue is not None:
-            definition = self._policies.queue_definition(queue)
-            if uid in self._directory.queue_actors:
-                self._directory.update_policy(queue, definition)
-            elif definition and self._has_background_work(queue):
-                self._wake_queue(queue)
+        if uid in self._directory.outdated_features:
+            self._directory.refresh_features(uid)
+        if (
+            queue is not None
+            and uid not in self._directory.queue_actors
+            and self._policies.queue_definition(queue)
+            and self._has_background_work(queue)
+        ):
+            self._wake_queue(queue)
 
     def _wake_queue(self, queue: Queue) -> None:
         """Wake the queue's actor, so that its leader checks for pending work."""

@@ -26,7 +26,7 @@ from .arguments import decode_arguments
 from .catalog_lease import CatalogLease
 from .connection_counts import ConnectionCounts
 from .direct_reply_to import ReplyRouter
-from .exchange import ExchangeActor, RoutingState, headers_of
+from .exchange import ExchangeActor, RoutingState
 from .policies.system_queues import KINDS_WITHOUT_EXPIRY
 from .queues.expiry_override import effective_arguments
 from .queues.features import resolve_features
@@ -38,11 +38,11 @@ from .queues.logs.queue_logs import QueueLogs
 from .queues.messages import (
     CommandsApplied,
     Detach,
-    FeaturesChanged,
     LeaderTimerFired,
     QueueDeleted,
     QueueFailed,
     ReleaseMemory,
+    ResumeWork,
     RoleChanged,
 )
 from .queues.parking import DeadLetterParking
@@ -50,7 +50,9 @@ from .queues.peer_dispatch import PEER_CHANNEL, QueuePeerDispatcher
 from .queues.quarantine import QuarantinedQueue
 from .queues.queue import QueueActor
 from .reconnections import Reconnections
+from .route_verifier import RouteVerifier
 from .routing.explain import describe_routes, explain_routing
+from .routing.message_views import headers_of
 from .tracing.recorder import TraceRecorder
 
 if TYPE_CHECKING:
@@ -98,7 +100,6 @@ class ActorDirectory:
         "_compile_selector",
         "_default_delivery_limit",
         "_durability",
-        "_effective_policies",
         "_exchanges",
         "_last_consumer_number",
         "_links",
@@ -122,6 +123,7 @@ class ActorDirectory:
         "last_messages",
         "logs",
         "node",
+        "outdated_features",
         "parking",
         "pending_confirmed_acks",
         "policies",
@@ -134,6 +136,7 @@ class ActorDirectory:
         "routing_states",
         "system_publisher",
         "system_queues",
+        "verifier",
     )
 
     def __init__(
@@ -179,8 +182,8 @@ class ActorDirectory:
         self.policies = policies
         self.system_queues = policies.system_queues.kinds
         """The kind of each system queue, by uid."""
-        self._effective_policies: dict[int, Mapping[str, object]] = {}
-        """For each queue uid, the policy definition that was last sent to the queue's actor."""
+        self.outdated_features: set[int] = set()
+        """The uids of the running queues that haven't been looked at since a policy changed."""
         self.reply_router = ReplyRouter(node=node, links=links)
         self.system_publisher = SystemPublisher(catalog, self.exchange)
         self.firehose = Firehose(catalog, self.system_publisher, node=node)
@@ -225,6 +228,7 @@ class ActorDirectory:
             now_ms=wall_clock_ms,
         )
         routers.is_local_leader = self.logs.is_leader_of
+        self.verifier = RouteVerifier(catalog.quorum_reads, routers, self.logs.shards, self.queue)
         self.last_messages = LastMessageReader(links, self.logs.shards)
         self._exchanges: dict[tuple[str, str], Ref[PublishBatch]] = {}
         self.routing_states: dict[tuple[str, str], RoutingState] = {}
@@ -266,13 +270,14 @@ class ActorDirectory:
         ref = self._exchanges.get((vhost, name))
         if ref is None and self.catalog.model.exchange(vhost, name) is not None:
             reply = None if name else partial(self.reply_router.publish, vhost)
-            state = self.routing_states[vhost, name] = RoutingState()
+            state = self.routing_states[vhost, name] = RoutingState(vhost)
 
             def create_actor(_: Exception | None = None) -> ExchangeActor:
                 return ExchangeActor(
                     partial(self._routers.router, vhost, name),
                     self.queue,
                     lease=self._catalog_lease,
+                    verifier=self.verifier,
                     on_deleted=partial(self.remove_exchange, vhost, name),
                     state=state,
                     publish_reply=reply,
@@ -298,6 +303,9 @@ class ActorDirectory:
         queues = router.cached_queues(batch.routing_key)
         if not 0 < len(queues) <= DIRECTLY_ROUTED_QUEUES_MAX or self._catalog_lease.is_expired():
             return False
+        verifier = self.verifier
+        if verifier.unverified and verifier.is_behind:
+            return False
         refs = []
         for queue in queues:
             ref = self.queue_actors.get(queue.uid) or self.queue(queue.uid)
@@ -305,7 +313,10 @@ class ActorDirectory:
                 return False
             refs.append(ref)
         batch.is_sent = batch.is_routed = True
-        self.routing_states[vhost, batch.exchange].count_routed(batch, len(refs))
+        state = self.routing_states[vhost, batch.exchange]
+        state.count_routed(batch, len(refs))
+        if batch.needs_verification and verifier.reads.is_needed:
+            verifier.add(batch, queues, state, self._routers.version)
         for ref in refs:
             if not tell(ref, batch):
                 batch.on_queue_done(accepted=0)
@@ -339,7 +350,7 @@ class ActorDirectory:
                 self.logs.log_for(queue),
                 self._actor_states.setdefault(uid, QueueActorState()),
             )
-            self._effective_policies[uid] = self.policies.queue_definition(queue)
+            actor_state.features = self.queue_features(queue)
 
             def quarantine(error: Exception) -> QuarantinedQueue:
                 failure = self._quarantine_errors[uid] = QueueFailed(
@@ -354,7 +365,6 @@ class ActorDirectory:
             ref = self.queue_actors[uid] = self._spawn(
                 lambda: QueueActor(
                     uid,
-                    features=self.queue_features(queue),
                     log=log,
                     context=self,
                     actor_state=actor_state,
@@ -376,7 +386,7 @@ class ActorDirectory:
     def _stop_idle_queue(self, uid: int, ref: Ref[QueueMessage]) -> None:
         """Stop the actor of an idle queue, unless it was replaced or is quarantined."""
         if self.queue_actors.get(uid) is ref and uid not in self._quarantine_errors:
-            del self.queue_actors[uid], self._actor_states[uid], self._effective_policies[uid]
+            del self.queue_actors[uid], self._actor_states[uid]
             tell(ref, ReleaseMemory())
             ref.close()
 
@@ -607,17 +617,28 @@ class ActorDirectory:
             ignores_deadlines=self.system_queues.get(queue.uid) in KINDS_WITHOUT_EXPIRY,
         )
 
-    def update_policy(self, queue: Queue, definition: Mapping[str, object]) -> None:
-        """Send a queue's actor its new features if its effective policy has changed."""
-        if definition != self._effective_policies[queue.uid]:
-            self._effective_policies[queue.uid] = definition
-            tell(self.queue_actors[queue.uid], FeaturesChanged(self.queue_features(queue)))
+    def refresh_features(self, uid: int) -> None:
+        """Work out a running queue's features again, and wake its actor if they have changed."""
+        self.outdated_features.discard(uid)
+        queue, actor_state = self.catalog.model.queue_by_uid(uid), self._actor_states.get(uid)
+        if queue and actor_state and (new := self.queue_features(queue)) != actor_state.features:
+            actor_state.features = new
+            tell(self.queue_actors[uid], ResumeWork())
 
-    def on_expiry_changed(self, queue: Queue) -> None:
-        """Notify a queue's actor that the queue's expiry has changed."""
-        ref = self.queue_actors.get(queue.uid)
-        if ref is not None:
-            tell(ref, FeaturesChanged(self.queue_features(queue)))
+    def call_when_current(self, callback: Callable[[], object]) -> None:
+        """Call back, in order, once the catalog has every change that is answered now."""
+        self.verifier.call_when_current(callback)
+
+    def may_be_outdated(self, uid: int, features: QueueFeatures) -> bool:
+        """Return whether an answered change might spare a message that `features` destroy."""
+        actor_state, exchange = self._actor_states.get(uid), features.dead_letter_exchange
+        if uid in self.outdated_features or (actor_state and actor_state.features is not features):
+            return True
+        return self.verifier.reads.is_needed and (
+            features.has_lossy_policy
+            or (exchange is not None and self.exchange(features.vhost, exchange) is None)
+            or self._catalog_lease.is_expired()
+        )
 
     def remove_exchange(self, vhost: str, name: str) -> None:
         """Stop the actor of a deleted exchange, unless it waits for the rest of the changes."""
@@ -634,7 +655,6 @@ class ActorDirectory:
         ref = self.queue_actors.pop(uid, None)
         self._actor_states.pop(uid, None)
         self._quarantine_errors.pop(uid, None)
-        self._effective_policies.pop(uid, None)
         if ref is not None:
             tell(ref, QueueDeleted())
             tell(ref, ReleaseMemory())

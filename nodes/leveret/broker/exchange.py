@@ -6,27 +6,24 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from leveret.actors import Actor, EndBatch, EndSlice, Pacer, tell
+from leveret.actors import Actor, EndBatch, EndSlice, Latch, Pacer, tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX, STEP_WORK_MAX
-from leveret.amqp.delivery import Record
-from leveret.amqp.editing import HeaderEditor
-from leveret.amqp.errors import AmqpError
-from leveret.amqp.properties import Properties
 
 from .direct_reply_to import REPLY_PREFIX
 from .publishing.batch import BatchReturned, PublishBatch
 from .queues.dead_letters import DeadLetter
-from .routing.exchange_types import HASH_PROPERTIES
+from .routing.message_views import headers_of, properties_of
 from .routing.router import RoutingPaused
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Iterable
 
     from leveret.actors import Ref
     from leveret.catalog.model import Queue
 
     from .catalog_lease import CatalogLease
     from .publishing.batch import ChannelIdentity
+    from .route_verifier import RouteVerifier
     from .routing.router import Router, RoutingIterator
 
 
@@ -54,9 +51,11 @@ class RoutingState:
         "sub_batches",
         "targets",
         "unroutable",
+        "vhost",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, vhost: str = "/") -> None:
+        self.vhost = vhost
         self.batch: PublishBatch | None = None
         self.sub_batches: deque[PublishBatch] = deque()
         """The sub-batches of `batch` that haven't been sent to all of their queues yet."""
@@ -79,6 +78,16 @@ class RoutingState:
         if queue_count > 1:
             batch.charge_fan_out(queue_count)
 
+    def complete_unroutable(self, batch: PublishBatch) -> None:
+        """Return or drop a batch that no queue gets."""
+        self.unroutable += len(batch.records)
+        batch.is_dropped = True
+        if batch.mandatory:
+            tell(batch.connection, BatchReturned(batch))
+        if isinstance(batch, DeadLetter):
+            batch.is_unroutable = not (batch.cycle_count or batch.stored_in_queues)
+        batch.complete()
+
 
 class ExchangeActor(Actor[PublishBatch]):
     """Routes batches of publishes to queue actors.
@@ -98,6 +107,8 @@ class ExchangeActor(Actor[PublishBatch]):
         "_publish_reply",
         "_state",
         "_trace",
+        "_verifier",
+        "_version",
         "_work_done",
     )
 
@@ -107,6 +118,7 @@ class ExchangeActor(Actor[PublishBatch]):
         find_queue: Callable[[int], Ref[PublishBatch] | None],
         *,
         lease: CatalogLease | None = None,
+        verifier: RouteVerifier | None = None,
         on_deleted: Callable[[], None] = lambda: None,
         state: RoutingState | None = None,
         publish_reply: Callable[[PublishBatch], None] | None = None,
@@ -117,6 +129,7 @@ class ExchangeActor(Actor[PublishBatch]):
         get_router: returns the exchange's router, or None if the exchange was deleted.
         find_queue: looks up a queue's actor by uid.
         lease: says when the routers may be outdated.
+        verifier: holds confirms until the routers are known to be current.
         on_deleted: stops the actor if the exchange was deleted while it was held.
         state: the state left by the previous actor, after a crash.
         publish_reply: handles direct reply-to batches. Only the default exchange has this callback.
@@ -125,6 +138,9 @@ class ExchangeActor(Actor[PublishBatch]):
         self._get_router = get_router
         self._find_queue = find_queue
         self._lease = lease
+        self._verifier = verifier
+        self._version = 0
+        """The routers' version when the routing of the current sub-batch began."""
         self._on_deleted = on_deleted
         self._held_count = 0
         """How many batches in the mailbox arrived before the last renewal of the lease began."""
@@ -148,13 +164,13 @@ class ExchangeActor(Actor[PublishBatch]):
         if batch is None:
             return
         while state.targets:
-            _batch_for_queue(state.sub_batches[0], state.targets.popleft().name).on_queue_done(
+            state.sub_batches[0].copy_for_queue(state.targets.popleft().name).on_queue_done(
                 accepted=0
             )
         while state.sub_batches:
             part = state.sub_batches.popleft()
             # A sub-batch that was sent to queues is completed by those queues.
-            if not part.queue_count:
+            if not part.queue_count and part.hurry_verification is None:
                 part.accepted_count = 0
                 part.complete()
         batch.finish_routing()
@@ -169,13 +185,15 @@ class ExchangeActor(Actor[PublishBatch]):
         If the work budget runs out, the actor sends itself the batch to resume later. Newer batches
         wait until it is finished.
         """
-        state = self._state
+        state, verifier = self._state, self._verifier
+        if verifier and verifier.unverified and verifier.is_behind and not self._is_rejecting:
+            verifier.call_when_current((is_current := Latch()).open)
+            raise self._hold(batch, is_current)
         if self._held_count:
             self._held_count -= 1
         elif self._lease is not None and self._lease.is_expired() and not self._is_rejecting:
-            state.is_held = True
-            self.ref.push_front(batch)
-            raise EndSlice(partial(self._wait_for_catalog, self._lease))
+            self._held_count = self.ref.queued + 1
+            raise self._hold(batch, self._lease.renew())
         if self._is_rejecting and batch is not state.batch:
             batch.reject()
             return
@@ -199,9 +217,13 @@ class ExchangeActor(Actor[PublishBatch]):
             self._work_done = 0
             raise EndBatch
 
-    async def _wait_for_catalog(self, lease: CatalogLease) -> None:
+    def _hold(self, batch: PublishBatch, is_current: Latch) -> EndSlice:
+        self._state.is_held = True
+        self.ref.push_front(batch)
+        return EndSlice(partial(self._wait_for_catalog, is_current))
+
+    async def _wait_for_catalog(self, is_current: Latch) -> None:
         """Hold the mailbox until the routers are current. Reject it if the exchange has stopped."""
-        self._held_count, is_current = self.ref.queued, lease.renew()
         while not (self.ref.is_closed or await is_current.wait(CLOSE_POLL_INTERVAL_S)):
             pass
         self._state.is_held = False
@@ -216,7 +238,10 @@ class ExchangeActor(Actor[PublishBatch]):
         router = self._get_router()
         if not state.sub_batches:
             if router is None:
-                batch.complete_unrouted()
+                if self._verify(batch, ()):
+                    batch.finish_routing()
+                else:
+                    batch.complete_unrouted()
                 return True
             if self._publish_reply is not None and batch.routing_key.startswith(REPLY_PREFIX):
                 self._publish_reply(batch)
@@ -234,7 +259,8 @@ class ExchangeActor(Actor[PublishBatch]):
             if not state.targets:
                 if router is None:
                     self._paused_routing = None
-                    part.complete()
+                    if not self._verify(part, ()):
+                        part.complete()
                 else:
                     self._route_batch(router, part)
                     if self._paused_routing is not None:
@@ -244,7 +270,7 @@ class ExchangeActor(Actor[PublishBatch]):
                 if self._work_done >= STEP_WORK_MAX:
                     return False
                 ref = self._find_queue(state.targets[0].uid)
-                queue_batch = _batch_for_queue(part, state.targets.popleft().name)
+                queue_batch = part.copy_for_queue(state.targets.popleft().name)
                 if ref is None:
                     queue_batch.on_queue_deleted()
                 elif not tell(ref, queue_batch):
@@ -256,9 +282,17 @@ class ExchangeActor(Actor[PublishBatch]):
         batch.finish_routing()
         return True
 
+    def _verify(self, batch: PublishBatch, queues: tuple[Queue, ...]) -> bool:
+        """Give the batch to the verifier. Return False if that isn't needed."""
+        if batch.needs_verification and self._verifier and self._verifier.reads.is_needed:
+            self._verifier.add(batch, queues, self._state, self._version)
+            return True
+        return False
+
     def _route_batch(self, router: Router, batch: PublishBatch) -> None:
         """Send a batch to its queues. If routing pauses, set `_paused_routing` and return early."""
         if self._paused_routing is None:
+            self._version = self._verifier.routers.version if self._verifier else 0
             record = batch.records[0]
             headers, properties = partial(headers_of, record), partial(properties_of, record)
             try:
@@ -272,7 +306,7 @@ class ExchangeActor(Actor[PublishBatch]):
             return
         else:
             destinations, self._paused_routing = found, None
-        is_unroutable = not destinations
+            self._work_done = STEP_WORK_MAX  # The next batch may have to wait for the verifier.
         if batch.excluded_queues:
             routed = len(destinations)
             destinations = tuple(
@@ -293,51 +327,12 @@ class ExchangeActor(Actor[PublishBatch]):
         if batch.firehose_origin is not None and self._trace is not None:
             self._trace(batch.firehose_origin, batch, [queue.name for queue in destinations])
         self._state.count_routed(batch, target_count)
-        if not target_count:
-            self._state.unroutable += len(batch.records)
-            batch.is_dropped = True
-            if batch.mandatory:
-                tell(batch.connection, BatchReturned(batch))
-            if isinstance(batch, DeadLetter):
-                batch.is_unroutable = is_unroutable
-            batch.complete()
-            return
+        if not self._verify(batch, destinations) and not target_count:
+            self._state.complete_unroutable(batch)
         if target_count > 1:
             self._work_done += target_count + len(batch.cc_keys)
         for name, ref in queues:
-            queue_batch = batch.copy_for_queue(name) if isinstance(batch, DeadLetter) else batch
+            queue_batch = batch.copy_for_queue(name)
             if not tell(ref, queue_batch):
                 # The queue exists but its actor doesn't, so the node is stopping. Reject the batch.
                 queue_batch.on_queue_done(accepted=0)
-
-
-def _batch_for_queue(batch: PublishBatch, queue: str) -> PublishBatch:
-    """Return the batch to send to one of several destination queues."""
-    return batch.copy_for_queue(queue) if isinstance(batch, DeadLetter) else batch
-
-
-def headers_of(record: bytes | memoryview) -> Mapping[str, object]:
-    """Return the decoded headers of a stored message, or {} if missing or malformed.
-
-    The table hasn't been validated yet (see `leveret.amqp.properties`), and a client's bad input
-    must not crash the router. An unreadable value becomes None.
-    """
-    header = Record(record).header
-    try:
-        return Properties.decode(header).headers or {}
-    except AmqpError:
-        pass
-    try:
-        edited = HeaderEditor(header)
-    except AmqpError:
-        return {}
-    return {name: edited.get(name) for name in edited.names}
-
-
-def properties_of(record: bytes | memoryview) -> Mapping[str, object]:
-    """Return the message properties that a consistent-hash exchange can route by."""
-    try:
-        properties = Properties.decode(Record(record).header)
-        return {name: getattr(properties, name) for name in HASH_PROPERTIES}
-    except AmqpError:
-        return {}

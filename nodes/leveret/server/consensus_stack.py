@@ -189,6 +189,8 @@ def build_consensus_stack(
         lambda: replicas.groups[0].leader is None or not _is_admitted(catalog_machine, membership)
     )
     peers.require_format(lambda: catalog_machine.model.format)
+    catalog = Catalog(replicas.groups[0], catalog_machine, peers)
+    catalog.quorum_reads.watch(replicas.groups[0], peers)
     return ConsensusStack(
         config=config,
         membership=membership,
@@ -206,7 +208,7 @@ def build_consensus_stack(
         shards=shards,
         catalog_machine=catalog_machine,
         replicas=replicas,
-        catalog=Catalog(replicas.groups[0], catalog_machine, peers),
+        catalog=catalog,
     )
 
 

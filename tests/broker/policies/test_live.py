@@ -9,8 +9,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from leveret.amqp import Properties, encode_record, encode_route
 from leveret.amqp.fields import encode_table
 from leveret.broker.queues.features import QueueFeatures
-from leveret.broker.queues.messages import FeaturesChanged
-from leveret.broker.queues.queue import QueueActor, QueueMessage
+from leveret.broker.queues.queue import QueueActor
 from leveret.broker.queues.replicated import machine
 from leveret.catalog import commands as c
 from leveret.catalog.commands import ClearPolicy, DeclareQueue, SetPolicy
@@ -69,14 +68,13 @@ async def test_only_queues_for_which_something_changes_are_told(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     told: list[str] = []
-    receive = QueueActor.receive
+    adopt = QueueActor._adopt_features
 
-    def count(self: QueueActor, message: QueueMessage) -> None:
-        if isinstance(message, FeaturesChanged):
-            told.append(message.features.name)
-        receive(self, message)
+    def count(self: QueueActor) -> None:
+        told.append(self._features.name)
+        adopt(self)
 
-    monkeypatch.setattr(QueueActor, "receive", count)
+    monkeypatch.setattr(QueueActor, "_adopt_features", count)
     async with lab() as node:
         for name in ("a1", "a2", "b1"):
             await node.change(declare(name))
@@ -234,3 +232,18 @@ async def test_a_policy_compacts_streams_but_not_those_of_tasks() -> None:
         await wait_all_tasks_blocked()
 
         assert ["s"] == [name for name in arguments if features(node, name).stream.compacts]
+
+
+async def test_a_queue_does_not_wait_for_its_slice_to_obey_a_change(monkeypatch) -> None:
+    async with lab() as node:
+        await node.change(declare("q"))
+        await node.change(set_policy("^q$", '{"max-length":5}'))
+        assert node.directory.queue(node.queue("q").uid) is not None
+        await wait_all_tasks_blocked()
+        monkeypatch.setattr("leveret.actors.pacing.PacedQueue._run_slice", lambda _: None)
+
+        await node.change(ClearPolicy("/", False, "p"))
+        fill(node, "q", 20)
+        await wait_all_tasks_blocked()
+
+        assert node.directory.queue_state(node.queue("q").uid).live_count == 20

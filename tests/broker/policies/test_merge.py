@@ -73,6 +73,8 @@ def test_the_smallest_number_counts_and_the_argument_goes_before_policies(
         dead_letter_routing_key=wanted.get("dead-letter-routing-key"),
         tracks_delivery_count="delivery-limit" in wanted,
         delivery_limit=wanted.get("delivery-limit"),
+        has_lossy_policy=bool({*policy, *operator} - {"dead-letter-routing-key"}),
+        has_ttl_policy="message-ttl" in policy | operator,
     )
 
 

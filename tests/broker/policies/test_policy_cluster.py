@@ -9,7 +9,7 @@ import pytest
 from leveret.broker.queues.dead_letters import DeadLetterReason
 from leveret.broker.queues.features import DEFAULT_FEATURES, QueueFeatures
 from leveret.broker.queues.leader.settler import Settler
-from leveret.broker.queues.messages import FeaturesChanged
+from leveret.broker.queues.messages import ResumeWork
 from tests.broker.queue_cluster import Node
 from tests.support.broker.queue_chaos import Chaos, check
 
@@ -30,8 +30,8 @@ class PolicyChaos(Chaos):
 
     def add_event(self, node: Node, features: QueueFeatures) -> None:
         # An actor that is made anew after a crash has what its node heard last.
-        node.features = features
-        node.mailbox.tell(FeaturesChanged(features))
+        node.features = node.desk.features = features
+        node.mailbox.tell(ResumeWork())
 
     def run(self) -> None:
         super().run()

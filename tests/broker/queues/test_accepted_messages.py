@@ -14,10 +14,10 @@ from leveret.amqp.delivery import Record, content_header_with_int64, encode_reco
 from leveret.amqp.fields import encode_longstr
 from leveret.amqp.properties import is_well_formed
 from leveret.broker.channels.property_checks import check_properties
-from leveret.broker.exchange import headers_of, properties_of
 from leveret.broker.queues.dead_letters import DeadLetter
 from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.replicated.message_attributes import mark_delay_elapsed, read_attributes
+from leveret.broker.routing.message_views import headers_of, properties_of
 from tests.amqp.strategies import properties
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from leveret.amqp import Properties, spec
 from leveret.amqp.events import ContentReceived
 from leveret.amqp.method import Method
 from leveret.broker.queues.leader.tracker import MessageTracker
-from leveret.broker.queues.messages import FeaturesChanged
+from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.protocol import LinkMessage
 from leveret.broker.queues.replicated import machine, ranges
 from leveret.client import connect
@@ -118,7 +118,8 @@ async def test_what_is_too_much_by_a_new_policy_ends_in_parts() -> None:
     async with lab() as node:
         client = await filled(node)
         ref, features = node.queue_actor("q").ref, node.queue_actor("q")._features
-        ref.tell(FeaturesChanged(replace(features, max_length=10)))
+        node.queue_actor("q")._actor_state.features = replace(features, max_length=10)
+        ref.tell(ResumeWork())
         await wait_all_tasks_blocked()
 
         assert [STEP_MESSAGES_MAX] * 3 == parts(node)

@@ -84,6 +84,9 @@ class Lab(Alone):
 
     # Of the log and the node
 
+    def may_be_outdated(self, uid: int, features: object) -> bool:
+        return False
+
     def cluster_format(self) -> int:
         return self.format
 

@@ -47,6 +47,9 @@ class Lab(Alone):
 
     # Of the log and the node
 
+    def may_be_outdated(self, uid: int, features: object) -> bool:
+        return False
+
     def submit(self, command: bytes, done: Callable[[object], None], *_: object) -> None:
         self.pending.append(command)
 

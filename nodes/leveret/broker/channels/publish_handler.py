@@ -303,6 +303,7 @@ class PublishHandler:
         if batch is None:
             return
         if self._transaction.is_selected:
+            batch.needs_verification = True
             self._transaction.batches.append(batch)
             self._transaction.cost_bytes += batch.cost_bytes
             self._flow.charge_transaction(batch.cost_bytes)
@@ -383,11 +384,15 @@ class PublishHandler:
     async def wait_routed(self, within_s: float) -> bool:
         """Wait until all earlier publishes of this channel are routed. False means a timeout."""
         last = self._last_batch
-        if last is None or last.is_routed:
-            return True
-        routed = Latch()
-        last.on_routed = routed.open
-        return await routed.wait(within_s)
+        if last is not None and not last.is_routed:
+            last.on_routed = (routed := Latch()).open
+            if not await routed.wait(within_s):
+                return False
+        if self._pending_response_count and self._directory.verifier.unverified:
+            # Until then, they could also be routed by the channel's next change.
+            self._directory.call_when_current((verified := Latch()).open)
+            return await verified.wait(within_s)
+        return True
 
     async def wait_stored(self, within_s: float = math.inf) -> bool:
         """Wait until the queues have stored all earlier publishes of this channel.

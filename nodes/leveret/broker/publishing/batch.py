@@ -66,6 +66,7 @@ class PublishBatch:
         "first_confirm_tag",
         "flow_bytes",
         "has_attributes",
+        "hurry_verification",
         "is_always_traced",
         "is_dropped",
         "is_routed",
@@ -73,6 +74,7 @@ class PublishBatch:
         "lag",
         "mandatory",
         "needs_response",
+        "needs_verification",
         "next_batch",
         "on_routed",
         "pending_queue_count",
@@ -117,6 +119,10 @@ class PublishBatch:
         """The confirm tag of the first message, or 0 if the channel isn't in confirm mode."""
         self.needs_response = first_confirm > 0 or mandatory
         """Whether the client may need a confirm or a return for this batch."""
+        self.needs_verification = self.needs_response
+        """Whether anybody relies on the outcome, so that the route must be proved current."""
+        self.hurry_verification: Callable[[], None] | None = None
+        """Set while the batch waits for that proof, and called if it waits for nothing else."""
         self.publisher_sequence = publisher_sequence
         """The publisher's ID and starting number for deduplication, or None."""
         self.records: list[bytes] = []
@@ -193,11 +199,11 @@ class PublishBatch:
         assert self.publisher_sequence is not None
         return self.publisher_sequence.last_sequence + self.first_confirm_tag
 
-    def split(self) -> list[PublishBatch]:
+    def split(self, kind: type[PublishBatch] | None = None) -> list[PublishBatch]:
         """Split this batch into batches of one message each."""
         batches = []
         for position, record in enumerate(self.records):
-            batch = PublishBatch(
+            batch = (kind or PublishBatch)(
                 connection=self.connection,
                 channel=self.channel,
                 epoch=self.epoch,
@@ -210,6 +216,7 @@ class PublishBatch:
             batch.records.append(record)
             batch.size_bytes = len(record)
             batch.has_attributes = self.has_attributes
+            batch.needs_verification = self.needs_verification
             batch.cc_keys = self.cc_keys
             batch.firehose_origin = self.firehose_origin
             batch.sender = self.sender
@@ -220,6 +227,10 @@ class PublishBatch:
                 batch.flow_bytes = batch.budget_bytes = batch.cost_bytes
             batches.append(batch)
         return batches
+
+    def copy_for_queue(self, queue: str) -> PublishBatch:
+        """Return the batch to send to one destination queue."""
+        return self
 
     def send_after(self, other: PublishBatch, exchange: Ref[PublishBatch]) -> None:
         """Send the next batch, `other`, to `exchange` once it can't overtake this batch."""
@@ -301,7 +312,7 @@ class PublishBatch:
         self.accepted_count = min(self.accepted_count, accepted)
         self.pending_queue_count -= 1
         if self.pending_queue_count <= 0:
-            self.complete()
+            (self.hurry_verification or self.complete)()
 
 
 class BatchReturned:

@@ -95,7 +95,7 @@ class DeadLetter(PublishBatch):
         dead = encode_record(route, header, record.body, is_dead_letter=has_death_history)
         self.records.append(dead)
         self.size_bytes = len(dead)
-        self.is_sent = self.is_always_traced = True
+        self.is_sent = self.is_always_traced = self.needs_verification = True
         self.cycle_count = 0
         """The number of destination queues that were skipped because of a cycle."""
         self.is_unroutable = False
@@ -159,7 +159,7 @@ class DeadLetterCopy(PublishBatch):
         )
         self.records = letter.records
         self.size_bytes = letter.size_bytes
-        self.is_always_traced = True
+        self.is_always_traced = self.needs_verification = True
         self.pending_queue_count = 1
         self.dead_letter = letter
         self.queue = queue

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from functools import partial
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final, cast
 
 from leveret.actors import tell
@@ -73,6 +74,8 @@ class EnqueueBatcher:
         """The leader's consumer lag, if this node leads the queue."""
         self.has_no_sync_consumer = False
         """Whether this node has had a consumer whose deliveries don't wait for a disk sync."""
+        self._verified_batches: Container[PublishBatch] | None = ()
+        """The batches for which the features are known to be current. None during that check."""
         self._has_turned_groups_on = False
         self._format_deadline_ms = 0
         self._has_warned_about_format = False
@@ -82,6 +85,8 @@ class EnqueueBatcher:
         batches: list[PublishBatch] = []
         size = 0
         incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
+        if self.features.has_ttl_policy and self._context.may_be_outdated(self._uid, self.features):
+            incoming = self._take_verified(incoming)
         awaits_credit = (
             self.features.publish_limit
             and self._awaits_format(ADMISSION_FORMAT)
@@ -108,6 +113,21 @@ class EnqueueBatcher:
                 batches, size = [], 0
         if batches:
             self._submit_batches(batches)
+
+    def _take_verified(self, batches: list[PublishBatch]) -> list[PublishBatch]:
+        """Hold messages until the policy's TTL is verified, because a stored expiry time stays."""
+        verified = self._verified_batches or ()
+        taken = list(takewhile(lambda one: one in verified or not one.needs_verification, batches))
+        held = self._actor_state.pending_publishes = batches[len(taken) :]
+        if self._verified_batches is not None:
+            self._verified_batches = None if held else ()
+            if held:
+                self._context.call_when_current(partial(self._on_verified, set(held)))
+        return taken
+
+    def _on_verified(self, batches: set[PublishBatch]) -> None:
+        self._verified_batches = batches
+        tell(self._ref, ResumeWork())
 
     def _may_need_credit(self, batches: list[PublishBatch]) -> bool:
         """Return whether these messages might fit only because a consumer takes some."""

@@ -112,6 +112,9 @@ class QueueFeatures:
     The only other feature that applies to a stream is `durability`."""
     groups: GroupSettings | None = None
     """None if neither an argument nor a policy turns message groups on."""
+    has_lossy_policy: bool = False
+    """Whether a policy, which may change at any time, makes the queue remove something."""
+    has_ttl_policy: bool = False
     # Derived values, precomputed because every batch of messages needs them.
     limit: LengthLimit | None = field(init=False, compare=False, repr=False)
     """The length limit, whatever the overflow mode. None if there is no limit."""
@@ -149,6 +152,10 @@ class QueueFeatures:
 
 
 DEFAULT_FEATURES = QueueFeatures()
+_LOSSY_SETTINGS: Final = frozenset(
+    {"delivery-limit", "expires", "max-age", "max-length", "max-length-bytes", "overflow"}
+    | {"dead-letter-exchange", "message-ttl", "stream-compact", "stream-delete-retention"}
+)
 _CLASSIC: Final = {"x-queue-type": "classic"}
 
 
@@ -184,12 +191,14 @@ def resolve_features(
     def text(key: str) -> str | None:
         return effective_string(arguments, definition, key)
 
+    has_lossy_policy = not _LOSSY_SETTINGS.isdisjoint(definition)
     if arguments.get("x-queue-type") == "stream":
         tombstone_ms = number("x-stream-delete-retention")
         return QueueFeatures(
             vhost=vhost,
             name=name,
             durability=Durability.parse(text("x-durability") or durability),
+            has_lossy_policy=has_lossy_policy,
             stream=Retention(
                 max_age_ms=stricter_limit(
                     parse_duration_ms(str(arguments.get("x-max-age", ""))),
@@ -210,6 +219,8 @@ def resolve_features(
         name=name,
         auto_delete=auto_delete,
         message_ttl_ms=number("x-message-ttl"),
+        has_lossy_policy=has_lossy_policy,
+        has_ttl_policy="message-ttl" in definition,
         expires_ms=number("x-expires"),
         max_length=number("x-max-length"),
         max_length_bytes=number("x-max-length-bytes"),

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
 from leveret.consensus import Command, Durability
 
+from .features import DEFAULT_FEATURES
+
 if TYPE_CHECKING:
     from collections import Counter
     from collections.abc import Callable, Collection, Iterable
@@ -154,6 +156,18 @@ class QueueContext(Protocol):
     is_draining: bool
     """Whether the node is about to stop. Its consumers then get no messages that need an ack."""
 
+    outdated_features: set[int]
+    """The uids of the queues that must call `refresh_features` before they do anything."""
+
+    def refresh_features(self, uid: int) -> None:
+        """Bring `QueueActorState.features` up to date with this node's catalog."""
+
+    def may_be_outdated(self, uid: int, features: QueueFeatures) -> bool:
+        """Return whether an answered change might spare a message that `features` destroy."""
+
+    def call_when_current(self, callback: Callable[[], object]) -> None:
+        """Call back, in order, once the catalog has every change that is answered now."""
+
     def peers(self) -> Collection[int]:
         """Return the nodes to which this node is connected."""
 
@@ -238,6 +252,8 @@ class QueueActorState:
     """The part of a queue actor's state that survives a crash and restart of the actor."""
 
     def __init__(self) -> None:
+        self.features = DEFAULT_FEATURES
+        """The actor adopts a new value before it handles its next message."""
         self.pending_publishes: list[PublishBatch] = []
         self.pending_acks: list[int] = []
         self.consumers: dict[int, LocalConsumer] = {}

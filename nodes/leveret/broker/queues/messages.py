@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from leveret.broker.stream_arguments import StreamFilter
     from leveret.broker.stream_keys import KeyQuery
 
-    from .features import QueueFeatures
     from .leases import DeliveryLease
     from .replicated.machine import Effect
 
@@ -410,12 +409,6 @@ class PeerDown(msgspec.Struct):
     node: int
 
 
-class FeaturesChanged(msgspec.Struct):
-    """Tells a queue that its features have changed, usually because of a policy."""
-
-    features: QueueFeatures
-
-
 class LeaderTimerFired:
     """Wakes a queue's actor, so that its leader runs timed work such as message expiry."""
 
@@ -442,7 +435,9 @@ class RestartLeader:
     """Asks a queue to restart its leader, because a damaged log entry may have been repaired."""
 
 
-LeaderEvent = DamagedEntry | LeaderTimerFired | ResumeWork | RetryCongested | PublishBatch
+LeaderEvent = (
+    DamagedEntry | LeaderTimerFired | RestartLeader | ResumeWork | RetryCongested | PublishBatch
+)
 """The messages that a queue's actor receives on behalf of its leader."""
 
 

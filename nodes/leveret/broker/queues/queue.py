@@ -35,7 +35,6 @@ from .actions.action import LeaderAction, NotLeader
 from .actions.move import ResumeMove
 from .dead_letters import DeadLetter
 from .enqueue_batcher import EnqueueBatcher
-from .features import DEFAULT_FEATURES, QueueFeatures
 from .interfaces import QueueActorState, QueueContext, QueueLog
 from .leader.base import Leader
 from .leader.dead_letterer import complete_dead_letter
@@ -49,7 +48,6 @@ from .messages import (
     CommandsApplied,
     ConfirmedSettle,
     Detach,
-    FeaturesChanged,
     Get,
     GetCounts,
     LeaderTimerFired,
@@ -93,7 +91,6 @@ QueueMessage = (
     | PeerMessage
     | PeerUp
     | PeerDown
-    | FeaturesChanged
     | LeaderTimerFired
     | ResumeWork
     | RetryCongested
@@ -123,14 +120,13 @@ class QueueActor(Actor[QueueMessage]):
         self,
         uid: int,
         *,
-        features: QueueFeatures = DEFAULT_FEATURES,
         log: QueueLog,
         context: QueueContext,
         actor_state: QueueActorState,
     ) -> None:
         """Serve queue `uid`. After a crash, `actor_state` is what the previous actor left."""
         self.uid = uid
-        self._features = features
+        self._features = actor_state.features
         self._log = log
         self._context = context
         self._actor_state = actor_state
@@ -194,6 +190,10 @@ class QueueActor(Actor[QueueMessage]):
 
     def receive(self, message: QueueMessage) -> None:
         """Handle one message; effects are performed by `flush`."""
+        if self.uid in self._context.outdated_features:
+            self._context.refresh_features(self.uid)
+        if self._features is not self._actor_state.features and not self._is_released:
+            self._adopt_features()
         kind = type(message)
         if kind not in _MESSAGES_WITHOUT_FLUSH:
             self._needs_leader_flush = True
@@ -262,11 +262,6 @@ class QueueActor(Actor[QueueMessage]):
             case protocol.Reject():
                 self._reject(message)
                 self._proxy.deliver_buffered(message.consumer, message.sequences)
-            case FeaturesChanged():
-                self._features = self._batcher.features = message.features
-                self._proxy.durability = message.features.durability
-                if self._leader is not None:
-                    self._leader.set_features(message.features)
             case LeaderTimerFired():
                 if self._leader is not None:
                     self._leader.on_timer()
@@ -327,6 +322,13 @@ class QueueActor(Actor[QueueMessage]):
                 self._is_released = True
                 del self._proxy, self._leader_handoff
 
+    def _adopt_features(self) -> None:
+        self._features = self._batcher.features = self._actor_state.features
+        self._proxy.durability = self._features.durability
+        if self._leader is not None:
+            self._leader.rule_check.features = self._features
+            self._leader.set_features(self._features)
+
     def flush(self) -> Coroutine[Any, Any, None] | None:
         """Submit the collected publishes and acks, and deliver ready messages."""
         self._settled_in_batch = 0
@@ -353,6 +355,8 @@ class QueueActor(Actor[QueueMessage]):
                     return self._finish_in_slices(steps)
             self._actor_state.leader = queue_leader = self._current_leader()
             if queue_leader is not None:
+                if queue_leader.rule_check.verified_count:
+                    queue_leader.rule_check.resume()
                 queue_leader.flush()
                 if self._features.auto_delete and not self._has_announced_consumer:
                     self._announce_had_consumer(queue_leader)
@@ -435,7 +439,10 @@ class QueueActor(Actor[QueueMessage]):
             self._resync_all()
 
     def _reject(self, message: protocol.Reject) -> None:
-        if self._features.dead_letter_exchange is None:
+        features = self._features
+        if features.dead_letter_exchange is None and (
+            features.stream or not self._context.may_be_outdated(self.uid, features)
+        ):
             self._actor_state.pending_acks += message.sequences
             self._send_in_parts(protocol.ReleaseSettled(message.sequences))
         else:

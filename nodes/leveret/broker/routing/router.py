@@ -197,7 +197,8 @@ class RouterRegistry:
         self._routers: dict[tuple[str, str], Router] = {}
         self._upstream_routers: set[Router] = set()
         """The routers whose cached routes may depend on other exchanges' bindings."""
-        self._catalog_event_count = 0
+        self.version = 0
+        """The number of changes of the catalog so far."""
 
     def router(self, vhost: str, name: str) -> Router | None:
         """Return the router of an exchange, or None if there is no such exchange."""
@@ -211,7 +212,7 @@ class RouterRegistry:
 
     def on_catalog_event(self, event: Event) -> None:
         """Update the routers for one catalog event."""
-        self._catalog_event_count += 1
+        self.version += 1
         match event:
             case Created(Binding() as binding):
                 self._on_binding_changed(binding, is_present=True)
@@ -273,13 +274,16 @@ class RouterRegistry:
         routing_keys: tuple[str, ...],
         headers: Callable[[], Headers],
         properties: Callable[[], Headers],
+        stored_in: Collection[int] = (),
     ) -> RoutingIterator:
         """Route a message from `start` through all bound exchanges, and cache the result.
 
         Each exchange is visited once. If none of an exchange's bindings matches any of the keys,
         the message goes to its alternate exchange.
+
+        stored_in: the uids of the queues that have the message already.
         """
-        vhost, changes = start.exchange.vhost, self._catalog_event_count
+        vhost, changes = start.exchange.vhost, self.version
         queues_by_uid: dict[int, Queue] = {}
         views: dict[str, Headers] = {}
         dependence: _ResultDependsOn = "nothing"
@@ -298,6 +302,9 @@ class RouterRegistry:
                 dependence = "more"
                 named = (self._model.queue(vhost, key) for key in routing_keys)
                 queues_by_uid |= {queue.uid: queue for queue in named if queue is not None}
+                continue
+            if stored_in and self._has_chosen(router, stored_in):
+                dependence = "more"
                 continue
             view = _NO_HEADERS
             if matcher.routes_by in PER_MESSAGE_INPUTS:
@@ -336,9 +343,26 @@ class RouterRegistry:
                         start.hops_since_pause = 0
                         yield None
         queues = tuple(queues_by_uid.values())
-        if dependence != "more" and len(routing_keys) == 1 and changes == self._catalog_event_count:
+        if dependence != "more" and len(routing_keys) == 1 and changes == self.version:
             start.cache_result(routing_keys[0] if dependence == "key" else None, queues)
         yield queues
+
+    def _has_chosen(self, router: Router, stored_in: Collection[int]) -> bool:
+        """Return whether an exchange that picks one binding leads to one of these queues."""
+        if not isinstance(
+            router.matcher, ConsistentHashMatcher | ModulusHashMatcher | RandomMatcher
+        ):
+            return False
+        vhost, names = router.exchange.vhost, [router.exchange.name]
+        for name in names:
+            for binding in self._model.bindings_from(vhost, name):
+                if binding.kind != "exchange":
+                    queue = self._model.queue(vhost, binding.destination)
+                    if queue is not None and queue.uid in stored_in:
+                        return True
+                elif len(names) < STEP_ROWS_MAX and binding.destination not in names:
+                    names.append(binding.destination)
+        return False
 
     def _visit_exchange(self, start: Router, name: str, routers_to_visit: list[Router]) -> None:
         """Add exchange `name` to `routers_to_visit`, and note that `start` routes to it."""

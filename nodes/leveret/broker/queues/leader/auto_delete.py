@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -13,6 +14,7 @@ if TYPE_CHECKING:
     from leveret.broker.queues.interfaces import QueueContext, QueueLog
 
     from .dispatch import Dispatcher
+    from .rule_check import RuleCheck
 
 DELETE_RETRY_DELAY_MS: Final = 1_000
 """The delay before the leader retries a deletion."""
@@ -31,10 +33,12 @@ class AutoDeleter:
         *,
         log: QueueLog,
         context: QueueContext,
+        rule_check: RuleCheck,
     ) -> None:
         self._uid = uid
         self._features = features
         self._dispatcher = dispatcher
+        self._rule_check = rule_check
         self._log = log
         self._context = context
         self.last_used_ms = log.now_ms()
@@ -97,6 +101,13 @@ class AutoDeleter:
             self.deadline_ms = min(self.deadline_ms, self.last_used_ms + expires_ms)
         if self.deadline_ms <= now_ms:
             self.deadline_ms = now_ms + DELETE_RETRY_DELAY_MS
+            self._rule_check.run(
+                partial(self._delete_if_unchanged, self._features, self.last_used_ms)
+            )
+
+    def _delete_if_unchanged(self, features: QueueFeatures, last_used_ms: int) -> None:
+        is_unused = last_used_ms == self.last_used_ms and not self._dispatcher.subscribed_count
+        if is_unused and features is self._features:
             self._context.delete_queue(self._uid, _ignore)
 
 

@@ -11,6 +11,7 @@ from leveret.broker.queues.messages import ResumeWork
 
 from .delivery_sender import DeliverySender
 from .incremental import WakeTimer
+from .rule_check import RuleCheck
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -64,6 +65,7 @@ class Leader(ABC):
             reply_locally=reply_locally,
         )
         self._timer = WakeTimer(context, ref)
+        self.rule_check = RuleCheck(uid, features, context, ref)
         self.leader_epoch, self.term = log.leader_epoch, log.term
         self.trusted_handoff_term: int | None = None
         """The Raft term whose leader's handoff report this leader may trust, or None."""

@@ -19,6 +19,7 @@ import math
 from bisect import bisect_left
 from collections import deque
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from leveret.storage import EntryView
 
     from .incremental import WakeTimer
+    from .rule_check import RuleCheck
 
 BATCH_MESSAGES_MAX: Final = 1_024
 """The maximum number of messages that one command indexes or removes."""
@@ -110,13 +112,19 @@ class KeyIndexer:
     """Indexes a stream's new messages, and finds messages by the hash of their key."""
 
     def __init__(
-        self, state: QueueState, log: StreamLog, ref: Ref[LeaderEvent], timer: WakeTimer
+        self,
+        state: QueueState,
+        log: StreamLog,
+        ref: Ref[LeaderEvent],
+        timer: WakeTimer,
+        rule_check: RuleCheck,
     ) -> None:
         """Continue where the replicated index ends. `ref` is the stream's actor."""
         self._state = state
         self._log = log
         self._ref = ref
         self._timer = timer
+        self._rule_check = rule_check
         self.next_sequence = 1 if state.keys is None else state.keys.next_sequence
         """The first message that look-ups can't find yet."""
         self.compacts = False
@@ -441,7 +449,9 @@ class KeyIndexer:
             self._submitted_count += 1
             # One command can wait for other writes. More of them mean that there is a backlog.
             durability = Durability.SYNCED if len(self._pending) > 1 else Durability.SYNCED_DEFERRED
-            self._log.submit(pending.command, self._on_applied, durability)
+            self._rule_check.run(
+                partial(self._log.submit, pending.command, self._on_applied, durability)
+            )
 
     def _on_applied(self, _: object) -> None:
         self._submitted_count -= 1

@@ -112,7 +112,7 @@ class QueueLeader(Leader):
         self._may_read_ahead = False
         """Whether any remote consumer has asked for read-ahead. If not, its bookkeeping is
         skipped."""
-        self.settler = Settler(self.messages, log, context, ref)
+        self.settler = Settler(self.messages, log, context, ref, self.rule_check)
         self.dead_letterer, self._annotations = self.settler.dead_letterer, self.settler.annotations
         self._deliverer = Deliverer(
             self.dispatcher, self.settler, self._sender, self._read_ahead, log=log, ref=ref
@@ -121,7 +121,9 @@ class QueueLeader(Leader):
         if features.single_active_consumer and self._state.delivery_watermark > 1:
             self.dispatcher.single_active.deadline_ms = log.now_ms() + REATTACH_GRACE_MS
         self._timeouts = ConsumerTimeouts(features.consumer_timeout_ms)
-        self.auto_deleter = AutoDeleter(uid, features, self.dispatcher, log=log, context=context)
+        self.auto_deleter = AutoDeleter(
+            uid, features, self.dispatcher, log=log, context=context, rule_check=self.rule_check
+        )
         self._body_measurer = BodySizeMeasurer(uid, log, self.messages.on_measured)
         if features.max_length_bytes is not None:
             self._body_measurer.start(self._state)
@@ -204,6 +206,7 @@ class QueueLeader(Leader):
     def is_idle(self) -> bool:
         """Whether the queue has no consumers, pending work or timers."""
         has_work = self.is_running_action or self.is_busy or self.messages.has_attributes
+        has_work = has_work or bool(self.rule_check.actions)
         return not (has_work or self.dispatcher.consumers or self._features.has_idle_expiry)
 
     @property

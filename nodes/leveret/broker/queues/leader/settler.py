@@ -8,6 +8,7 @@ arrive twice, but is never lost.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from leveret.broker.queues.interfaces import read_record
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
     from leveret.actors import Ref
     from leveret.broker.queues.dead_letters import DeadLetterReason
+    from leveret.broker.queues.features import QueueFeatures
     from leveret.broker.queues.interfaces import QueueContext, QueueLog
     from leveret.broker.queues.messages import LeaderEvent
     from leveret.broker.queues.replicated.state import QueueState, Range
@@ -35,6 +37,7 @@ if TYPE_CHECKING:
 
     from .consumer import Consumer
     from .incremental import IncrementalWork
+    from .rule_check import RuleCheck
     from .tracker import MessageTracker
 
 
@@ -42,10 +45,16 @@ class Settler:
     """The part of a queue's leader that drops, dead-letters and purges messages."""
 
     def __init__(
-        self, messages: MessageTracker, log: QueueLog, context: QueueContext, ref: Ref[LeaderEvent]
+        self,
+        messages: MessageTracker,
+        log: QueueLog,
+        context: QueueContext,
+        ref: Ref[LeaderEvent],
+        rule_check: RuleCheck,
     ) -> None:
         self._uid = messages.state.uid
         self._messages = messages
+        self._rule_check = rule_check
         self._log = log
         self._context = context
         self._holds_failed_calls = messages.features.name.startswith(FAILED_QUEUE_PREFIX)
@@ -63,7 +72,20 @@ class Settler:
 
     def dead_letter_or_drop(self, sequences: Sequence[int], reason: DeadLetterReason) -> None:
         """Dead-letter withdrawn messages, or drop them if there is no dead-letter exchange."""
-        if not sequences:
+        if sequences:
+            features = self._messages.features
+            self._rule_check.run(partial(self._remove, sequences, reason, features))
+
+    def _remove(
+        self, sequences: Sequence[int], reason: DeadLetterReason, old: QueueFeatures
+    ) -> None:
+        """Remove the messages, unless their rule has changed since they were withdrawn."""
+        new = self._messages.features
+        if reason == "maxlen" and (old.limit, old.drops_head) != (new.limit, new.drops_head):
+            self._messages.restore_to_ready(sequences, delivered=True)
+            return
+        if reason == "delivery_limit" and old.delivery_limit != new.delivery_limit:
+            self.finish_requeue(sequences)
             return
         if self._holds_failed_calls and reason != "rejected":
             self._context.dropped_calls[self._uid] += len(sequences)

@@ -24,7 +24,7 @@ from leveret.actors import is_time_slice_used_up, tell
 from leveret.actors.pacing import STEP_BYTES_MAX, STEP_MESSAGES_MAX, STEP_ROWS_MAX
 from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
-from leveret.broker.queues.messages import LeaderTimerFired, ResumeWork
+from leveret.broker.queues.messages import LeaderTimerFired, RestartLeader, ResumeWork
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.stream_arguments import UNREACHABLE_SEQUENCE
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from leveret.actors import Ref
-    from leveret.broker.queues.features import QueueFeatures
+    from leveret.broker.queues.features import QueueFeatures, Retention
     from leveret.broker.queues.interfaces import QueueContext, StreamLog
     from leveret.broker.queues.replicated.chunks import AllowedUserId
     from leveret.broker.stream_arguments import StartPosition, StreamFilter
@@ -180,7 +180,13 @@ class StreamLeader(Leader):
     def set_features(self, features: QueueFeatures) -> None:
         """Apply new retention limits. The caller flushes afterwards."""
         assert features.stream is not None
-        self._retention = features.stream
+        old, new = self._retention, features.stream
+        keeps_more = old.compacts > new.compacts or old.tombstone_ms < new.tombstone_ms
+        if keeps_more and self._indexer is not None and self._indexer.removing:
+            # A new leader indexes the messages again, without these removals.
+            self.leader_epoch = -1
+            tell(self._ref, RestartLeader())
+        self._retention = new
         self._timer.cancel()
         self._next_to_expire = None
 
@@ -391,7 +397,9 @@ class StreamLeader(Leader):
 
     def _get_or_create_indexer(self) -> KeyIndexer:
         if self._indexer is None:
-            self._indexer = KeyIndexer(self.state, self._log, self._ref, self._timer)
+            self._indexer = KeyIndexer(
+                self.state, self._log, self._ref, self._timer, self.rule_check
+            )
         return self._indexer
 
     def _index_new_messages(self, state: QueueState) -> None:
@@ -465,8 +473,8 @@ class StreamLeader(Leader):
         keep_from = max(self._first_within_max_age(state), self._first_within_max_bytes(state))
         if keep_from > state.first_sequence:
             self._truncating_through = _retention_step_end(state, keep_from) - 1
-            command = machine.settle(self.uid, [(state.first_sequence, self._truncating_through)])
-            self._log.submit(command, _ignore, Durability.SYNCED_DEFERRED)
+            span = state.first_sequence, self._truncating_through
+            self.rule_check.run(partial(self._truncate, span, self._retention))
         elif self._retention.max_age_ms is not None and state.arrivals is not None:
             over_ms = (
                 state.arrivals.latest_arrival_time_ms(state.first_sequence)
@@ -474,6 +482,12 @@ class StreamLeader(Leader):
             )
             self._timer.wake_no_later_than(over_ms, self._log.now_ms())
             self._next_to_expire = state.first_sequence
+
+    def _truncate(self, span: tuple[int, int], retention: Retention) -> None:
+        if retention == self._retention:
+            self._log.submit(machine.settle(self.uid, [span]), _ignore, Durability.SYNCED_DEFERRED)
+        else:
+            self._truncating_through = 0
 
     def _first_within_max_age(self, state: QueueState) -> int:
         if self._retention.max_age_ms is None or state.arrivals is None:

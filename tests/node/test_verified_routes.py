@@ -1,0 +1,187 @@
+"""Confirms and removals are right even on a node whose lease wrongly says that it is current."""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+
+import pytest
+import trio
+
+from chaos.simulation.mutations import SourceEdit, source_edits_applied
+from leveret.amqp import Ack, Properties, spec
+from leveret.broker.catalog_lease import CatalogLease
+from leveret.broker.directory import ActorDirectory
+from leveret.catalog.commands import ClearPolicy, SetPolicy
+from leveret.consensus.replicas.replicas import LOG_CHANNEL_PREFIX
+from tests.support.node.freezing import client_of, play
+from tests.support.node.replication import messages, start
+
+BODIES = [b"%d" % number for number in range(60)]
+
+
+def queue(name: str, **arguments):
+    arguments = {"x-" + key.replace("_", "-"): value for key, value in arguments.items()}
+    return spec.QueueDeclare(queue=name, durable=True, arguments=arguments)
+
+
+def exchange(name: str, kind: str = "fanout"):
+    return spec.ExchangeDeclare(exchange=name, type=kind)
+
+
+def bind(name: str, source: str = "x", **headers):
+    return spec.QueueBind(queue=name, exchange=source, routing_key="1", arguments=headers)
+
+
+def policy(**settings):
+    definition = {key.replace("_", "-"): value for key, value in settings.items()}
+    return SetPolicy("/", False, "p", "^a$", "queues", 0, json.dumps(definition).encode())
+
+
+A, B, CLEAR = [exchange("x"), queue("a"), bind("a")], queue("b"), ClearPolicy("/", False, "p")
+ODD = [
+    exchange("h", "headers"),
+    B,
+    bind("b", "h", odd=1),
+    spec.ExchangeBind(destination="h", source="x"),
+]
+EXPIRING = [exchange("x"), queue("a", message_ttl=0, dead_letter_exchange="dead"), bind("a")]
+STREAM = [exchange("x"), queue("a", queue_type="stream"), bind("a")]
+# What exists, what changes behind the node's back, and what the queues must have in the end.
+CHANGES = {
+    "first queue": ([exchange("x")], A[1:], {"a": BODIES}),
+    "second queue": (A, [B, bind("b")], {"a": BODIES, "b": BODIES}),
+    "replaced queue": (A, [spec.QueueDelete(queue="a"), *A[1:]], {"a": BODIES}),
+    "headers": (A, ODD, {"a": BODIES, "b": BODIES[1::2]}),
+    "only headers": ([exchange("x")], ODD, {"b": BODIES[1::2]}),
+    "one of two": ([exchange("x", "x-random"), *A[1:]], [B, bind("b")], {"a b": len(BODIES)}),
+    "dead letters": ([*EXPIRING, exchange("dead")], [B, bind("b", "dead")], {"b": BODIES}),
+    "their exchange": (EXPIRING, [exchange("dead"), B, bind("b", "dead")], {"b": BODIES}),
+    "length": ([*A, policy(max_length=5)], [CLEAR], {"a": BODIES}),
+    "bytes": ([*A, policy(max_length_bytes=5)], [CLEAR], {"a": BODIES}),
+    "ttl": ([*A, policy(message_ttl=100)], [CLEAR], {"a": BODIES}),
+    "expiry": ([*A, policy(expires=1500)], [CLEAR], {"a": BODIES}),
+    "retention": ([*STREAM, policy(max_length_bytes=5)], [CLEAR], {"a": len(BODIES)}),
+}
+VERIFIER = "leveret.broker.route_verifier:RouteVerifier"
+MISTAKES = {
+    "first queue": SourceEdit(
+        "leveret.catalog.quorum_reads:QuorumReads._on_message", "not is_current or ", ""
+    ),
+    "second queue": SourceEdit(
+        "leveret.broker.exchange:ExchangeActor.receive", "verifier.is_behind", "False"
+    ),
+    "one of two": SourceEdit(f"{VERIFIER}._reroute", "stored_in=uids", "stored_in=()"),
+    "length": SourceEdit(
+        "leveret.broker.directory:ActorDirectory.may_be_outdated",
+        "features.has_lossy_policy",
+        "False",
+    ),
+}
+
+
+@pytest.fixture
+def catalogs(monkeypatch):
+    """The nodes' catalogs. No lease for routing ever expires."""
+    found, create = {}, ActorDirectory.__init__
+
+    def record(self, **arguments):
+        found[arguments["node"]] = arguments["catalog"]
+        create(self, **arguments)
+
+    monkeypatch.setattr(ActorDirectory, "__init__", record)
+    monkeypatch.setattr(CatalogLease, "is_expired", lambda _: False)
+    return found
+
+
+def run(catalogs, change: str, *, leads_queues: bool = True, is_transaction: bool = False) -> dict:
+    existing, changed, expected = CHANGES[change]
+    found = {}
+
+    async def main(world) -> None:
+        leader, *others = await start(world)
+        follower, healthy = sorted(others, key=lambda node: node == world.leader(0))
+        victim = leader if leads_queues else follower
+        operator, publisher = await client_of(world, healthy), await client_of(world, victim)
+
+        async def apply(client, steps) -> None:
+            for step in steps:
+                if isinstance(step, SetPolicy | ClearPolicy):
+                    await catalogs[healthy].change(step, 10)
+                else:
+                    await client.call(step, getattr(spec, f"{type(step).__name__}Ok"), within_s=20)
+
+        async def publish(bodies) -> None:
+            method = spec.BasicPublish(exchange="x", routing_key="1")
+            content = partial(publisher._protocol.send_content, 1, method)
+            await publisher._send(
+                b"".join(
+                    content(Properties(headers={"odd": int(one) % 2}).encode(len(one)), one)
+                    for one in bodies
+                )
+            )
+
+        await apply(publisher, [spec.TxSelect() if is_transaction else spec.ConfirmSelect()])
+        await apply(operator, existing)
+        await trio.sleep(0.5)
+        handlers, name, held = (
+            world.replicas(victim)._peers._handlers,
+            f"{LOG_CHANNEL_PREFIX} 0",
+            [],
+        )
+        receive, handlers[name] = handlers[name], lambda *message: held.append(message)
+        await apply(operator, changed)
+        assert victim != world.leader(0)
+        await publish(BODIES[:10])
+        if is_transaction:
+            await publisher.send(spec.TxCommit())
+        if event := await publisher.next_event(within_s=2):
+            found["before the proof"] = event
+        # The catalog arrives first, and the proof for it only after some more messages.
+        reads = catalogs[victim].quorum_reads
+        release, reads.on_confirmed = reads.on_confirmed, lambda: None
+        handlers[name] = receive
+        for message in held:
+            receive(*message)
+        await trio.sleep(0.2)
+        for at in range(10, len(BODIES), 10):
+            await publish(BODIES[at : at + 10])
+            await trio.sleep(0.01)
+        reads.on_confirmed = release
+        release()
+        if is_transaction:
+            await publisher.send(spec.TxCommit())
+        events = []
+        while event := await publisher.next_event(within_s=3):
+            events.append(event)
+        if is_transaction:
+            assert [spec.TxCommitOk()] * 2 == [event.method for event in events]
+        else:
+            assert {Ack} == set(map(type, events))
+            assert len(BODIES) == max(event.delivery_tag for event in events)
+        for names, wanted in expected.items():
+            if isinstance(wanted, int):
+                passive = [spec.QueueDeclare(queue=one, passive=True) for one in names.split()]
+                replies = [await operator.call(one, spec.QueueDeclareOk) for one in passive]
+                found[names] = sum(reply.message_count for reply in replies)
+            else:
+                found[names] = await messages(world, healthy, names)
+
+    play(main)
+    return found
+
+
+@pytest.mark.parametrize("leads_queues", [True, False])
+@pytest.mark.parametrize("change", CHANGES)
+def test_an_answered_change_holds_for_later_messages(catalogs, change, leads_queues) -> None:
+    assert CHANGES[change][2] == run(catalogs, change, leads_queues=leads_queues)
+
+
+def test_a_commit_follows_the_same_rule(catalogs) -> None:
+    assert {"a": BODIES, "b": BODIES} == run(catalogs, "second queue", is_transaction=True)
+
+
+@pytest.mark.parametrize("change", MISTAKES)
+def test_a_planted_mistake_is_found(catalogs, change) -> None:
+    with source_edits_applied([MISTAKES[change]]):
+        assert CHANGES[change][2] != run(catalogs, change)
