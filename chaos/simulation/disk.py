@@ -135,6 +135,7 @@ class DiskFaults:
     capacity_bytes: int | None = None
     sync_duration_range_s: tuple[float, float] = (0.0005, 0.004)
     failing_syncs: int = 0
+    thread_write_s: float = 0.0
     hangs_until_s: float = -math.inf
 
     def pick_sync_end_s(self, rng: random.Random) -> float:
@@ -432,7 +433,7 @@ class _SimulatedAppendFile:
         self._size += len(data)
 
     async def write_in_thread(self, make_buffers: Callable[[], Sequence[bytes]]) -> None:
-        await trio.lowlevel.checkpoint()
+        await trio.sleep(self._folder.faults.thread_write_s)
         self.write(make_buffers())
 
     async def sync(self) -> None:

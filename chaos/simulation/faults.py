@@ -11,7 +11,7 @@ import trio
 
 from chaos.history import Fault, History
 from chaos.simulation import damage
-from chaos.simulation.network import NetworkConditions
+from chaos.simulation.network import Lag, NetworkConditions
 from chaos.simulation.node_removal import remove_node
 from chaos.simulation.world import NORMAL_SYNC_RANGE_S, SimulatedCluster, wait_until
 from leveret.transport import NodeId
@@ -202,6 +202,31 @@ class Nemesis:
         one, other = self._other_nodes(node)[:2]
         return await self._block_links((one, other), [(one, other), (other, one)], duration_s)
 
+    def _pick_paths(self, node: NodeId, rng: Random) -> list[tuple[NodeId, NodeId]]:
+        """Return one direction of one or all of a node's links; mostly all that lead to it."""
+        others = self._other_nodes(node)[: rng.choice((1, None, None, None))]
+        is_incoming = rng.random() < 0.7
+        return [(other, node) if is_incoming else (node, other) for other in others]
+
+    async def lag_one_way(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        """Delay data in one direction: at once, or so gradually that the link is never silent."""
+        world, now_s = self._world, trio.current_time()
+        rng = world.rng(f"lag {node} {duration_s}")
+        peak_s = duration_s * rng.choice((0.25, 0.5, 1.0))
+        lag = Lag(now_s, now_s + duration_s, peak_s, growth=rng.choice((0.5, 1.0, 2.0, 1e6)))
+        for source, target in self._pick_paths(node, rng):
+            world.network.lags[world.hosts[source].address, world.hosts[target].address] = lag
+        await trio.sleep(duration_s)
+        return (node,)
+
+    async def reset_one_end(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
+        """Cut links so that one end gets a reset, and the other only hears nothing."""
+        world = self._world
+        paths = self._pick_paths(node, world.rng(f"half-open {node} {duration_s}"))
+        for aware, unaware in paths:
+            world.network.reset_one_end(world.hosts[aware].address, world.hosts[unaware].address)
+        return await self._block_links((node,), paths, duration_s)
+
     async def blackhole_clients(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
         network = self._world.network
         network.blackhole(network.client_connections(self._world.hosts[node].address))
@@ -361,6 +386,8 @@ _INJECTORS: Final[dict[str, Callable[[Nemesis, NodeId, float], Awaitable[tuple[N
     "no-clients": Nemesis.blackhole_clients,
     "reset": Nemesis.reset_connections,
     "forget": Nemesis.blackhole_peer,
+    "lag": Nemesis.lag_one_way,
+    "half-open": Nemesis.reset_one_end,
     "pause": Nemesis.pause,
     "pause-leader": Nemesis.pause_leader,
     "storm": Nemesis.network_storm,

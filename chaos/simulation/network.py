@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess
+from leveret.broker.connections.poller import Selector
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -58,6 +59,24 @@ class NetworkConditions:
     peer_bytes_per_s: int = 0
 
 
+@dataclass(frozen=True)
+class Lag:
+    """A queue that builds up on a path, so that data keeps arriving, but later and later.
+
+    growth: the seconds of delay that each second adds, up to `peak_s`.
+    """
+
+    start_s: float
+    end_s: float
+    peak_s: float
+    growth: float
+
+    def release_s(self, sent_s: float) -> float:
+        """Return when a segment leaves the queue."""
+        delay_s = min(self.peak_s, (sent_s - self.start_s) * self.growth)
+        return max(sent_s, min(sent_s + delay_s, self.end_s))
+
+
 class Pipe:
     """One direction of a simulated TCP connection between two hosts."""
 
@@ -74,6 +93,9 @@ class Pipe:
         """Whether segments vanish silently, as if a NAT had forgotten the connection."""
         self.is_reader_closed = False
         """Whether the reader has closed, so that arriving segments cause a reset."""
+        self.is_reader_reset = False
+        """Whether the reader's end has got a reset that the other end knows nothing of."""
+        self.selector_waiters: trio.lowlevel.ParkingLot | None = None
         self.waiters = trio.lowlevel.ParkingLot()
         self.reverse: Pipe
         self._is_between_nodes = all(at.startswith(NODE_ADDRESS_PREFIX) for at in (source, target))
@@ -89,6 +111,17 @@ class Pipe:
         """Whether the pipe's window is full, so that the sender must wait."""
         return self._in_flight_bytes + len(self.unread_data) >= WINDOW_BYTES
 
+    @property
+    def is_readable(self) -> bool:
+        """Whether a read would return or fail without waiting."""
+        return bool(self.unread_data) or self.is_eof or self.is_reset or self.is_reader_reset
+
+    def wake(self) -> None:
+        """Wake up all tasks that wait for this pipe."""
+        self.waiters.unpark_all()
+        if self.selector_waiters is not None:
+            self.selector_waiters.unpark_all()
+
     def send_segment(self, kind: str, data: bytes = b"") -> None:
         """Send a "data", "end" or "reset" segment."""
         self._in_flight_bytes += len(data)
@@ -101,13 +134,13 @@ class Pipe:
     def reset_now(self) -> None:
         """Reset the connection immediately, so that the reader gets an error."""
         self.is_reset = True
-        self.waiters.unpark_all()
+        self.wake()
 
     def _schedule_arrival(self, size_bytes: int = 0) -> None:
-        network = self.network
-        self._last_arrival_s = max(
-            self._last_arrival_s, trio.current_time() + network.random_delay()
-        )
+        network, sent_s = self.network, trio.current_time()
+        if lag := network.lags.get((self.source, self.target)):
+            sent_s = lag.release_s(sent_s)
+        self._last_arrival_s = max(self._last_arrival_s, sent_s + network.random_delay())
         if network.conditions.peer_bytes_per_s and self._is_between_nodes:
             self._last_arrival_s += size_bytes / network.conditions.peer_bytes_per_s
         network.call_at(self._last_arrival_s, self._deliver_next_segment)
@@ -149,8 +182,8 @@ class Pipe:
                 self.is_eof = True
             case _:
                 self.is_reset = self.reverse.is_reset = True
-                self.reverse.waiters.unpark_all()
-        self.waiters.unpark_all()
+                self.reverse.wake()
+        self.wake()
 
 
 class SimulatedSocket(trio.socket.SocketType):
@@ -224,6 +257,8 @@ class SimulatedSocket(trio.socket.SocketType):
 
     def _attach_pipes(self, incoming: Pipe, outgoing: Pipe, peer: tuple[str, int]) -> None:
         self._incoming, self._outgoing, self._peer_address = incoming, outgoing, peer
+        self.descriptor = len(self._network.incoming_pipes) + 1
+        self._network.incoming_pipes[self.descriptor] = incoming
 
     async def send(self, data: Buffer, flags: int = 0) -> int:
         await trio.lowlevel.checkpoint()
@@ -244,7 +279,7 @@ class SimulatedSocket(trio.socket.SocketType):
         self._check_open()
         pipe = self._outgoing
         assert pipe is not None
-        if pipe.is_reset:
+        if pipe.is_reset or pipe.reverse.is_reader_reset:
             raise ConnectionResetError(errno.ECONNRESET, "Connection reset by peer")
         if pipe.is_full:
             return 0
@@ -257,21 +292,25 @@ class SimulatedSocket(trio.socket.SocketType):
     async def recv(self, size: int, flags: int = 0) -> bytes:
         await trio.lowlevel.checkpoint()
         self._check_open()
+        assert self._incoming is not None
+        while not self._incoming.is_readable:
+            await self._incoming.waiters.park()
+            self._raise_if_closed_while_waiting()
+        return self.receive_now(size, flags)
+
+    def receive_now(self, size: int, flags: int = 0) -> bytes:
+        self._check_open()
         pipe = self._incoming
         assert pipe is not None
-        while True:
-            if pipe.is_reset:
-                raise ConnectionResetError(errno.ECONNRESET, "Connection reset by peer")
-            if pipe.unread_data:
-                data = bytes(pipe.unread_data[:size])
-                if flags != trio.socket.MSG_PEEK:
-                    del pipe.unread_data[:size]
-                    pipe.waiters.unpark_all()
-                return data
-            if pipe.is_eof:
-                return b""
-            await pipe.waiters.park()
-            self._raise_if_closed_while_waiting()
+        if pipe.is_reset or pipe.is_reader_reset:
+            raise ConnectionResetError(errno.ECONNRESET, "Connection reset by peer")
+        if not pipe.is_readable:
+            raise BlockingIOError
+        data = bytes(pipe.unread_data[:size])
+        if flags != trio.socket.MSG_PEEK:
+            del pipe.unread_data[:size]
+            pipe.waiters.unpark_all()
+        return data
 
     def shutdown(self, how: int) -> None:
         self._check_open()
@@ -328,6 +367,10 @@ class SimulatedNetwork(trio.abc.SocketFactory):
         self.listeners: dict[tuple[str, int], SimulatedSocket] = {}
         self.blocked_paths: dict[tuple[str, str], None] = {}
         """The (source, target) address pairs whose traffic is blocked."""
+        self.lags: dict[tuple[str, str], Lag] = {}
+        """The latest lag of each (source, target) address pair."""
+        self.incoming_pipes: dict[int, Pipe] = {}
+        """The pipe that each descriptor reads."""
         self.powered_off_addresses: dict[str, None] = {}
         self.stalled_pipes: list[Pipe] = []
         self._connections: list[tuple[Pipe, Pipe]] = []
@@ -340,6 +383,27 @@ class SimulatedNetwork(trio.abc.SocketFactory):
 
     def socket(self, family: int = 0, type: int = 0, proto: int = 0) -> SimulatedSocket:  # noqa: A002
         return SimulatedSocket(self, CURRENT_PROCESS.get())
+
+    def open_selector(self) -> Selector:
+        """Return what a node's poller uses in place of epoll."""
+        pipes: dict[int, Pipe] = {}
+        waiters = trio.lowlevel.ParkingLot()
+
+        def register(descriptor: int) -> None:
+            pipes[descriptor] = self.incoming_pipes[descriptor]
+            pipes[descriptor].selector_waiters = waiters
+            waiters.unpark_all()
+
+        def poll(count_max: int) -> list[tuple[int, int]]:
+            return [(number, 1) for number, pipe in pipes.items() if pipe.is_readable][:count_max]
+
+        async def wait() -> None:
+            if poll(1):
+                await trio.lowlevel.checkpoint()
+            else:
+                await waiters.park()
+
+        return Selector(register, pipes.pop, wait, poll, pipes.clear)
 
     # The simulated sockets call the following methods.
 
@@ -451,6 +515,13 @@ class SimulatedNetwork(trio.abc.SocketFactory):
         for pair in self.connections_between(one, other):
             for pipe in pair:
                 pipe.reset_now()
+
+    def reset_one_end(self, address: str, unaware: str) -> None:
+        """Reset the connections between two hosts, but only at `address`, as a firewall may."""
+        for pair in self.connections_between(address, unaware):
+            for pipe in pair:
+                pipe.is_blackholed, pipe.is_reader_reset = True, pipe.target == address
+                pipe.wake()
 
     def blackhole(self, connections: list[tuple[Pipe, Pipe]]) -> None:
         """Make connections drop all data, without telling either end."""

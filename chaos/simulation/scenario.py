@@ -24,6 +24,7 @@ from chaos.simulation import gray_failures, node_removal, replica_moves
 from chaos.simulation import maintenance as planned_work
 from chaos.simulation.amqp10 import Amqp10Clients
 from chaos.simulation.faults import FAULT_KINDS, Nemesis, ScheduledFault, generate_faults
+from chaos.simulation.load import generate_load
 from chaos.simulation.message_groups import GroupClients, uses_message_groups
 from chaos.simulation.network import NetworkConditions
 from chaos.simulation.storage_invariants import StorageInvariants
@@ -263,6 +264,7 @@ def simulate(
         nodes=plan.nodes,
         network_conditions=plan.network_conditions,
         snapshot_entries=plan.snapshot_entries,
+        load=generate_load(plan.seed),
         print_trace=print_trace,
     )
     simulated_s, problems, counts = results[0]

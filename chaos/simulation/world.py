@@ -34,6 +34,7 @@ from chaos.simulation.instrumentation import (
     SimulatedNodeProcess,
     instrumented,
 )
+from chaos.simulation.load import IDLE, Load, RandomSlices
 from chaos.simulation.network import NetworkConditions, SimulatedNetwork
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess, install_pausable_run_queue
 from leveret.consensus import NEWEST_FORMAT
@@ -164,7 +165,9 @@ class SimulatedCluster:
         snapshot_entries: int,
         transport_config: TransportConfig,
         folder: Path,
+        load: Load,
     ) -> None:
+        self._load = load
         self._folder = folder
         self.seed = seed
         self.nursery = nursery
@@ -421,7 +424,11 @@ class SimulatedCluster:
 
     def _make_environment(self, host: SimulatedHost) -> Environment:
         secrets = self.rng(f"secrets {host.node_id} {host.start_count}")
+        slices = RandomSlices(self._load, self.rng(f"slices {host.node_id} {host.start_count}"))
+        host.disk.faults.thread_write_s = self._load.thread_write_s
         return Environment(
+            open_selector=self.network.open_selector,
+            slice_scheduler=slices if self._load.slice_end_rate else None,
             open_disk=lambda _: host.disk,
             wall_clock_ms=lambda: self.wall_clock_ms(host),
             secure_random_bytes=secrets.randbytes,
@@ -546,6 +553,7 @@ def run_simulated_cluster(
     network_conditions: NetworkConditions | None = None,
     snapshot_entries: int = 100,
     transport_config: TransportConfig = SMALL_TRANSPORT_CONFIG,
+    load: Load = IDLE,
     print_trace: Callable[[str], None] | None = None,
 ) -> tuple[T, Tracer]:
     """Run `main` with a new simulated cluster. Return its result and the trace of all events."""
@@ -563,6 +571,7 @@ def run_simulated_cluster(
                 snapshot_entries=snapshot_entries,
                 transport_config=transport_config,
                 folder=folder,
+                load=load,
             )
             world.logged_exceptions = crashes
             CURRENT_PROCESS.set(SimulatedProcess("world", "127.0.9.9"))
@@ -578,7 +587,7 @@ def run_simulated_cluster(
     with (
         tempfile.TemporaryDirectory(prefix="leveret-sim-") as folder,
         _deterministic(seed),
-        with_constants(REDUCED_CONSTANTS),
+        with_constants(REDUCED_CONSTANTS | load.constants),
         _capture_logs(print_trace, crashes),
         instrumented(),
     ):

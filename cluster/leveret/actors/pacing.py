@@ -7,15 +7,14 @@ So the delay for a cheap request doesn't grow with the number of expensive clien
 Some cheap work comes in bursts, as when thousands of clients connect or leave at once. Its cost is
 spread over several tasks and can't be timed, so the `BurstGate` counts it instead.
 
-A simulated clock doesn't advance during a slice, so slices never wait in a simulation. They never
-wait outside an event loop either.
+Slices never wait outside an event loop.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict, deque
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
@@ -67,7 +66,7 @@ BURST_STEPS_MAX: Final = 4
 sources. A step, with the work that follows it, takes up to a millisecond."""
 
 
-class _SliceScheduler:
+class SliceScheduler:
     """A priority queue of the time slices that wait to run. Each event loop has one."""
 
     def __init__(self) -> None:
@@ -76,18 +75,32 @@ class _SliceScheduler:
         self._waiting: list[tuple[float, int, float, Callable[[], object]]] = []
         self._tiebreaker = count()
         self._is_running = False
+        self._context: Context | None = None
+
+    def install(self) -> None:
+        """Replace the event loop's scheduler for the calling task and its future children."""
+        _INSTALLED.set(self)
+        self._context = copy_context()
+
+    def ends_slice_early(self) -> bool:
+        """Return whether a slice is over before its time. A simulated clock stands still in it."""
+        return False
+
+    async def serve_others(self) -> None:
+        """Wait between two slices."""
+        for _ in range(LOOP_ITERATIONS_BETWEEN_SLICES):
+            await trio.lowlevel.checkpoint()
 
     def add(self, started_s: float, cost_s: float, resume: Callable[[], object]) -> None:
         if not self._is_running:
             self._is_running = True
-            trio.lowlevel.spawn_system_task(self._run, name="pacing")
+            trio.lowlevel.spawn_system_task(self._run, name="pacing", context=self._context)
         rank = started_s + COST_PENALTY_FACTOR * min(cost_s, 2 * SLICE_S)
         heappush(self._waiting, (rank, next(self._tiebreaker), cost_s, resume))
 
     async def _run(self) -> None:
         while self._waiting:
-            for _ in range(LOOP_ITERATIONS_BETWEEN_SLICES):
-                await trio.lowlevel.checkpoint()
+            await self.serve_others()
             self.spent_s = planned_s = 0.0
             while self._waiting and planned_s < SLICE_S:
                 _, _, cost_s, resume = heappop(self._waiting)
@@ -96,18 +109,19 @@ class _SliceScheduler:
         self._is_running = False
 
 
-_SCHEDULER: trio.lowlevel.RunVar[_SliceScheduler] = trio.lowlevel.RunVar("leveret pacing")
+_SCHEDULER: trio.lowlevel.RunVar[SliceScheduler] = trio.lowlevel.RunVar("leveret pacing")
+_INSTALLED: ContextVar[SliceScheduler | None] = ContextVar("leveret pacing", default=None)
 
 
-def _scheduler() -> _SliceScheduler:
+def _scheduler() -> SliceScheduler:
     try:
-        return _SCHEDULER.get()
+        return _INSTALLED.get() or _SCHEDULER.get()
     except LookupError:
-        scheduler = _SliceScheduler()
+        scheduler = SliceScheduler()
         _SCHEDULER.set(scheduler)
         return scheduler
     except RuntimeError:
-        return _SliceScheduler()
+        return SliceScheduler()
 
 
 def _now_s() -> float:
@@ -115,6 +129,15 @@ def _now_s() -> float:
         return trio.current_time()
     except RuntimeError:
         return 0.0
+
+
+def _has_slice_ended(end_s: float) -> bool:
+    try:
+        if trio.current_time() > end_s:
+            return True
+    except RuntimeError:
+        return False
+    return (installed := _INSTALLED.get()) is not None and installed.ends_slice_early()
 
 
 class Pacer:
@@ -290,8 +313,10 @@ def is_time_slice_used_up() -> bool:
 
     The time is measured from the first call of `Turn.now_s` in the current run of the actors.
     """
-    now_s = _now_s()
-    return now_s > 0 and now_s - current_turn().now_s() > SLICE_S
+    try:
+        return _has_slice_ended(current_turn().now_s() + SLICE_S)
+    except RuntimeError:
+        return False
 
 
 async def wait_for_slice() -> None:
@@ -315,8 +340,7 @@ class _PacedIterator:
         return self
 
     async def __anext__(self) -> object:
-        took_s = _now_s() - self._started_s
-        if took_s > SLICE_S:
+        if _has_slice_ended(self._started_s + SLICE_S):
             await wait_for_slice()
             self._started_s = _now_s()
         for item in self._items:
@@ -338,7 +362,7 @@ class Deadline:
         self._at_s = _now_s() + duration_s
 
     def has_passed(self) -> bool:
-        return _now_s() > self._at_s
+        return _has_slice_ended(self._at_s)
 
 
 def run_at_once(steps: Steps[T]) -> T:

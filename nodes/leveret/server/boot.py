@@ -136,6 +136,8 @@ async def serve_until(
         environment = replace(environment, hash_password=hash_as_rabbitmq)
     elif config.node.password_hash == "slow_scrypt":  # noqa: S105 - not a password
         environment = replace(environment, hash_password=hash_without_quick_digest)
+    if environment.slice_scheduler is not None:
+        environment.slice_scheduler.install()
     config = _with_absolute_disk_limit(config, environment)
     disk = environment.open_disk(config)
     try:

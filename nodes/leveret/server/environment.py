@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import trio
 
+from leveret.broker.connections.poller import Selector, open_epoll
 from leveret.broker.passwords import hash_password
 from leveret.consensus import NEWEST_FORMAT
 from leveret.node.machine.descriptor_limit import raise_descriptor_limit
@@ -25,6 +26,7 @@ from leveret.transport import TransportConfig
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
+    from leveret.actors.pacing import SliceScheduler
     from leveret.broker.access import ThreadRunner
     from leveret.catalog.model import PasswordHash
     from leveret.management.operations.context import NodeContext
@@ -72,6 +74,8 @@ class Environment:
     tune_gc: called once, after all long-lived objects have been created.
     collect_garbage: runs the collections that `tune_gc` has turned off, until cancelled.
     client_sockets, peer_sockets: socket factories for clients and for other nodes.
+    open_selector: returns what tells the poller which client sockets have input.
+    slice_scheduler: decides when time slices end and resume; None for that of the event loop.
     transport_config: chunk sizes and limits of the links to other nodes.
     hash_password: hashes a password with a salt; called through `in_thread`.
     memory: measures the memory of the node's process.
@@ -92,6 +96,8 @@ class Environment:
     raise_descriptor_limit: Callable[[int], int] = lambda connections: connections
     client_sockets: SocketFactory = trio.socket
     peer_sockets: SocketFactory = trio.socket
+    open_selector: Callable[[], Selector] = open_epoll
+    slice_scheduler: SliceScheduler | None = None
     transport_config: TransportConfig = field(default_factory=TransportConfig)
     hash_password: Callable[[bytes, bytes], PasswordHash] = hash_password
     memory: ProcessMemory = field(default_factory=UnknownMemory)

@@ -103,12 +103,13 @@ class Listener:
         config: ListenerConfig,
         *,
         sockets: SocketFactory = trio.socket,
+        poller: SocketPoller | None = None,
     ) -> None:
         self._services = services
         self._server_info = server_info
         self._config = config
         self._sockets = sockets
-        self._poller = SocketPoller()
+        self._poller = poller or SocketPoller()
         self._connections: dict[int, ConnectedClient] = {}
         self._last_connection_number = 0
         self.connection_limiter = ConnectionLimiter(

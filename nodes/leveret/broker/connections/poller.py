@@ -10,9 +10,10 @@ sends expensive input, and for streams that can't be polled, such as WebSockets.
 from __future__ import annotations
 
 import select
-from contextlib import suppress
+from contextlib import closing, suppress
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
 
 import trio
 
@@ -22,7 +23,7 @@ from leveret.actors.pacing import BURST_STEPS_MAX, SLICE_S
 from .sockets import TcpStream, TlsStream
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
 SOCKETS_PER_TURN_MAX: Final = 128
 """The maximum number of sockets that share a turn. The others are first in the next turn."""
@@ -59,11 +60,40 @@ class PolledReader(Protocol):
         """Finish a read after the actors have run. Return whether the next may follow at once."""
 
 
+class Selector(NamedTuple):
+    """Finds out which of the registered descriptors have input.
+
+    wait: returns when one of them has.
+    poll: returns up to the given number of them at once, each with its event mask.
+    """
+
+    register: Callable[[int], object]
+    unregister: Callable[[int], object]
+    wait: Callable[[], Awaitable[None]]
+    poll: Callable[[int], list[tuple[int, int]]]
+    close: Callable[[], None]
+
+
+def open_epoll() -> Selector:
+    """Return the system's selector. Raise `OSError` if it has none, or is out of descriptors."""
+    if not hasattr(select, "epoll"):
+        raise OSError("this system has no epoll")
+    epoll = select.epoll()
+    return Selector(
+        register=partial(epoll.register, eventmask=select.EPOLLIN),
+        unregister=epoll.unregister,
+        wait=partial(trio.lowlevel.wait_readable, epoll.fileno()),
+        poll=partial(epoll.poll, 0),
+        close=epoll.close,
+    )
+
+
 class SocketPoller:
     """Waits for all client sockets of a node in one task, which runs while there are clients."""
 
-    def __init__(self) -> None:
-        self._epoll: select.epoll | None = None
+    def __init__(self, open_selector: Callable[[], Selector] = open_epoll) -> None:
+        self._open_selector = open_selector
+        self._selector: Selector | None = None
         self._scope = trio.CancelScope()
         self._client_count = 0
         self._readers: dict[int, tuple[PolledReader, PolledStream]] = {}
@@ -71,43 +101,43 @@ class SocketPoller:
 
     def add_client(self) -> bool:
         """Keep the poller running until `remove_client`. Return False if it can't run."""
-        if self._epoll is None and hasattr(select, "epoll"):
-            with suppress(OSError):  # The process is out of descriptors.
-                self._epoll, self._scope = select.epoll(), trio.CancelScope()
+        if self._selector is None:
+            with suppress(OSError):
+                self._selector, self._scope = self._open_selector(), trio.CancelScope()
                 trio.lowlevel.spawn_system_task(
-                    self._run, self._epoll, self._scope, name="poller", context=copy_context()
+                    self._run, self._selector, self._scope, name="poller", context=copy_context()
                 )
-        self._client_count += self._epoll is not None
-        return self._epoll is not None
+        self._client_count += self._selector is not None
+        return self._selector is not None
 
     def remove_client(self, stream: PolledStream) -> None:
         """Stop reading a client's socket for good."""
         self._unregister(stream.descriptor)
         self._client_count -= 1
         if not self._client_count:
-            self._epoll = None
+            self._selector = None
             self._scope.cancel()
 
     def register(self, stream: PolledStream, reader: PolledReader) -> None:
         """Read a client's socket, until its reader has to take over."""
-        assert self._epoll is not None, "the poller is running"
+        assert self._selector is not None, "the poller is running"
         assert stream.descriptor is not None
-        self._epoll.register(stream.descriptor, select.EPOLLIN)
+        self._selector.register(stream.descriptor)
         self._readers[stream.descriptor] = reader, stream
 
     def _unregister(self, descriptor: int | None) -> PolledReader | None:
         if descriptor not in self._readers:
             return None
-        assert self._epoll is not None
-        self._epoll.unregister(descriptor)
+        assert self._selector is not None
+        self._selector.unregister(descriptor)
         return self._readers.pop(descriptor)[0]
 
-    async def _run(self, epoll: select.epoll, scope: trio.CancelScope) -> None:
+    async def _run(self, selector: Selector, scope: trio.CancelScope) -> None:
         turn, now_s = current_turn(), trio.lowlevel.current_clock().current_time
-        with epoll, scope:
+        with closing(selector), scope:
             while True:
-                await trio.lowlevel.wait_readable(epoll.fileno())
-                ready = epoll.poll(0, SOCKETS_PER_TURN_MAX)
+                await selector.wait()
+                ready = selector.poll(SOCKETS_PER_TURN_MAX)
                 forwarded_count = self._serve_ready(ready, turn, now_s)
                 if len(ready) < SOCKETS_PER_TURN_MAX:
                     continue
@@ -116,9 +146,9 @@ class SocketPoller:
                 while (
                     forwarded_count < len(ready) // 2
                     and now_s() < deadline_s
-                    and self._epoll is epoll
+                    and self._selector is selector
                 ):
-                    ready = epoll.poll(0, SOCKETS_PER_TURN_MAX)
+                    ready = selector.poll(SOCKETS_PER_TURN_MAX)
                     forwarded_count += self._serve_ready(ready, turn, now_s)
 
     def _serve_ready(

@@ -95,10 +95,13 @@ class TcpStream:
         self.send_now = partial(send_now, client)
         self.receive = partial(receive, client)
         self.descriptor: int | None = None
-        """The socket's descriptor. An in-memory socket has none, and can't `receive_now`."""
-        with suppress(NotImplementedError):
+        """What the poller knows the socket by. Without it, the stream can't `receive_now`."""
+        try:
             self.descriptor = client.fileno()
             self.receive_now = partial(os.read, self.descriptor)
+        except NotImplementedError:
+            if hasattr(client, "descriptor") and hasattr(client, "receive_now"):
+                self.descriptor, self.receive_now = client.descriptor, client.receive_now
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         enable_keep_alive(client)
 
