@@ -10,6 +10,7 @@ from collections import Counter
 import click
 
 from chaos.simulation import gray_failures, maintenance
+from chaos.simulation.delays import DELAY_KINDS
 from chaos.simulation.faults import FAULT_KINDS
 from chaos.simulation.mutations import MUTATIONS, mutated
 from chaos.simulation.scenario import simulate
@@ -32,7 +33,12 @@ def parse_seeds(text: str) -> range:
 
 def _parse_fault_kinds(text: str) -> tuple[str, ...]:
     kinds = tuple(text.split(",")) if text else FAULT_KINDS
-    known = (*FAULT_KINDS, *maintenance.MAINTENANCE_KINDS, *gray_failures.GRAY_FAILURE_KINDS)
+    known = (
+        *FAULT_KINDS,
+        *maintenance.MAINTENANCE_KINDS,
+        *gray_failures.GRAY_FAILURE_KINDS,
+        *DELAY_KINDS,
+    )
     unknown = [kind for kind in kinds if kind not in known]
     if unknown:
         raise click.BadParameter(
@@ -49,6 +55,11 @@ def _parse_fault_kinds(text: str) -> tuple[str, ...]:
         raise click.BadParameter(
             f"{', '.join(gray_failures.GRAY_FAILURE_KINDS)} must not delay confirms, so they run "
             "without other faults. To combine faults, use slow-disk and bridge"
+        )
+    if {*kinds} & {*DELAY_KINDS} and {*kinds} - {*DELAY_KINDS}:
+        raise click.BadParameter(
+            f"{', '.join(DELAY_KINDS)} have their own clients, so they run without other faults. "
+            "To combine faults, use lag, half-open and pause"
         )
     return kinds
 

@@ -32,6 +32,8 @@ class SimulatedProcess:
         self.is_dead = False
         self.sockets: dict[ProcessSocket, None] = {}
         self.cancel_scope = trio.CancelScope()
+        self.guest_scopes: list[trio.CancelScope] = []
+        """The scopes in which tasks of the simulation run code of this process."""
         self.is_paused = False
         self._paused_tasks: list[Task] = []
 
@@ -63,7 +65,8 @@ class SimulatedProcess:
         for socket in list(self.sockets):
             socket.close_after_process_death(notify_peer=notify_peers)
         self.sockets.clear()
-        self.cancel_scope.cancel()
+        for scope in self.cancel_scope, *self.guest_scopes:
+            scope.cancel()
         self.resume()
 
 

@@ -23,6 +23,7 @@ from chaos.history import Deliver, Event, Fault, History, Publish, Replica, coun
 from chaos.simulation import gray_failures, node_removal, replica_moves
 from chaos.simulation import maintenance as planned_work
 from chaos.simulation.amqp10 import Amqp10Clients
+from chaos.simulation.delays import DelayRun, DelayScenario, generate_delay_scenario
 from chaos.simulation.faults import FAULT_KINDS, Nemesis, ScheduledFault, generate_faults
 from chaos.simulation.load import generate_load
 from chaos.simulation.message_groups import GroupClients, uses_message_groups
@@ -75,6 +76,7 @@ class SimulationPlan:
     has_amqp10: the queues' clients use AMQP 1.0 instead of 0-9-1.
     maintenance: planned maintenance steps, instead of faults.
     gray_failure: a slow disk or a broken link, instead of other faults.
+    delays: a scenario with long delays and random timing settings, which has its own clients.
     """
 
     seed: int
@@ -93,23 +95,24 @@ class SimulationPlan:
     has_amqp10: bool = False
     maintenance: tuple[str, ...] = ()
     gray_failure: str = ""
+    delays: DelayScenario | None = None
 
     @property
     def has_stream_protocol(self) -> bool:
         """Whether clients of the stream protocol take part."""
-        return (
-            self.stream is None and not self.has_written_queue and uses_stream_protocol(self.seed)
-        )
+        is_excluded = self.stream or self.has_written_queue or self.delays
+        return not is_excluded and uses_stream_protocol(self.seed)
 
     @property
     def has_stream_keys(self) -> bool:
         """Whether clients that use streams by key take part."""
-        return self.stream is None and not self.has_written_queue and uses_stream_keys(self.seed)
+        is_excluded = self.stream or self.has_written_queue or self.delays
+        return not is_excluded and uses_stream_keys(self.seed)
 
     @property
     def has_message_groups(self) -> bool:
         """Whether clients of queues with message groups take part."""
-        is_excluded = self.has_written_queue or self.release_installs
+        is_excluded = self.has_written_queue or self.release_installs or self.delays
         return not is_excluded and uses_message_groups(self.seed)
 
     @property
@@ -146,6 +149,17 @@ def generate_plan(
     kinds: the faults to choose from.
     nodes: the cluster's size; by default random, and usually three.
     """
+    if delays := generate_delay_scenario(
+        seed, kinds, is_default=kinds == FAULT_KINDS and nodes is None
+    ):
+        return replace(
+            generate_plan(seed, kinds=(), nodes=nodes),
+            delays=delays,
+            faults=delays.faults,
+            network_conditions=NetworkConditions(),
+            stream=None,
+            release_installs=(),
+        )
     if steps := planned_work.choose_maintenance(
         seed, kinds, is_default=kinds == FAULT_KINDS and nodes is None
     ):
@@ -326,7 +340,10 @@ async def _run_until_broken(
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch)
-        problems += await _run_phases(world, plan, history)
+        if plan.delays is None:
+            problems += await _run_phases(world, plan, history)
+        else:
+            problems += await DelayRun(world, plan.delays, history).run()
         nursery.cancel_scope.cancel()
     return problems
 

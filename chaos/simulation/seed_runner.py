@@ -125,9 +125,11 @@ def run_job(job: SeedJob, run_model: Callable[[int], str] | None = None) -> Seed
         simulated_s=simulated_s,
         cpu_s=time.process_time() - started_s,
         counts=counts,
-        faults=tuple(f"{f.at_s:.1f}:{f.kind}/{f.node}/{f.duration_s:.1f}" for f in planned.faults)
-        or planned.maintenance
-        or tuple(filter(None, [planned.gray_failure])),
+        faults=(
+            *map(str, filter(None, [planned.gray_failure, planned.delays])),
+            *planned.maintenance,
+            *(f"{f.at_s:.1f}:{f.kind}/{f.node}/{f.duration_s:.1f}" for f in planned.faults),
+        ),
     )
 
 

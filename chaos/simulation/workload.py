@@ -272,6 +272,8 @@ class SimulatedClients:
 class Publisher(ConfirmTracker):
     """A publisher that uses confirms, for the lifetime of one connection."""
 
+    body_sizes: Sequence[int] = BODY_SIZES
+
     def __init__(self, clients: SimulatedClients, name: str, rng: Random, *, epoch: int) -> None:
         self._clients = clients
         self._name = name
@@ -293,7 +295,7 @@ class Publisher(ConfirmTracker):
         self._last_sequence += 1
         id_ = MessageId(self._name, self._epoch, self._last_sequence)
         self._unconfirmed[self._last_sequence] = id_
-        body = make_body(self._clients.run_id, id_, queues, self._rng.choice(BODY_SIZES))
+        body = make_body(self._clients.run_id, id_, queues, self._rng.choice(self.body_sizes))
         self._clients.history.add(Publish(trio.current_time(), id_, queues))
         await self._client.publish(exchange, routing_key, body)
 

@@ -17,9 +17,10 @@ import logging
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from random import Random
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import trio
 import trio._core._run as trio_run
@@ -37,7 +38,10 @@ from chaos.simulation.instrumentation import (
 from chaos.simulation.load import IDLE, Load, RandomSlices
 from chaos.simulation.network import NetworkConditions, SimulatedNetwork
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess, install_pausable_run_queue
+from leveret.actors import ActorStopped
+from leveret.broker.connections.poller import Selector
 from leveret.consensus import NEWEST_FORMAT
+from leveret.management.operations.table import OperationError
 from leveret.node.configuration.sections import (
     AmqpSection,
     ConsensusSection,
@@ -175,6 +179,7 @@ class SimulatedCluster:
         self.network = SimulatedNetwork(
             self.rng("network"), conditions=network_conditions, trace=trace
         )
+        self.open_selector: Callable[[], Selector] = self.network.open_selector
         self.apply_recorder = ApplyRecorder()
         self.failures: list[str] = []
         """A description of each node exit that no injected fault explains."""
@@ -188,8 +193,11 @@ class SimulatedCluster:
         """Takes the place of the HTTP server, and so gets each node's operations."""
         self.machine_names: tuple[str, ...] = ()
         """The value of the setting `node.host` for each host; empty if each has its own machine."""
-        self.replace_after_s = ConsensusSection().replace_after_s
-        """How long a node may be down before its replicas are replaced."""
+        self.replace_after_s: float | None = None
+        """How long a node may be down before its replicas are replaced; overrides `timings`."""
+        self.timings = NodeConfig(consensus=ConsensusSection(heartbeat_s=0.2))
+        """The source of the nodes' timing settings."""
+        self.client_heartbeat_s = 2
         self._snapshot_entries = snapshot_entries
         self._transport_config = transport_config
         self._restart_rng = self.rng("init")
@@ -388,6 +396,24 @@ class SimulatedCluster:
         self.trace(f"{process.name} frozen")
         return process
 
+    async def operate(self, node: NodeId, operation: Any, **arguments: object) -> Any:  # noqa: ANN401
+        """Run an operation of `leveret ctl` in a node's process, or raise `OperationError`."""
+        process = self.hosts[node].process
+        if process is not None and process.cluster_rpc is not None and process.is_serving:
+            token = CURRENT_PROCESS.set(process)
+            try:
+                with trio.CancelScope() as scope:
+                    process.guest_scopes.append(scope)
+                    await trio.lowlevel.checkpoint()  # The process may be paused.
+                    if not process.is_dead:
+                        call: Callable[..., Awaitable[Any]] = process.cluster_rpc.call
+                        return await call(node, operation, timeout_s=10, vhost="/", **arguments)
+            except ActorStopped:
+                pass
+            finally:
+                CURRENT_PROCESS.reset(token)
+        raise OperationError("timeout", f"node {node} is down")
+
     # The following methods inspect the nodes.
 
     @property
@@ -427,7 +453,7 @@ class SimulatedCluster:
         slices = RandomSlices(self._load, self.rng(f"slices {host.node_id} {host.start_count}"))
         host.disk.faults.thread_write_s = self._load.thread_write_s
         return Environment(
-            open_selector=self.network.open_selector,
+            open_selector=self.open_selector,
             slice_scheduler=slices if self._load.slice_end_rate else None,
             open_disk=lambda _: host.disk,
             wall_clock_ms=lambda: self.wall_clock_ms(host),
@@ -456,8 +482,11 @@ class SimulatedCluster:
                 join=host.join_address,
                 token=b"simulated token of 32 characters",
                 host=host.machine_name,
+                lost_after_s=self.timings.node.lost_after_s,
             ),
-            amqp=AmqpSection(listen=(Address(host.address, AMQP_PORT),), heartbeat_s=2),
+            amqp=AmqpSection(
+                listen=(Address(host.address, AMQP_PORT),), heartbeat_s=self.client_heartbeat_s
+            ),
             stream=StreamSection(
                 listen=(Address(host.address, STREAM_PORT),) if self.has_stream_port else ()
             ),
@@ -470,10 +499,10 @@ class SimulatedCluster:
                 disk_free_limit_bytes=256 * 1024,
                 reserve_bytes=96 * 1024,
             ),
-            consensus=ConsensusSection(
+            consensus=replace(
+                self.timings.consensus,
                 shards=host.shard_count,
-                replace_after_s=self.replace_after_s,
-                heartbeat_s=0.2,
+                replace_after_s=self.replace_after_s or self.timings.consensus.replace_after_s,
                 snapshot_entries=self._snapshot_entries,
                 snapshot_bytes=64 * 1024,
             ),

@@ -31,6 +31,7 @@ from chaos.simulation.world import (
 )
 from leveret.amqp import Ack, ContentReceived, Properties, spec
 from leveret.broker.connections.listener import Listener
+from leveret.broker.connections.poller import open_epoll
 from leveret.protocols.amqp091.connection import AMQP
 from leveret.transport import NodeId, TransportConfig
 from tests.support.socket_pairs import UnixSocket, socket_pair
@@ -48,7 +49,7 @@ class Load(NamedTuple):
     window: messages that wait for their confirms at a time.
     rate: messages a second; 0: as many as the window lets through.
     publishers: they share the messages, and each has its own window.
-    has_real_sockets: the clients' input arrives without delay, and the node's poller reads it.
+    has_real_sockets: the clients' input arrives without delay, so much of it shares a turn.
         Writes to these sockets aren't counted.
     is_durable: whether the queue is durable. A transient one needs a single node.
     """
@@ -216,6 +217,8 @@ def costs_of_a_message(
                 return await open_at(world, node)
             return await open_by_socket_pair(world, *listeners[world.hosts[node].address], sockets)
 
+        if load.has_real_sockets:
+            world.open_selector = open_epoll
         world.start()
         assert await wait_until(
             lambda: all(

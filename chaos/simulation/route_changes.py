@@ -1,0 +1,255 @@
+"""Clients that change bindings and policies on one node, and publish on the others at once.
+
+Messages flow before and during each change, too. Nobody consumes them until the end.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from itertools import count
+from math import inf
+from typing import Final
+
+import trio
+
+from chaos.checkers.routes import check_routes
+from chaos.history import Deliver, History, MessageId, Outcome, Publish
+from chaos.simulation.client import ChannelClosed, ConfirmTracker, ConnectionLost, SimulationClient
+from chaos.simulation.workload import SimulatedClients
+from leveret.amqp import ContentReceived, Event, MethodReceived, spec
+from leveret.amqp.fields import Table
+from leveret.management.operations import policies
+from leveret.management.operations.table import OperationError
+from leveret.transport import NodeId
+
+DROPPING_POLICIES: Final = ({"max-length": 1}, {"max-length-bytes": 30}, {"message-ttl": 1})
+DEAD_LETTER_PREFIX: Final = "dead-"
+"""Dead letters arrive at least once, so these queues may have duplicates."""
+
+
+def _parse_id(body: bytes) -> MessageId:
+    return MessageId(*json.loads(body))
+
+
+class _Publisher(ConfirmTracker):
+    """One connection, which publishes with confirms or in transactions, and never waits."""
+
+    def __init__(self, client: SimulationClient, history: History, name: str, epoch: int) -> None:
+        self._client, self._history, self._name, self._epoch = client, history, name, epoch
+        self._numbers, self._commits = count(1), count(1)
+        self._unconfirmed: dict[int, MessageId] = {}
+        self._returned: set[MessageId] = set()
+        self._is_transactional = False
+        self._lock = trio.Lock()
+
+    async def select(self, *, is_transactional: bool) -> None:
+        self._is_transactional = is_transactional
+        if is_transactional:
+            await self._client.call(spec.TxSelect(), spec.TxSelectOk)
+        else:
+            await self._client.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
+
+    async def publish(self, exchange: str, key: str, queues: tuple[str, ...]) -> None:
+        async with self._lock:
+            id_ = MessageId(self._name, self._epoch, next(self._numbers))
+            self._unconfirmed[id_.number] = id_
+            self._history.add(Publish(trio.current_time(), id_, queues))
+            await self._client.publish(exchange, key, json.dumps(id_).encode())
+            if self._is_transactional:
+                await self._client.send(spec.TxCommit())
+
+    async def receive_forever(self) -> None:
+        await self._handle_events_for(self._client, inf)
+
+    @property
+    def has_unconfirmed(self) -> bool:
+        return bool(self._unconfirmed)
+
+    def _handle_event(self, event: Event) -> None:
+        if isinstance(event, MethodReceived) and isinstance(event.method, spec.TxCommitOk):
+            self._record_outcome(next(self._commits), multiple=False, outcome="ok")
+        else:
+            super()._handle_event(event)
+
+    def _on_returned(self, body: bytes) -> None:
+        self._returned.add(_parse_id(body))
+
+    def _record_outcome(self, tag: int, *, multiple: bool, outcome: str) -> None:
+        for number in [one for one in self._unconfirmed if one <= tag] if multiple else [tag]:
+            id_ = self._unconfirmed.pop(number)
+            result = "returned" if id_ in self._returned else outcome
+            self._history.add(Outcome(trio.current_time(), id_, result))
+
+
+class RouteClients:
+    """Operators that change the routes, and a publisher on each node.
+
+    pause_s: the average time between two changes.
+    patience_s: the timeout of a request, and of each step after the faults.
+    """
+
+    def __init__(self, clients: SimulatedClients, *, pause_s: float, patience_s: float) -> None:
+        self.history = History()
+        self._clients, self._world = clients, clients.world
+        self._pause_s, self._patience_s = pause_s, patience_s
+        self._rng = clients.world.rng("route changes")
+        self._publishers: dict[NodeId, _Publisher] = {}
+        self._queues: list[str] = []
+        self._fanout_queues: list[str] = []
+        self._problems: list[str] = []
+
+    async def run(self) -> None:
+        """Change routes until publishing stops. Then wait for the confirms."""
+        async with trio.open_nursery() as publishing:
+            for node in self._world.nodes:
+                publishing.start_soon(self._keep_publisher, node)
+            async with trio.open_nursery() as changing:
+                numbers = count()
+                while self._clients.is_publishing:
+                    changing.start_soon(self._change_something, next(numbers))
+                    await self._pause()
+                changing.cancel_scope.cancel()
+            with trio.move_on_after(self._patience_s) as scope:
+                while any(one.has_unconfirmed for one in self._publishers.values()):  # noqa: ASYNC110
+                    await trio.sleep(0.1)
+            if scope.cancelled_caught:
+                nodes = [node for node, one in self._publishers.items() if one.has_unconfirmed]
+                self._problems.append(f"publishes on the nodes {nodes} never got an answer")
+            publishing.cancel_scope.cancel()
+
+    async def find_problems(self) -> list[str]:
+        """Read and delete all queues, and return a description of each broken guarantee."""
+        with trio.move_on_after(3 * self._patience_s):
+            async with trio.open_nursery() as nursery:
+                for queue in self._queues:
+                    nursery.start_soon(self._read_and_delete, queue)
+            return [*self._problems, *check_routes(self.history.events)]
+        return ["the queues with changed routes can't be read"]
+
+    async def _keep_publisher(self, node: NodeId) -> None:
+        for epoch in count(1):
+            with suppress(ConnectionLost, ChannelClosed, trio.ClosedResourceError):
+                async with self._clients.connected(node) as client:
+                    publisher = _Publisher(client, self.history, f"r{node}", epoch)
+                    await publisher.select(is_transactional=self._rng.random() < 0.2)
+                    self._publishers[node] = publisher
+                    await publisher.receive_forever()
+            self._publishers.pop(node, None)
+            await self._pause()
+
+    async def _pause(self, factor: float = 1.0) -> None:
+        await trio.sleep(self._rng.uniform(0, 2 * factor * self._pause_s))
+
+    async def _publish(self, exchange: str, key: str, *queues: str) -> None:
+        """Publish through all nodes. The messages must end up in `queues`."""
+        for publisher in [*self._publishers.values()] * self._rng.choice((1, 1, 2)):
+            with suppress(ConnectionLost):
+                await publisher.publish(exchange, key, queues)
+
+    # The changes. If a request fails, it may still take effect, so its change is abandoned.
+
+    async def _change_something(self, number: int) -> None:
+        changes = [self._add_queue, self._add_second_queue, self._bind_dead_letters]
+        changes += [self._remove_policy] * 2 + [self._widen_fanout] * (len(self._fanout_queues) < 3)
+        with suppress(ConnectionLost, ChannelClosed, OperationError):
+            await self._rng.choice(changes if number else [self._widen_fanout])(number)
+
+    @asynccontextmanager
+    async def _declared(
+        self, queue: str, arguments: Table | None = None
+    ) -> AsyncIterator[SimulationClient]:
+        async with self._clients.connected(self._rng.choice(self._world.nodes)) as client:
+            self._queues.append(queue)
+            declare = spec.QueueDeclare(queue=queue, durable=True, arguments=arguments or {})
+            await client.call(declare, spec.QueueDeclareOk, within_s=self._patience_s)
+            yield client
+
+    async def _bind(self, client: SimulationClient, queue: str, exchange: str, key: str) -> None:
+        bind = spec.QueueBind(queue=queue, exchange=exchange, routing_key=key)
+        await client.call(bind, spec.QueueBindOk, within_s=self._patience_s)
+
+    async def _add_queue(self, number: int) -> None:
+        async with self._declared(queue := f"new-{number}"):
+            await self._publish("", queue, queue)
+        await self._pause()
+        await self._publish("", queue, queue)
+
+    async def _add_to_route(self, queue: str, exchange: str, key: str, bound: list[str]) -> None:
+        async with self._declared(queue) as client:
+            await self._publish(exchange, key, *bound)
+            await self._bind(client, queue, exchange, key)
+            bound.append(queue)
+            await self._publish(exchange, key, *bound)
+        await self._pause(3)
+        await self._publish(exchange, key, *bound)
+
+    async def _widen_fanout(self, number: int) -> None:
+        await self._add_to_route(f"fanout-{number}", "amq.fanout", "", self._fanout_queues)
+
+    async def _add_second_queue(self, number: int) -> None:
+        exchange, bound = self._rng.choice(("amq.direct", "amq.topic")), list[str]()
+        for queue in f"first-{number}", f"second-{number}":
+            await self._add_to_route(queue, exchange, str(number), bound)
+
+    async def _bind_dead_letters(self, number: int) -> None:
+        source, target = f"expiring-{number}", f"{DEAD_LETTER_PREFIX}{number}"
+        async with self._declared(
+            source, {"x-message-ttl": 0, "x-dead-letter-exchange": "amq.direct"}
+        ):
+            self._queues.remove(source)
+        await self._pause(3)
+        async with self._declared(target) as client:
+            await self._bind(client, target, "amq.direct", source)
+            await self._publish("", source, target)
+
+    async def _remove_policy(self, number: int) -> None:
+        world, rng, queue = self._world, self._rng, f"limited-{number}"
+        policy = {"name": queue, "pattern": f"^{queue}$"}
+        async with self._declared(queue):
+            rule = json.dumps(rng.choice(DROPPING_POLICIES))
+        await world.operate(rng.choice(world.nodes), policies.set_policy, **policy, definition=rule)
+        await self._publish("", queue)
+        await self._pause(3)
+        node = rng.choice(world.nodes)
+        if rng.random() < 0.7:
+            await world.operate(node, policies.clear_policy, name=queue)
+        else:
+            await world.operate(node, policies.set_policy, **policy, definition='{"max-length":99}')
+        await self._publish("", queue, queue)
+
+    # The end of a run.
+
+    async def _read_and_delete(self, queue: str) -> None:
+        events = self.history.events
+        owed = {one.id for one in events if isinstance(one, Publish) and queue in one.queues}
+        owed &= {one.id for one in events if isinstance(one, Outcome) and one.type == "ok"}
+        may_repeat, is_read = queue.startswith(DEAD_LETTER_PREFIX), False
+        while True:
+            try:
+                async with self._clients.connected(self._rng.choice(self._world.nodes)) as client:
+                    for id_ in [] if is_read else await self._read(client, queue, owed):
+                        events.append(
+                            Deliver(trio.current_time(), queue, queue, may_repeat, id_, 0)
+                        )
+                    is_read = True
+                    await client.call(spec.QueueDelete(queue=queue), spec.QueueDeleteOk)
+                    return
+            except (ConnectionLost, ChannelClosed) as error:
+                if isinstance(error, ChannelClosed) and error.code == spec.NOT_FOUND:
+                    return
+                await self._pause()
+
+    async def _read(
+        self, client: SimulationClient, queue: str, owed: set[MessageId]
+    ) -> list[MessageId]:
+        """Return a queue's messages, without acknowledging them."""
+        consume, found = spec.BasicConsume(queue=queue), list[MessageId]()
+        await client.call(consume, spec.BasicConsumeOk, within_s=self._patience_s)
+        while event := await client.next_event(
+            within_s=0.3 if owed.issubset(found) else self._patience_s
+        ):
+            if isinstance(event, ContentReceived):
+                found.append(_parse_id(event.body))
+        return found
