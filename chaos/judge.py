@@ -132,7 +132,7 @@ def check_history(
     single_consumer_queues: queues that never had two consumers at once.
     single_active_queues: queues with a single active consumer.
     ordered_queues: queues that keep the order of each key, and only that.
-    failures: the process failures that the runner observed.
+    failures: the process failures that the runner observed, and violations that clients found.
     """
     waits = longest_waits(events, node_count=node_count)
     without_keys = [
@@ -163,7 +163,7 @@ def check_history(
         *check_linearizable(events),
         *growth.check_task_results(events),
         *(() if limits.may_grow else growth.check_resource_growth(events)),
-        *(f"process: {failure}" for failure in failures),
+        *(one if _VIOLATION_COUNT_PATTERN.match(one) else f"process: {one}" for one in failures),
     ]
     violation_counts: Counter[str] = Counter()
     for violation in violations:

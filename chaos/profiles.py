@@ -69,6 +69,7 @@ PROFILES: Final = {
     # This profile has only planned maintenance, so no message may be delivered twice.
     "planned": Profile(60.0, 60.0, ("rolling-restart", "restart", "transfer"), LENIENT_LIMITS),
     "gray": Profile(60.0, 60.0, ("hanging-disk", "broken-link"), STRICT_LIMITS),
+    "timing": Profile(600.0, 30.0, ("lag", "clock", "slow-link", "long-stop"), LENIENT_LIMITS),
     "nightly": Profile(900.0, 190.0, NON_DISK_FAULTS, STRICT_LIMITS),
     "hour": Profile(3600.0, 190.0, NON_DISK_FAULTS, STRICT_LIMITS),
     # This profile imitates a week in production: faults are rare, and resource usage must not grow.

@@ -25,6 +25,7 @@ from chaos.workloads import (
     mqtt_sensors,
     pika_clients,
     probes,
+    route_changes,
 )
 from chaos.workloads.applications import Applications
 from chaos.workloads.clients import (
@@ -209,6 +210,8 @@ class ChaosRun:
                     publishing.start_soon(metadata.run_queue_operations_forever, clients, name)
                 for name in ("x0", "x1"):
                     publishing.start_soon(metadata.hold_exclusive_forever, clients, name)
+                if "lag" in self.plan.kinds:
+                    publishing.start_soon(route_changes.change_routes_forever, clients)
                 await self.nemesis.run(self.plan.fault_steps(), duration_s=self.plan.seconds)
                 self.phase = "calm"
                 clients.is_publishing = False

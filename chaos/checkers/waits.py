@@ -18,8 +18,8 @@ APPLICATIONS: Final = (*SENDERS, "consumer-", "worker-")
 """How the names of the applications begin. The other clients keep to one node, use pika or share a
 queue, so their waits say nothing about a failover."""
 HELPERS: Final = ("probe-", "drain-")
-SLOW_LINK_KINDS: Final = ("slow-link",)
-"""The faults that leave too little bandwidth for the load. A client must not switch for that."""
+SLOW_LINK_KINDS: Final = ("slow-link", "lag")
+"""The faults that make a node slow, but not silent. A client must not switch for that."""
 
 
 class Wait(NamedTuple):

@@ -3,7 +3,7 @@
 `python -m chaos.machine.delayed_wire SEED NAME…` creates the devices `near-NAME` and `far-NAME` for
 each name. It answers each line on standard input with one line, and exits at the end of its input:
 
-`hold DELAY JITTER SHARE LATE`: delay frames from now on; see `DelaySpec`.
+`hold DELAY JITTER SHARE LATE RAMP DIRECTION`: delay frames from now on; see `DelaySpec`.
 `flow`: release all frames and stop delaying.
 `counts`: print the frame counters as JSON.
 
@@ -26,6 +26,10 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+CLIENT_MAC_ADDRESS: Final = bytes.fromhex("02000a4d00fe")
+IPV4_TYPE: Final = b"\x08\x00"
+INCOMING: Final = 1
+OUTGOING: Final = 2
 TUN_DEVICE: Final = Path("/dev/net/tun")
 TUNSETIFF: Final = 0x400454CA
 IFF_TAP: Final = 0x0002
@@ -49,12 +53,16 @@ class DelaySpec:
         This doesn't reorder frames.
     late_share, late_s: the fraction `late_share` of the frames is delayed by up to `late_s` more,
         so that later frames overtake them.
+    ramp_s: the time in which the delay grows to `delay_s`, as in a queue that builds up.
+    direction: if `INCOMING` or `OUTGOING`, only the packets from or to other nodes are delayed.
     """
 
     delay_s: float = 0.0
     jitter_s: float = 0.0
     late_share: float = 0.0
     late_s: float = 0.0
+    ramp_s: float = 0.0
+    direction: float = 0
 
     def __str__(self) -> str:
         return " ".join(str(value) for value in astuple(self))
@@ -77,8 +85,10 @@ class FrameCounts:
 class DelayQueue:
     """A queue of Ethernet frames that releases each frame after its delay."""
 
-    def __init__(self, rng: Random) -> None:
+    def __init__(self, rng: Random, direction: int = INCOMING) -> None:
         self.delay = DelaySpec()
+        self.delayed_since_s = 0.0
+        self._direction = direction
         self.counts = FrameCounts()
         self._rng = rng
         self._frame_heap: list[tuple[float, int, bytes]] = []
@@ -99,9 +109,13 @@ class DelayQueue:
             self.counts.lost += 1
             return
         delay, rng = self.delay, self._rng
-        due_s = now_s + delay.delay_s + delay.jitter_s * rng.random()
+        share = min((now_s - self.delayed_since_s) / delay.ramp_s, 1) if delay.ramp_s else 1
+        due_s = now_s + share * delay.delay_s + delay.jitter_s * rng.random()
         due_s = max(due_s, self._last_in_order_due_s)
-        if rng.random() < delay.late_share:
+        is_between_nodes = CLIENT_MAC_ADDRESS not in frame[:12] and frame[12:14] == IPV4_TYPE
+        if delay.direction and not (delay.direction == self._direction and is_between_nodes):
+            due_s = now_s
+        elif rng.random() < delay.late_share:
             due_s += delay.late_s * (1 - rng.random())
         else:
             self._last_in_order_due_s = due_s
@@ -139,8 +153,8 @@ class DelayedWires:
         """The queue and the output descriptor for each input descriptor."""
         for name in names:
             near, far = open_tap(f"near-{name}"), open_tap(f"far-{name}")
-            self._queues[near] = DelayQueue(rng), far
-            self._queues[far] = DelayQueue(rng), near
+            self._queues[near] = DelayQueue(rng, OUTGOING), far
+            self._queues[far] = DelayQueue(rng, INCOMING), near
         for fd in (sys.stdin.fileno(), *self._queues):
             self._poll.register(fd, select.POLLIN)
 
@@ -180,6 +194,7 @@ class DelayedWires:
         for queue, out in self._queues.values():
             if command == "hold":
                 queue.delay = DelaySpec(*map(float, values))
+                queue.delayed_since_s = time.monotonic()
             else:
                 _write_frames(out, queue.flush(), queue.counts)
         return "done"

@@ -9,10 +9,11 @@ import subprocess
 from dataclasses import dataclass
 from typing import Final
 
+from chaos.machine.delayed_wire import CLIENT_MAC_ADDRESS
 from tests.support.nodes import free_port, free_ports
 
 BRIDGE: Final = "chaos"
-BRIDGE_MAC_ADDRESS: Final = "02:00:0a:4d:00:fe"
+BRIDGE_MAC_ADDRESS: Final = CLIENT_MAC_ADDRESS.hex(":")
 """A fixed MAC address for the bridge.
 
 Without it, the bridge's address would change as ports are added and removed, and stale ARP

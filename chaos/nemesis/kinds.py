@@ -52,6 +52,7 @@ FAULT_KINDS: Final[dict[str, FaultKind]] = {
     "slow-link": FaultKind(network.slow_link, ("hosts", "tc")),
     "burst": FaultKind(network.burst_on_slow_link, ("hosts", "tc")),
     "delay": FaultKind(network.delay_packets, ("hosts", "tun")),
+    "lag": FaultKind(network.lag_one_way, ("hosts", "tun")),
     "reorder": FaultKind(network.reorder_packets, ("hosts", "tun")),
     "reset": FaultKind(network.reset_connections, ("hosts", "ss")),
     "clock": FaultKind(resources.jump_clock, ("faketime",)),

@@ -11,7 +11,7 @@ from typing import Final
 import trio
 
 from chaos.machine.delay_route import DelayRoute
-from chaos.machine.delayed_wire import DelaySpec
+from chaos.machine.delayed_wire import INCOMING, OUTGOING, DelaySpec
 from chaos.machine.firewall import Drop, add_rules
 from chaos.machine.hosts import CLIENT_ADDRESS, CommandFailed, run_command
 from chaos.nemesis.fault import FaultTarget
@@ -32,6 +32,7 @@ DELAY_RANGE_S: Final = (0.02, 0.4)
 
 At twice the maximum, a round trip would exceed the election timeout, and no election could
 finish."""
+LAG_RANGE_S: Final = (2.0, 6.0)
 JITTER_FRACTION_MAX: Final = 0.5
 """The largest fraction of a delay that is random jitter."""
 REORDERED_SHARE_RANGE: Final = (0.02, 0.5)
@@ -206,6 +207,16 @@ def delay_packets(target: FaultTarget) -> AbstractAsyncContextManager[None]:
         longest_s = rng.uniform(*DELAY_RANGE_S) / (1 if len(target.node_indexes) == 1 else 2)
         jitter_s = longest_s * rng.uniform(0, JITTER_FRACTION_MAX)
         return DelaySpec(longest_s - jitter_s, jitter_s)
+
+    return _delayed_traffic(target, make_delay)
+
+
+def lag_one_way(target: FaultTarget) -> AbstractAsyncContextManager[None]:
+    """Delay the packets between a node and the others by seconds, in one direction."""
+
+    def make_delay(rng: Random) -> DelaySpec:
+        delay_s, direction = rng.uniform(*LAG_RANGE_S), rng.choice((INCOMING, INCOMING, OUTGOING))
+        return DelaySpec(delay_s, ramp_s=delay_s * rng.choice((0, 1, 2)), direction=direction)
 
     return _delayed_traffic(target, make_delay)
 

@@ -6,7 +6,15 @@ from random import Random
 
 import pytest
 
-from chaos.machine.delayed_wire import QUEUED_BYTES_MAX, DelayQueue, DelaySpec
+from chaos.machine.delayed_wire import (
+    CLIENT_MAC_ADDRESS,
+    INCOMING,
+    IPV4_TYPE,
+    OUTGOING,
+    QUEUED_BYTES_MAX,
+    DelayQueue,
+    DelaySpec,
+)
 
 FRAMES = [bytes([number]) for number in range(200)]
 
@@ -75,3 +83,15 @@ def test_what_finds_no_room_is_lost_and_counted(size: int) -> None:
     assert fit == len(list(wire.pop_due(1.0)))
     wire.put(b"again", 1.0)
     assert 3 == wire.counts.lost
+
+
+def test_a_lag_builds_up_and_spares_clients_and_the_other_direction() -> None:
+    of_node, of_client = bytes(12) + IPV4_TYPE, bytes(6) + CLIENT_MAC_ADDRESS + IPV4_TYPE
+    slow, fast = (way(DelaySpec(4.0, ramp_s=8.0, direction=one)) for one in (INCOMING, OUTGOING))
+    for wire in slow, fast:
+        wire.put(of_node, 2.0)
+        wire.put(of_client, 2.0)
+
+    assert list(fast.pop_due(2.0)) == [of_node, of_client]
+    assert list(slow.pop_due(2.0)) == [of_client]
+    assert slow.next_due_s == 3.0

@@ -33,6 +33,7 @@ COLORS: Final = {
     "loss": "#85c1e9",
     "slow-link": "#a9cce3",
     "delay": "#7fb3d5",
+    "lag": "#0e6655",
     "reorder": "#76d7c4",
     "reset": "#17a589",
     "clock": "#d4ac0d",
