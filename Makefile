@@ -22,8 +22,11 @@ IDLE := $(if $(shell command -v chrt),chrt --idle 0,nice -n 19)
 PYTEST = -m pytest -q $(REPORT)
 SLOWEST := --durations=15
 SOAK := -o faulthandler_timeout=0 --soak -m soak
-# All other tests are unit tests.
-NOT_UNIT := $(shell grep '^tests/' tests/not-unit.txt)
+# Many tests wait, so there is one more worker than cores.
+CROWDED := -n $$(($$(nproc) + 1)) --dist loadfile
+# `make check` runs the tests of the layout.
+NOT_LAYOUT := --ignore=tests/test_layout.py
+ALL_TESTS := --background clusters --background simulated packages
 NEWER := 3.12 3.13 3.14
 # Tests that newer Pythons skip: real processes, third-party clients and long simulations.
 NOT_NEWER := tests/conformance tests/cluster tests/foreign tests/chaos/test_real_cluster.py \
@@ -38,8 +41,9 @@ QUICK := tests/actors tests/catalog tests/cli tests/storage tests/testing tests/
 NODE := docs/examples/amqplib tests/management/page
 
 .DEFAULT_GOAL := help
-.PHONY: help cluster unit test soak soak-tests soak-simulated check chaos bench docs site release \
-	upgrade lint unit-tests packages clusters simulated quick quick-oldest client-oldest
+.PHONY: help cluster unit test test-slow durations soak soak-tests soak-simulated check chaos \
+	bench docs site release upgrade lint unit-tests not-slow packages clusters simulated \
+	quick quick-oldest client-oldest
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-10s %s\n", $$1, $$2 }'
@@ -48,12 +52,20 @@ cluster: ## start a demo cluster of three nodes on this machine; pass options by
 	@.ci/prepare --node $(VENV)
 	$(BIN)/leveret cluster --demo $(ARGS)
 
-unit: $(VENV)/.installed ## in two minutes: lints, and the quick tests of every package
+unit: $(VENV)/.installed ## lints, and the quick tests of every package
 	@$(BIN)/python .ci/stages.py lint unit-tests
 
-test: $(VENV)/.installed ## everything: check, all tests, some with old dependencies
-	@$(BIN)/python .ci/stages.py --background clusters --background simulated \
-		check packages site quick-oldest client-oldest
+test: $(VENV)/.installed ## in five minutes: check, the quick tests, some seeds, and a real failover
+	@$(BIN)/python .ci/stages.py --background check not-slow \
+		--note 'The slow tests were left out. To run them: make test-slow'
+
+test-slow: $(VENV)/.installed ## all the rest: the slow tests, the site, and old dependencies
+	@MARKS=slow $(BIN)/python .ci/stages.py $(ALL_TESTS) site quick-oldest client-oldest
+
+durations: $(VENV)/.installed ## run all tests, and record the slow ones in tests/slow.toml
+	rm -rf build/durations
+	CI=true TEST_DURATIONS=$(CURDIR)/build/durations $(BIN)/python .ci/stages.py $(ALL_TESTS)
+	$(BIN)/python -m tests.support.durations build/durations
 
 soak: $(VENV)/.installed ## for hours: long ranges of seeds, RabbitMQ 4.2 from the PATH, newer Pythons
 	@$(BIN)/python .ci/stages.py --background soak-simulated soak-tests $(NEWER:%=unit-%)
@@ -78,22 +90,26 @@ lint: $(VENV)/.installed
 	$(BIN)/python .ci/check_pins.py .ci/requirements.txt $(VENV)
 
 unit-tests: $(VENV)/.installed
-	$(BIN)/python $(PYTEST) $(SHARED) tests $(NOT_UNIT:%=--ignore=%)
+	$(BIN)/python $(PYTEST) $(CROWDED) $(NOT_LAYOUT) -m 'not slow and not smoke'
 
-# Many of these tests wait, so there is one more worker than cores. They yield to the clusters.
+not-slow: $(VENV)/.proton $(NODE:%=%/node_modules/.installed)
+	$(BIN)/python $(PYTEST) $(CROWDED) $(NOT_LAYOUT) $(SLOWEST) -m 'not slow'
+
+# This target and the next two run all tests, or those that MARKS selects.
+# These tests yield to the clusters.
 packages: $(VENV)/.proton $(NODE:%=%/node_modules/.installed)
-	nice -n 5 $(BIN)/python $(PYTEST) -n $$(($$(nproc) + 1)) --dist loadfile $(SLOWEST) \
-		--ignore=tests/test_layout.py \
+	nice -n 5 $(BIN)/python $(PYTEST) $(CROWDED) $(NOT_LAYOUT) $(SLOWEST) -m '$(MARKS)' \
 		$(CLUSTERS:%=--ignore=%) $(SIMULATED:%=--ignore=%)
 
 # In this order, the longest files come first.
 clusters: $(VENV)/.installed
 	$(BIN)/python $(PYTEST) -n 2 --dist loadfile --no-loadscope-reorder $(SLOWEST) $(CLUSTERS) \
-		$(SIMULATED:%=--ignore=%)
+		-m '$(MARKS)' $(SIMULATED:%=--ignore=%)
 
 # These tests limit their own CPU time. They may wait long for the CPU, so the timeout is off.
 simulated: $(VENV)/.installed
-	$(IDLE) $(BIN)/python $(PYTEST) $(SHARED) $(SLOWEST) -o faulthandler_timeout=0 $(SIMULATED)
+	$(IDLE) $(BIN)/python $(PYTEST) $(SHARED) $(SLOWEST) -o faulthandler_timeout=0 \
+		-m '$(MARKS)' $(SIMULATED)
 
 chaos: $(VENV)/.installed ## faults against a cluster; pass options by ARGS="..."
 	$(BIN)/python -m chaos $(ARGS)

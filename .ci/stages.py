@@ -1,9 +1,10 @@
 """Runs Makefile targets in order, even after a failure, and summarizes their test results.
 
-    python .ci/stages.py [--background TARGET,TARGET...]... TARGET...
+    python .ci/stages.py [--background TARGET,TARGET...]... [--note TEXT] TARGET...
 
 Each list of background targets runs in parallel with the others, and its output is shown last.
-The last line counts all tests. The exit code is 1 if any target failed.
+The summary says what was skipped and why, and its last line counts all tests.
+The exit code is 1 if any target failed.
 """
 
 from __future__ import annotations
@@ -23,10 +24,20 @@ from xml.etree import ElementTree as ET
 
 
 class Result(NamedTuple):
-    """How many tests of a target passed and were skipped, and what failed."""
+    """How many tests of a target passed, what failed, and what was skipped."""
 
-    counts: Counter[str]
+    passed: int
     failures: list[str]
+    skips: list[str]
+
+
+def describe_skip(case: ET.Element, skip: ET.Element) -> str:
+    """Return the module of a skipped test, and the reason."""
+    if module := case.get("classname"):
+        kind = "expected to fail: " if skip.get("type") == "pytest.xfail" else ""
+        return f"{module}: {kind}{skip.get('message')}"
+    # For a whole module, pytest writes a tuple that ends with the reason.
+    return f"{case.get('name')} (all): {(skip.text or '').partition('Skipped: ')[2][:-2]}"
 
 
 def run_target(target: str, folder: Path, output: TextIO) -> Result:
@@ -36,23 +47,26 @@ def run_target(target: str, folder: Path, output: TextIO) -> Result:
     code = subprocess.run(command, stdout=output, stderr=output, check=False).returncode
     if code == -signal.SIGINT:  # Only the main thread gets the exception by itself.
         raise KeyboardInterrupt
-    counts, failures = Counter[str](), []
+    passed, failures, skips = 0, [], []
     if report.exists():
         for case in ET.parse(report).iter("testcase"):  # noqa: S314 - pytest wrote it
             results = {child.tag for child in case}
             if results & {"failure", "error"}:
                 failures.append(f"{target}: {case.get('classname')}::{case.get('name')}")
+            elif (skip := case.find("skipped")) is not None:
+                skips.append(describe_skip(case, skip))
             else:
-                counts["skipped" if "skipped" in results else "passed"] += 1
+                passed += 1
     if code and not failures:  # a linter failed, or pytest itself
         failures.append(f"{target}: see the output of `make {target}` above")
-    return Result(counts, failures)
+    return Result(passed, failures, skips)
 
 
 def main() -> int:
     """Run the targets of the command line, and return the exit code."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--background", action="append", default=[])
+    parser.add_argument("--note", help="a line for the summary")
     parser.add_argument("targets", nargs="+")
     options = parser.parse_args()
     start = datetime.now(UTC)
@@ -86,12 +100,17 @@ def main() -> int:
             output.seek(0)
             print(output.read())
 
-    counts = sum((counts for counts, _ in results), Counter[str]())
-    failures = [failure for _, failures in results for failure in failures]
+    passed = sum(result.passed for result in results)
+    failures = [failure for result in results for failure in result.failures]
+    skips = Counter(skip for result in results for skip in result.skips)
     announce("done")
+    for skip, count in sorted(skips.items()):
+        print(f"SKIPPED {count} in {skip}")
+    if options.note:
+        print(options.note)
     for failure in failures:
         print(f"FAILED {failure}")
-    print(f"{counts['passed']} passed, {len(failures)} failed, {counts['skipped']} skipped")
+    print(f"{passed} passed, {len(failures)} failed, {skips.total()} skipped")
     return 1 if failures else 0
 
 

@@ -14,6 +14,8 @@ from hypothesis.internal.conjecture import providers
 from trio._core import _run as trio_run
 from trio.testing import MockClock
 
+from tests.support import durations
+
 # No deadline: nothing here judges by time, and machines are shared. In CI the draws are the same
 # each time, so that a commit is judged and not its luck; at home each run looks elsewhere.
 settings.register_profile(
@@ -31,6 +33,10 @@ if "CI" in os.environ:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--soak", action="store_true", help="also run the tests marked `soak`")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(durations)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -49,6 +49,7 @@ QUEUES = "leveret.broker.queues."
         for first in range(0, 3000, CHUNK)
     ],
 )
+@pytest.mark.smoke
 def test_no_script_contradicts_the_model(first: int) -> None:
     outcomes = {seed: run_seed(seed) for seed in range(first, first + CHUNK)}
 

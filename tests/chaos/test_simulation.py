@@ -86,5 +86,6 @@ def test_clients_of_amqp_1_0_get_the_same_promises() -> None:
         *(pytest.param(n, marks=pytest.mark.soak) for n in range(QUICK_SEEDS, 600)),
     ],
 )
+@pytest.mark.smoke(cases=3)
 def test_no_seed_breaks_a_promise(seed: int) -> None:
     assert not run_job(SeedJob(seed)).problems, f"python -m chaos sim --seed {seed} --trace"

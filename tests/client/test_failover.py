@@ -39,6 +39,7 @@ async def heal(cluster: Nodes) -> None:
     await trio.to_thread.run_sync(cluster.heal)
 
 
+@pytest.mark.smoke
 async def test_nothing_is_lost_and_nobody_notices_when_nodes_die(cluster: Nodes, name: str) -> None:
     received: Counter[int] = Counter()
     halfway = trio.Event()

@@ -310,6 +310,7 @@ async def test_a_prefetch_that_was_not_answered_is_set_again(autojump_clock: Moc
                 await loops.wait_all_tasks_blocked()
                 cluster.is_silent = False
                 cluster.cut()
+        assert 7 in [one.prefetch for one in cluster.connections[-1].channels.values()]
 
 
 async def test_a_reply_that_cannot_come_any_more_is_an_error(autojump_clock: MockClock) -> None:

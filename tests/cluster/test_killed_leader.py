@@ -14,6 +14,7 @@ from tests.support.cluster.backlogs import BACKLOG, declare, leader_with_backlog
 
 @pytest.mark.parametrize("publishes_at", [1, 2], ids=["next", "next but one"])
 @pytest.mark.parametrize("window", [1, 2000])
+@pytest.mark.smoke
 def test_what_was_in_flight_to_a_killed_leader_is_stored_once_and_in_order(
     publishes_at: int,
     window: int,

@@ -44,6 +44,7 @@ FAULTS_S = 5.0
         for first in range(0, SEEDS, CHUNK)
     ],
 )
+@pytest.mark.smoke
 def test_no_promise_is_broken_under_faults(first: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL + 1)
     total = Counter[str]()

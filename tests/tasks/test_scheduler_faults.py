@@ -27,6 +27,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.smoke
 def test_ticks_agree_with_the_model(seed):
     assert [] == run(seed)
 

@@ -135,5 +135,6 @@ def test_messages_come_again_if_their_acks_are_lost_with_a_node() -> None:
 
 
 @pytest.mark.parametrize("seed", range(60))
+@pytest.mark.smoke(cases=3)
 def test_nothing_is_lost_stuck_or_doubled_unmarked_whatever_fails(seed: int) -> None:
     check(Chaos(seed, is_calm=False))

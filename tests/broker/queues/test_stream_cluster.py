@@ -11,6 +11,7 @@ MAX_BYTES = 400
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.smoke(cases=3)
 def test_every_reader_gets_all_once_and_in_order(seed: int) -> None:
     check(StreamChaos(seed, is_calm=True))
 

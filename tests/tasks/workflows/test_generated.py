@@ -44,6 +44,7 @@ def found_with(seeds, **options):
     return next(found, None)
 
 
+@pytest.mark.smoke
 def test_generated_workflows_keep_all_invariants():
     assert found_with(range(len(THEMES)), tries=3) is None
 
