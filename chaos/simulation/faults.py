@@ -368,8 +368,15 @@ class Nemesis:
         return await self._keep_down(others, min(duration_s, 0.5), stop_node)
 
     async def shift_clock(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
-        self._world.shift_clock(node, int((duration_s - 1.0) * 100_000))
-        await trio.lowlevel.checkpoint()
+        """Make a clock wrong by a second to a day, perhaps across a restart, and correct it."""
+        world = self._world
+        rng = world.rng(f"clock {node} {duration_s}")
+        offset_ms = rng.choice((-1, 1)) * int(10 ** rng.uniform(3, 8))
+        world.shift_clock(node, offset_ms)
+        if rng.random() < 1 / 3:
+            world.stop_gracefully(node)
+        await trio.sleep(duration_s)
+        world.shift_clock(node, -offset_ms)
         return (node,)
 
 

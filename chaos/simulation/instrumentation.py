@@ -9,13 +9,14 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
 import trio
 
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess
 from leveret.actors.pacing import Steps
-from leveret.consensus import Replicas, StateMachine
+from leveret.consensus import Group, Replicas, StateMachine
 from leveret.consensus.membership import Members
 from leveret.consensus.state.applier import HasLongCommands
 from leveret.management.operations.cluster_rpc import ClusterRpc
@@ -23,6 +24,9 @@ from leveret.management.operations.table import OperationTable
 from leveret.server import boot, consensus_stack
 from leveret.storage import Journal
 from leveret.transport import NodeId, Peers
+
+TIME_ERROR_MAX_MS: Final = 120_000
+"""A node that starts with a wrong clock learns the time only to within a round trip."""
 
 
 class ApplyRecorder:
@@ -35,6 +39,8 @@ class ApplyRecorder:
     def __init__(self) -> None:
         self.problems: list[str] = []
         self.may_lose_entries = False
+        self.true_time_ms: Callable[[], int | None] = lambda: None
+        """Returns the time that new entries must carry, or None if the nodes can't know it."""
         self.applied_count = 0
         self.snapshot_install_count = 0
         """The number of snapshots that were installed from another node."""
@@ -59,6 +65,15 @@ class ApplyRecorder:
                 f"group {group} entry {position[0]}+{position[1]}: {first[0]} applied {first[1:]},"
                 f" {node_name} {(timestamp_ms, digest, reply)}"
             )
+
+    def check_time(self, node_name: str, group: Group) -> None:
+        """Check the time by which a leader expires, releases and deletes messages."""
+        if group.is_leader and not self.problems and (true_ms := self.true_time_ms()) is not None:
+            error_ms = group.now_ms() - true_ms
+            if abs(error_ms) > TIME_ERROR_MAX_MS:
+                self.problems.append(
+                    f"group {group.group_id}: the time of {node_name} is off by {error_ms} ms"
+                )
 
 
 class SimulatedNodeProcess(SimulatedProcess):
@@ -107,6 +122,9 @@ class InstrumentedReplicas(Replicas):
         super().__init__(machines=machines, **arguments)
         for machine in machines:
             _count_snapshot_installs(machine, process.apply_recorder)
+        for group in self.groups:
+            check = partial(process.apply_recorder.check_time, process.name, group)
+            group.on_applied(check)
         self.machines = tuple(machines)
         self.journal: Journal = arguments["journal"]
         self.desired_members: Callable[[], Members] = arguments["cluster_members"]

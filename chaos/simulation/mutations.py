@@ -324,6 +324,15 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ),
         simulator=SCRIPTED,
     ),
+    "own-clock": Mutation(
+        "each node follows its own wall clock",
+        SourceEdit(
+            "leveret.node.members.cluster_clock:ClusterClock._update",
+            "members = self._members()",
+            "members = [self._me.node]",
+        ),
+        kinds=("clock", "stop"),
+    ),
     "settled-beside-the-log": Mutation(
         "acknowledgements are not submitted to the log",
         SourceEdit(

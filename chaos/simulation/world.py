@@ -55,6 +55,7 @@ from leveret.node.configuration.sections import (
 )
 from leveret.node.configuration.units import StaticMember
 from leveret.node.endpoints import Endpoints
+from leveret.node.members import cluster_clock
 from leveret.node.members.membership import MEMBER_FILE
 from leveret.node.repair.folder import DataLost
 from leveret.server import boot
@@ -181,6 +182,9 @@ class SimulatedCluster:
         )
         self.open_selector: Callable[[], Selector] = self.network.open_selector
         self.apply_recorder = ApplyRecorder()
+        self.apply_recorder.true_time_ms = self._true_time_ms
+        self._wrong_clocks: set[NodeId] = set()
+        self._has_run_old_release = False
         self.failures: list[str] = []
         """A description of each node exit that no injected fault explains."""
         self.logged_exceptions: list[str] = []
@@ -238,6 +242,7 @@ class SimulatedCluster:
 
     async def _run_node(self, host: SimulatedHost) -> None:
         host.start_count += 1
+        self._has_run_old_release |= host.newest_format < cluster_clock.FIRST_FORMAT
         process = host.process = SimulatedNodeProcess(host.name, host.address, self.apply_recorder)
         self.trace(f"{host.name} starts, life {host.start_count}")
 
@@ -335,6 +340,8 @@ class SimulatedCluster:
         folders.
         """
         host = self.hosts[node]
+        if offset_ms:
+            self._wrong_clocks.add(node)
         host.clock_offset_ms += offset_ms
         if not host.disk.has_file(MEMBER_FILE):
             host.clock_offset_ms = max(host.clock_offset_ms, host.highest_clock_offset_ms)
@@ -441,6 +448,11 @@ class SimulatedCluster:
             if (replicas := self.replicas(node)) and replicas.groups[group].leader == node
         ]
         return max(leaders)[1] if leaders else None
+
+    def _true_time_ms(self) -> int | None:
+        if self._has_run_old_release or 2 * len(self._wrong_clocks) >= len(self.nodes):
+            return None
+        return START_TIME_MS + int(trio.current_time() * 1000)
 
     def wall_clock_ms(self, host: SimulatedHost) -> int:
         """Return the time on a host's wall clock."""

@@ -359,7 +359,8 @@ async def test_stamps_never_go_back_with_a_leader_of_a_slower_clock(
         more.submit(successor)
         await until(more.is_done)
 
-        assert [9_000_000, 9_000_000] == successor.book.stamps
+        first, second = successor.book.stamps
+        assert 9_000_000 == first <= second <= first + trio.current_time() * 1000
 
 
 async def test_a_barrier_passes_only_with_a_majority(

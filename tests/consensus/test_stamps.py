@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from leveret.consensus.group.submissions import GroupClock
+from leveret.consensus import GroupClock
 
 
 class Clock:
@@ -15,7 +15,7 @@ class Clock:
 
 def test_a_new_leader_goes_on_from_the_last_stamp() -> None:
     clock = Clock(1_000_000)
-    stamps = GroupClock(clock)
+    stamps = GroupClock(clock, lambda: clock.now_ms / 1000)
     stamps.advance_to(1_120_000)
 
     clock.now_ms += 1_000
@@ -25,7 +25,7 @@ def test_a_new_leader_goes_on_from_the_last_stamp() -> None:
 
 def test_it_comes_back_to_the_nodes_clock_and_never_goes_back() -> None:
     clock = Clock(0)
-    stamps = GroupClock(clock)
+    stamps = GroupClock(clock, lambda: clock.now_ms / 1000)
     stamps.advance_to(1_000)
     shown = []
     for clock.now_ms in range(0, 30_000, 10):
@@ -35,3 +35,16 @@ def test_it_comes_back_to_the_nodes_clock_and_never_goes_back() -> None:
     assert shown == sorted(shown)
     assert shown[1_000] == 10_500
     assert shown[-1] == clock.now_ms
+
+
+def test_a_new_leader_brings_no_time_along_that_the_log_never_had() -> None:
+    clock, monotonic = Clock(9_000_000), Clock(0)
+    stamps = GroupClock(clock, monotonic)
+    stamps.advance_to(1_000)
+    stamps.now_ms()
+    clock.now_ms, monotonic.now_ms = 2_000, 1
+    assert stamps.now_ms() == 9_000_950
+
+    stamps.reset_to_log()
+
+    assert stamps.now_ms() == 2_000

@@ -156,6 +156,7 @@ async def test_a_session_is_known_to_every_node_and_ends_after_twelve_hours(
         not_ours = await other.call("GET", "/api/whoami", headers=forged)
         # What nodes do in half a day would take the test minutes.
         here.cluster._nodes[2]._environment.wall_clock_ms._offset_ms += 12 * 3600 * 1000 + 1000
+        await trio.sleep(6)  # the nodes compare their clocks
         late = await other.call("GET", "/api/whoami", headers=cookie)
 
     assert (200, 401, 401) == (soon.status, not_ours.status, late.status)

@@ -13,7 +13,7 @@ from leveret.client import connect
 from leveret.testing import broker
 
 SYNCS_MAX = 12
-TASKS_MAX = 32
+TASKS_MAX = 33
 STEPS_MAX = 450
 
 

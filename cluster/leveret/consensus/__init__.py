@@ -27,6 +27,7 @@ from leveret.consensus.errors import (
 )
 from leveret.consensus.formats import NEWEST_FORMAT as NEWEST_FORMAT
 from leveret.consensus.formats import FormatVersions
+from leveret.consensus.group.clock import SLEW_RATE, GroupClock
 from leveret.consensus.group.group import Group
 from leveret.consensus.group.status import GroupStatus, PeerStatus
 from leveret.consensus.membership import Configuration, Members
@@ -39,6 +40,7 @@ from leveret.consensus.state.sessions import UnknownReply
 
 __all__ = [
     "NEWEST_FORMAT",
+    "SLEW_RATE",
     "BadEntry",
     "BadMessage",
     "BadSnapshot",
@@ -53,6 +55,7 @@ __all__ = [
     "Group",
     "GroupBackup",
     "GroupBackupFailed",
+    "GroupClock",
     "GroupConfig",
     "GroupStatus",
     "MachineFailed",

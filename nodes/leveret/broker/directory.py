@@ -495,7 +495,7 @@ class ActorDirectory:
         return self._record_of(stream, message, filter_value, sender)
 
     def now_ms(self) -> int:
-        """Return the current wall-clock time in milliseconds."""
+        """Return the cluster's time in milliseconds."""
         return self._wall_clock_ms()
 
     def after(self, delay_s: float, ref: Ref[M], message: M) -> Timer:

@@ -323,6 +323,7 @@ async def _run_broker(
             if stack.environment.shut_down is not None:
                 add_shutdown_operation(operations, stack.environment.shut_down)
             nursery.start_soon(timers.run)
+            nursery.start_soon(stack.clock.run)
             nursery.start_soon(context.alarms.run)
             if context.certificate_watcher.files:
                 nursery.start_soon(context.certificate_watcher.run, stack.clock.now_ms)
@@ -414,7 +415,9 @@ async def _join_cluster(
         journal=stack.journal,
         replicas=replicas,
         peer_metadata=introductions,
+        knows_time=stack.clock.is_set,
     )
+    await stack.clock.is_set.wait()
     later = await register_node(
         context.config, membership, catalog, stack.identity, stack.environment
     )
@@ -506,6 +509,7 @@ def _build_context(
         config=with_bound_ports(stack.config, endpoints),
         identity=stack.identity,
         started_s=trio.current_time(),
+        clock=stack.clock,
         disk=stack.disk,
         journal=stack.journal,
         scrubber=Scrubber(

@@ -22,7 +22,7 @@ from leveret.consensus import (
 )
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.machine.poison_commands import PoisonCommandStore
-from leveret.node.machine.steady_clock import SteadyClock
+from leveret.node.members.cluster_clock import ClusterClock
 from leveret.node.members.force_new_cluster import ForceNewCluster
 from leveret.node.members.membership import Membership, load_or_create_credentials
 from leveret.node.members.roster import DesiredMembers
@@ -52,7 +52,7 @@ class ConsensusStack:
     peers: Peers
     poison_store: PoisonCommandStore
     force_new_cluster: ForceNewCluster
-    clock: SteadyClock
+    clock: ClusterClock
     desired_members: DesiredMembers
     shards: list[ShardMachine]
     catalog_machine: CatalogMachine
@@ -69,8 +69,8 @@ class ConsensusStack:
         return self.replicas.groups[0].is_leader
 
     def now(self) -> datetime:
-        """Return the current wall-clock time."""
-        return datetime.fromtimestamp(self.environment.wall_clock_ms() / 1000, UTC)
+        """Return the cluster's time."""
+        return datetime.fromtimestamp(self.clock.now_ms() / 1000, UTC)
 
     def all_members(self) -> set[NodeId]:
         """Return the IDs of all nodes that count as cluster members.
@@ -159,7 +159,7 @@ def build_consensus_stack(
     journal.page_cache.count_stored_bytes = lambda: sum(
         sum(map(attrgetter("size_bytes"), shard.queues.values())) for shard in shards
     )
-    clock = SteadyClock(environment.wall_clock_ms)
+    clock = ClusterClock(identity, peers, environment.wall_clock_ms)
     force_new_cluster = ForceNewCluster(disk)
     try:
         force_new_cluster.apply(membership, journal, snapshots, groups=1 + len(shards))
@@ -174,6 +174,7 @@ def build_consensus_stack(
             machines=[catalog_machine, *shards],
             peers=peers,
             wall_clock_ms=clock.now_ms,
+            knows_time=clock.is_set.is_set,
             rng=rng,
             config=_replicas_config(config),
             quarantine=poison_store.save,
@@ -191,7 +192,7 @@ def build_consensus_stack(
     peers.require_format(lambda: catalog_machine.model.format)
     catalog = Catalog(replicas.groups[0], catalog_machine, peers)
     catalog.quorum_reads.watch(replicas.groups[0], peers)
-    return ConsensusStack(
+    stack = ConsensusStack(
         config=config,
         membership=membership,
         environment=environment,
@@ -210,6 +211,11 @@ def build_consensus_stack(
         replicas=replicas,
         catalog=catalog,
     )
+    clock.start(
+        members=stack.all_members,
+        voters=lambda: replicas.groups[0].configuration.voters or membership.members,
+    )
+    return stack
 
 
 def _is_admitted(catalog: CatalogMachine, membership: Membership) -> bool:

@@ -19,10 +19,11 @@ from leveret.consensus.config import GroupConfig
 from leveret.consensus.disk_space import DiskSpace
 from leveret.consensus.entries import Batch, frame_configuration
 from leveret.consensus.formats import FormatVersions
+from leveret.consensus.group.clock import GroupClock
 from leveret.consensus.group.non_members import LeaderHint, delete_replica
 from leveret.consensus.group.reads import ReadIndexTracker
 from leveret.consensus.group.reconciler import MembershipReconciler, can_take_leadership
-from leveret.consensus.group.submissions import GroupClock, SubmissionPipeline
+from leveret.consensus.group.submissions import SubmissionPipeline
 from leveret.consensus.membership import Configuration
 from leveret.consensus.messages import (
     INDEX_MAX,
@@ -147,6 +148,7 @@ class RaftMember:
         heartbeats: CoalescedHeartbeats,
         now_s: Callable[[], float],
         wall_clock_ms: Callable[[], int],
+        knows_time: Callable[[], bool] = lambda: True,
         rng: Random,
         config: GroupConfig | None = None,
         formats: FormatVersions | None = None,
@@ -194,7 +196,7 @@ class RaftMember:
         def send_to_member(to: NodeId, message: Message) -> bool:
             return send(to, group_id, message)
 
-        self.clock = GroupClock(wall_clock_ms)
+        self.clock = GroupClock(wall_clock_ms, now_s)
         self.applier = EntryApplier(
             group_id,
             machine,
@@ -235,6 +237,7 @@ class RaftMember:
             is_congested=is_congested,
             config=self.config.engine,
             guard_class=guard_class,
+            may_campaign=knows_time,
             quiescence=Quiescence(group_id, heartbeats),
             disk_space=self.disk_space,
         )
@@ -509,6 +512,7 @@ class RaftMember:
                 self._notify_role_listeners()
             return
         self._notified_role = role
+        self.clock.reset_to_log()
         self.submissions.on_role_change(engine, self.connected_nodes)
         self.reads.on_role_change()
         self._reconciler.on_role_change()

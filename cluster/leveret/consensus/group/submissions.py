@@ -2,10 +2,6 @@
 
 Each node keeps its commands in a `CommandOutbox` until their outcome is known. The leader combines
 all nodes' batches into entries, and sends replies to non-voters.
-
-Entries carry the group's time, which follows the node's clock but never goes back. If an earlier
-leader's clock was ahead, the group's time runs slightly slower until the local clock catches up. So
-durations stay nearly right across leader changes.
 """
 
 from __future__ import annotations
@@ -13,11 +9,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from operator import attrgetter
-from typing import Final
 
 from leveret.consensus.config import GroupConfig
 from leveret.consensus.entries import Batch, encode_entry, is_valid_batch
 from leveret.consensus.formats import FormatVersions
+from leveret.consensus.group.clock import GroupClock
 from leveret.consensus.group.non_members import NON_MEMBERS_FIRST_FORMAT, NonMembers
 from leveret.consensus.group.reconciler import is_configuration_committed
 from leveret.consensus.messages import FindLeader, Message, ResumeSubmissions, SubmitBatch
@@ -34,10 +30,6 @@ from leveret.transport import NodeId
 log = logging.getLogger(__name__)
 
 _node_of, _applies_before_commit = attrgetter("node"), attrgetter("apply_before_commit")
-
-CLOCK_SLEW_DIVISOR: Final = 20
-"""While the group's time is ahead of the local clock, it loses 1 ms in every this many
-milliseconds, until the clock has caught up."""
 
 
 class SubmissionPipeline:
@@ -205,32 +197,3 @@ class SubmissionPipeline:
         callbacks = self.outbox.on_applied(sequence, self._now_s(), speculative_index)
         for callback, reply in zip(callbacks, replies, strict=False):
             callback(reply)
-
-
-class GroupClock:
-    """A group's time in milliseconds, which never goes back across leader changes."""
-
-    __slots__ = ("_ahead_measured_at_ms", "_ahead_ms", "_clock_ms", "_now_ms")
-
-    def __init__(self, clock_ms: Callable[[], int]) -> None:
-        self._clock_ms = clock_ms
-        self._ahead_ms = self._ahead_measured_at_ms = 0
-        """The group's time was `_ahead_ms` ahead of the local clock at the local time
-        `_ahead_measured_at_ms`."""
-        self._now_ms = 0
-
-    def now_ms(self) -> int:
-        """Return the group's time."""
-        now_ms = self._clock_ms()
-        if self._ahead_ms:
-            slewed_ms = max(now_ms - self._ahead_measured_at_ms, 0) // CLOCK_SLEW_DIVISOR
-            now_ms += max(self._ahead_ms - slewed_ms, 0)
-        if now_ms > self._now_ms:  # noqa: PLR1730 - `max` is slow, and this runs for each message
-            self._now_ms = now_ms
-        return self._now_ms
-
-    def advance_to(self, timestamp_ms: int) -> None:
-        """Advance the group's time to at least the timestamp of an applied entry."""
-        if timestamp_ms > self._now_ms and timestamp_ms > self.now_ms():
-            clock_ms = self._clock_ms()
-            self._ahead_ms, self._ahead_measured_at_ms = timestamp_ms - clock_ms, clock_ms

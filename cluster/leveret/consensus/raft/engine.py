@@ -110,6 +110,7 @@ class RaftEngine:
         except for configurations. If it returns True, it isn't done, and gets the same entry again.
     now_s: a monotonic clock.
     is_congested: whether sending entries to a node should pause.
+    may_campaign: whether this node is fit to lead. It votes and follows in any case.
     incarnation: identifies this node's data folder (see `membership`).
     may_vote_from_index: the index at which this node was last removed from the group. Earlier
         configurations don't let it vote.
@@ -141,6 +142,7 @@ class RaftEngine:
         now_s: Callable[[], float],
         rng: random.Random,
         is_congested: Callable[[NodeId], bool] = lambda _: False,
+        may_campaign: Callable[[], bool] = lambda: True,
         config: EngineConfig | None = None,
         snapshot: SnapshotPosition | None = None,
         may_vote_from_index: int = 0,
@@ -181,6 +183,7 @@ class RaftEngine:
             election_timer=self._election_timer,
             config=self._config,
             is_congested=is_congested,
+            may_campaign=may_campaign,
         )
         self.take_outgoing = self._guard.take_outgoing
         """A function that returns and clears the messages that may be sent now, in order."""

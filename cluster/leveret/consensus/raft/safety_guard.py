@@ -95,8 +95,10 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
         election_timer: ElectionTimer,
         config: EngineConfig,
         is_congested: Callable[[NodeId], bool],
+        may_campaign: Callable[[], bool],
     ) -> None:
         super().__init__(None, None, [])
+        self._may_campaign = may_campaign
         self._node = node
         self._log = log
         self._sync_progress = sync_progress
@@ -287,7 +289,8 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
                 if term > core.term:
                     self._raise_term(peer, term)
             case TimeoutNow(term):
-                if term == core.term and peer == core.leader and self.links.has_vote:
+                is_eligible = self.links.has_vote and self._may_campaign()
+                if term == core.term and peer == core.leader and is_eligible:
                     self._election_timer.on_timeout_now()
                     self.campaign()
             case SnapshotOffer(term):
@@ -474,7 +477,7 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
         election_timer.extend_during_vote_sync(now_s, is_syncing=is_syncing)
         if self.core.is_leader or not self.links.has_vote:
             election_timer.reset(now_s)
-        elif election_timer.has_expired(now_s):
+        elif election_timer.has_expired(now_s) and self._may_campaign():
             term, last = self.core.term + 1, self._log.last_index
             is_majority = election_timer.start_pre_vote(
                 now_s, term, self.links.configuration.voters

@@ -113,6 +113,7 @@ class Replicas:
         machines: Sequence[StateMachine],
         peers: Peers,
         wall_clock_ms: Callable[[], int],
+        knows_time: Callable[[], bool] = lambda: True,
         rng: Random,
         config: ReplicasConfig | None = None,
         formats: FormatVersions | None = None,
@@ -153,6 +154,7 @@ class Replicas:
                 heartbeats=self._heartbeats,
                 now_s=current_turn().now_s,
                 wall_clock_ms=wall_clock_ms,
+                knows_time=knows_time,
                 rng=Random(rng.random()),  # noqa: S311
                 config=self._config.group,
                 formats=formats,

@@ -265,7 +265,7 @@ class StateMachine(Protocol):
         """Apply one command and return the reply for its submitter.
 
         index: the log entry that contains the command.
-        timestamp_ms: the leader's wall clock; never lower than for an earlier entry.
+        timestamp_ms: the group's time on the leader; never lower than for an earlier entry.
         command: may be a view of the entry, so copy any bytes that the state keeps.
         offset: the command's byte offset in `Group.read_entry(index)`.
         """

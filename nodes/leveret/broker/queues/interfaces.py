@@ -218,7 +218,7 @@ class QueueContext(Protocol):
         """Return the stored form of a message that was published with the stream protocol."""
 
     def now_ms(self) -> int:
-        """Return the current wall-clock time in milliseconds."""
+        """Return the cluster's time in milliseconds."""
 
     def after(self, delay_s: float, ref: Ref[M], message: M) -> TimerHandle:
         """Send `message` to `ref` after `delay_s` seconds."""

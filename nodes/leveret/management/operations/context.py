@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from leveret.node.configuration.sections import NodeConfig
     from leveret.node.endpoints import Endpoints
     from leveret.node.machine.poison_commands import PoisonCommandStore
+    from leveret.node.members.cluster_clock import ClusterClock
     from leveret.node.members.placement import ReplicaPlacer
     from leveret.node.tls import ClientCertificates
     from leveret.processors.manager import ProcessorManager
@@ -45,6 +46,7 @@ class NodeContext:
     identity: Identity
     started_s: float
     """The node's start time, on trio's clock."""
+    clock: ClusterClock
     disk: Disk
     journal: Journal
     scrubber: Scrubber

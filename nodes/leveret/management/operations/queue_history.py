@@ -108,6 +108,8 @@ class QueueStatsHistory:
                 counters.pop(uid, None)
                 continue
             sample, history = self.current_sample(queue), self._histories.setdefault(uid, [])
+            while history and history[-1][0] > slot:  # the time was set back
+                history.pop()
             if not history or history[-1][1] != sample:
                 history.append((slot, sample))
             while len(history) > 1 and (

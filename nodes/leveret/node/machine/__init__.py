@@ -1,1 +1,1 @@
-"""A node's local resources: data folder, disk space, memory, file descriptors and clock."""
+"""A node's local resources: data folder, disk space, memory and file descriptors."""

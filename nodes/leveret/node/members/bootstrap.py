@@ -57,6 +57,7 @@ async def bootstrap_if_new(
     journal: Journal,
     replicas: Replicas,
     peer_metadata: PeerMetadataExchange,
+    knows_time: trio.Event,
 ) -> bool:
     """Bootstrap a new cluster if this node is the one to do so. Return whether it did.
 
@@ -72,6 +73,7 @@ async def bootstrap_if_new(
             await mark_has_held_data(disk)
             return False
         member = await set_founding(disk, member, is_founding=True)
+    await knows_time.wait()  # as the only voter, this node would trust its own clock
     replicas.bootstrap()
     await journal.wait_durable(journal.appended_count)
     await set_founding(disk, member, is_founding=False)

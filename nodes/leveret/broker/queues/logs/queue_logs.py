@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from leveret.actors import current_turn
 from leveret.broker.queues.interfaces import QueueLog
 from leveret.broker.queues.leases import LapseCounter
 from leveret.broker.queues.protocol import ApplyCommand, CommandApplied
 from leveret.broker.queues.replicated.machine import GONE, OK, Effect, ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.model import Queue
+from leveret.consensus import GroupClock
 from leveret.transport import NodeId, Peers
 
 from .shard import ReplicatedGroup, Shard
@@ -86,7 +88,7 @@ class QueueLogs:
                 queue.uid,
                 self.node,
                 on_applied=partial(self._on_applied, queue.uid),
-                now_ms=self._now_ms,
+                now_ms=GroupClock(self._now_ms, current_turn().now_s).now_ms,
                 spill_store=self._spill_store,
             )
         # This includes a queue from an earlier boot of this node, which the catalog is about to

@@ -85,7 +85,7 @@ def cluster_problems(context: NodeContext) -> Iterator[Problem]:
 
 
 def resource_problems(context: NodeContext) -> Iterator[Problem]:
-    """Yield the alarms of all nodes, and the problems of this node's disk."""
+    """Yield the alarms of all nodes, and the problems of this node's disk and clock."""
     for node, reason in context.alarms.active_alarms():
         if remedy := _ALARM_REMEDIES.get(reason):
             subject = f"{node_name(context, node)} is {reason}"
@@ -95,6 +95,8 @@ def resource_problems(context: NodeContext) -> Iterator[Problem]:
     if context.replicas.disk_health.is_slow:
         text = f"The disk of {me} hangs or is very slow."
         yield Problem("slow_disk", me, text, "Check the disk, and what else uses it.")
+    if text := context.clock.problem:
+        yield Problem("clock", me, text, "Set the right time, and check NTP on the machines.")
     if scrub_status(context).lost:
         text = f"Some waiting messages are damaged on {me}, and no other node has them."
         yield Problem("damaged_data", me, text, "Run `leveret ctl repair`.", severity="critical")
