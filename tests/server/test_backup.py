@@ -285,10 +285,12 @@ async def test_a_leader_of_an_earlier_version_is_named(autojump_clock) -> None:
             await backed_up(here.controls[asked])
 
 
-async def lost_between_groups(monkeypatch: pytest.MonkeyPatch) -> set[bytes]:
+async def lost_between_groups(
+    monkeypatch: pytest.MonkeyPatch, step: str = "record_max_end_index", ahead_ms: int = 0
+) -> set[bytes]:
     """Return which messages that change their queue while groups are marked a back-up lacks."""
     names, settings = "abcdef", {"consensus.shards": 3}
-    mark_most = GroupBackup.record_max_end_index
+    mark = getattr(GroupBackup, step)
 
     async with managed(3, **settings) as here, connect(here.cluster.url) as client:
         async with client.channel() as channel:
@@ -300,13 +302,15 @@ async def lost_between_groups(monkeypatch: pytest.MonkeyPatch) -> set[bytes]:
                     await message.ack()
 
             async def mark_and_pass_on(copy: GroupBackup) -> int:
-                now_ms = await mark_most(copy)
+                now_ms = await mark(copy)
                 for name, to in zip(names, "bcdefa", strict=True):
                     await pass_on(name, to)
                 await trio.sleep(1)  # the log hears of acknowledgements a little later
                 return now_ms
 
-            monkeypatch.setattr(GroupBackup, "record_max_end_index", mark_and_pass_on)
+            monkeypatch.setattr(GroupBackup, step, mark_and_pass_on)
+            for node in here.parts.values():
+                node.groups[1].member.clock.advance_to(node.clock.now_ms() + ahead_ms)
             for name in names:
                 await channel.declare_queue(name, durable=True)
                 for number in range(5):
@@ -322,6 +326,12 @@ async def lost_between_groups(monkeypatch: pytest.MonkeyPatch) -> set[bytes]:
 
 async def test_what_goes_from_group_to_group_is_in_one_of_them(autojump_clock, monkeypatch) -> None:
     assert set() == await lost_between_groups(monkeypatch)
+
+
+async def test_a_group_whose_time_is_ahead_is_cut_with_the_others(
+    autojump_clock, monkeypatch
+) -> None:
+    assert set() == await lost_between_groups(monkeypatch, "record_min_end_index", 86_400_000)
 
 
 async def test_groups_copied_up_to_several_moments_are_found_out(

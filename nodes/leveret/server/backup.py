@@ -196,4 +196,4 @@ class _ClusterCopier:
         assert isinstance(answer, SnapshotChunk | EntriesChunk)
         self.size_bytes += len(data)
         self._on_progress(len(self._group_copies), self._group_count, self.size_bytes)
-        return FetchResult(answer, fetched.applied_index, fetched.now_ms)
+        return FetchResult(answer, fetched.applied_index, fetched.now_ms, fetched.ahead_ms)

@@ -36,6 +36,8 @@ class FetchResult(NamedTuple):
     chunk: SnapshotChunk | EntriesChunk
     applied_index: int
     now_ms: int
+    ahead_ms: int = 0
+    """How far `now_ms` is ahead of the cluster's time."""
 
 
 FetchFunction = Callable[[int, FetchSnapshot | FetchEntries], Awaitable[FetchResult | None]]
@@ -62,7 +64,7 @@ class GroupBackup:
         self._fetch_from_leader = fetch
         self._log = journal.log(group)
         self._snapshot_index = 0
-        self._leader_applied_index = self._now_ms = 0
+        self._leader_applied_index = self._now_ms = self._ahead_ms = 0
         """The leader's applied index and time, from its last response."""
         self._last_log_index_min = self._last_log_index_max = 0
         """The copied log must end at an index between these two values."""
@@ -103,19 +105,19 @@ class GroupBackup:
     async def record_max_end_index(self) -> int:
         """Limit the copy to the entries that the leader has applied by now.
 
-        Return the group's current time in milliseconds.
+        Return the cluster's time on the leader, in milliseconds.
         """
         await self.extend_leader_log_retention()
         self._last_log_index_max = self._leader_applied_index
-        return self._now_ms
+        return self._now_ms - self._ahead_ms
 
     async def fetch_log(self, until_ms: int) -> bool:
-        """Fetch the entries after the snapshot whose timestamp is before `until_ms`.
+        """Fetch the entries after the snapshot that are older than the cluster's time `until_ms`.
 
         If the leader has trimmed them, fetch its newer snapshot and return False. The caller must
         then record the end indexes of all groups again.
         """
-        log = self._log
+        log, until_ms = self._log, until_ms + self._ahead_ms
         while log.last_index < self._last_log_index_max:
             wanted = range(
                 log.last_index + 1,
@@ -144,7 +146,7 @@ class GroupBackup:
             result = await self._fetch_from_leader(self.group, request)
             if result is not None:
                 self._leader_applied_index = max(self._leader_applied_index, result.applied_index)
-                self._now_ms = result.now_ms
+                self._now_ms, self._ahead_ms = result.now_ms, result.ahead_ms
                 return result.chunk
             await trio.sleep(RETRY_DELAY_S)
         raise GroupBackupFailed(f"Raft group {self.group} has no leader, or has damaged data")

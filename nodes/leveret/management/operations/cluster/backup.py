@@ -29,6 +29,7 @@ class FetchReply(msgspec.Struct, frozen=True):
     checksum: the hash of the whole message. It changes if the leader or its snapshot changes.
     applied_index: the leader's last applied index.
     now_ms: the timestamp that the leader would give a new entry.
+    ahead_ms: how far that is ahead of the cluster's time, because clocks were set back.
     """
 
     applied_index: int
@@ -36,6 +37,7 @@ class FetchReply(msgspec.Struct, frozen=True):
     size: int
     checksum: int
     part: bytes
+    ahead_ms: int = 0
 
 
 @operation()
@@ -108,7 +110,9 @@ async def fetch_from_local_replica(
     data = msgspec.msgpack.encode(to_wire(found.group_id, reply))
     part = data[at : at + REPLY_BYTES_MAX]
     checksum = xxh3_64_intdigest(data)
-    return FetchReply(found.applied_index, found.now_ms(), len(data), checksum, part)
+    now_ms = found.now_ms()
+    ahead_ms = max(now_ms - context.clock.now_ms(), 0)
+    return FetchReply(found.applied_index, now_ms, len(data), checksum, part, ahead_ms)
 
 
 @operation()
