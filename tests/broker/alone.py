@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 
 from leveret.broker.queues.dead_letters import DeadLetterReason
-from leveret.broker.queues.leases import LapseCounter
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
+from leveret.transport import LapseCounter
 
 NODE = 1
 
@@ -33,6 +33,7 @@ class Alone:
     is_leader = True
     leader_epoch = term = 0
     lapses = LapseCounter()
+    lapse_barrier = None
 
     def __init__(self, clock_ms: int) -> None:
         self.machine = ShardMachine()

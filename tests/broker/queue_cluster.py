@@ -22,7 +22,6 @@ from leveret.broker.queues import protocol
 from leveret.broker.queues.dead_letters import DeadLetterReason
 from leveret.broker.queues.features import DEFAULT_FEATURES, QueueFeatures
 from leveret.broker.queues.interfaces import QueueActorState, TimerHandle
-from leveret.broker.queues.leases import LapseCounter
 from leveret.broker.queues.messages import (
     Attach,
     Cancel,
@@ -48,6 +47,7 @@ from leveret.broker.queues.queue import QueueActor, QueueMessage
 from leveret.broker.queues.replicated.machine import Effect, ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.consensus import NEWEST_FORMAT
+from leveret.transport import LapseCounter
 from tests.broker.alone import Unrecorded
 from tests.support.links import carried
 
@@ -133,6 +133,7 @@ class Node:
 
     is_draining = False
     lapses = LapseCounter()
+    lapse_barrier = None
 
     outdated_features: frozenset[int] = frozenset()
 
@@ -147,6 +148,12 @@ class Node:
 
     def peers(self) -> set[int]:
         return self.up
+
+    def known_nodes(self) -> set[int]:
+        return set(NODES) - {self.node}
+
+    def revoke_leases(self, nodes: object, on_ended: Callable[[], None]) -> None:
+        on_ended()
 
     def send_to_peer(
         self, node: int, uid: int, message: protocol.LinkMessage, *, is_urgent: bool = True

@@ -38,7 +38,7 @@ class Node:
         self.was_heard = 0
 
     async def wait(self) -> None:
-        await self.everywhere.wait()
+        assert await self.everywhere.wait(30)
         self.was_heard += 1
 
     def asked(self) -> list[tuple[int, object]]:
@@ -88,14 +88,19 @@ async def test_a_node_answers_when_it_has_applied_as_much_and_once() -> None:
     assert node.asked() == [(2, ("reached", 7))]
 
 
-async def test_a_node_whose_link_breaks_is_not_waited_for() -> None:
-    node = Node()
+async def test_a_node_whose_link_breaks_is_waited_for_until_its_lease_ends() -> None:
+    node, revocations = Node(), []
+    node.links.routing_leases.revoke = lambda *call: revocations.append(call)
     node.progress.apply(7)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(node.wait)
         await wait_all_tasks_blocked()
         node.links.hears(2, ("reached", 7))
         node.links.cut(3)
+        await wait_all_tasks_blocked()
+        ((holders, end_lease),) = revocations
+        assert ([3], 0) == (holders, node.was_heard)
+        end_lease()
 
     assert node.was_heard
 

@@ -1,4 +1,4 @@
-"""After a node's death, no request waits for a timer: all go on as soon as there are leaders."""
+"""After a node's death, requests go on once there are leaders. Changes also wait for its lease."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cl
 from leveret.amqp import Ack, spec
 from leveret.amqp.method import Method
 from leveret.consensus import GroupConfig
+from leveret.transport.timing import LEASE_S, lease_wait_s
 
 REQUESTS: list[tuple[Method | None, type[Method] | None]] = [
     (None, None),  # a publish
@@ -31,12 +32,15 @@ def test_no_request_waits_to_be_sent_again(seed: int, group: int, how: str) -> N
     answered_s: dict[str, float] = {}
 
     async def ask(client: SimulationClient, method: Method | None, reply, name: str) -> None:
+        lease_ends_s = trio.current_time() + lease_wait_s(LEASE_S) + 0.2
         if method is None:
             await client.publish("", "q", b"x")
             assert isinstance(await client.next_event(within_s=10), Ack)
         else:
             await client.call(method, reply)
-        answered_s[name] = trio.current_time()
+        waits_for_lease = how == "kill" and reply in {spec.QueueDeclareOk, spec.QueueBindOk}
+        if not waits_for_lease or trio.current_time() > lease_ends_s:
+            answered_s[name] = trio.current_time()
 
     async def main(world: SimulatedCluster) -> float:
         world.use_single_shard()

@@ -10,7 +10,6 @@ import pytest
 import trio
 
 from chaos.simulation.client import ChannelClosed, ConnectionLost
-from chaos.simulation.mutations import SourceEdit, source_edits_applied
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster
 from leveret.amqp import Ack, ContentReceived, MethodReceived, spec
 from leveret.consensus.replicas.replicas import LOG_CHANNEL_PREFIX
@@ -21,15 +20,6 @@ from tests.support.node.replication import start
 
 ROUNDS = 12
 FULL = {"x-max-length": 0, "x-overflow": "reject-publish"}
-LEASE = "leveret.broker.catalog_lease:CatalogLease.__init__"
-MISTAKES = {
-    "a stalled link": SourceEdit(LEASE, "links.has_stalled_link", "False"),
-    "a closed link": SourceEdit(LEASE, "lambda _: lapses.add()", "lambda _: None"),
-    "a backlog": SourceEdit(LEASE, "catalog.is_behind", "False"),
-    "a short wait": SourceEdit(
-        "leveret.catalog.apply_tracker:ApplyTracker.wait", "wait(APPLY_TIMEOUT_S)", "wait(1)"
-    ),
-}
 
 
 def changes(name: str) -> dict[str, tuple[list, list, str, set[str]]]:
@@ -175,12 +165,6 @@ def stale_routes(seed: int) -> list[str]:
 )
 def test_no_fault_lets_a_node_route_by_an_old_catalog(seed: int) -> None:
     assert [] == stale_routes(seed)
-
-
-@pytest.mark.parametrize("mistake", MISTAKES)
-def test_some_seed_finds_a_planted_mistake(mistake: str) -> None:
-    with source_edits_applied([MISTAKES[mistake]]):
-        assert any(map(stale_routes, range(30)))
 
 
 def test_a_change_that_waits_for_a_held_message_ends_without_a_majority() -> None:

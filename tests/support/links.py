@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from leveret.transport import NodeId, framing
+from tests.support.leases import LinksWithLeases
 
 _ENCODER = framing.FrameEncoder(frame_max_bytes=1 << 27)
 
@@ -15,10 +16,11 @@ def carried(payload: object) -> object:
     return framing.decode_body(body)[1]
 
 
-class Links:
+class Links(LinksWithLeases):
     """The links to other nodes, whose part the test plays."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.up_nodes: frozenset[int] = frozenset()
         self.overdue_nodes: frozenset[int] = frozenset()
         self.full: set[int] = set()

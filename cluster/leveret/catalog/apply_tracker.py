@@ -2,27 +2,23 @@
 
 A change commits with a majority, so other nodes may apply it a few milliseconds after the client
 got its reply. A client that declares on one node and publishes on another could then be routed by
-stale bindings. So, as in RabbitMQ, the reply waits for every connected node, for at most
-`APPLY_TIMEOUT_S`. A node that has timed out is skipped until it responds again, so that it doesn't
-slow down the cluster. Such a node knows that it may have missed a change, and catches up before it
-routes a message.
+stale bindings. So the reply waits until each node has applied the change, or has lost its lease for
+routing. A node loses it if its link is down, or after `APPLY_TIMEOUT_S`. A node that has timed out
+isn't given that time again until it responds, so that it doesn't slow down the cluster.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final, Protocol
 
 from leveret.actors import Latch
 from leveret.transport import NodeId, Peers
+from leveret.transport.timing import APPLY_TIMEOUT_S
 
 CHANNEL: Final = "catalog-reached"
 """The peer channel on which nodes exchange their applied indexes."""
-
-APPLY_TIMEOUT_S: Final = 2.0
-"""The timeout for other nodes to apply a change before the client gets its reply.
-
-It must exceed the 1.5 s within which a node notices a pause or a stalled link."""
 
 
 class ApplyProgress(Protocol):
@@ -53,6 +49,8 @@ class ApplyTracker:
         self._links = links
         self._applied_by_node: dict[int, int] = {}
         """The highest applied index that each node has reported."""
+        self._assured_indexes: dict[int, int] = {}
+        """For each node, an index that it will apply before it relies on a lease again."""
         self._unresponsive_nodes: set[int] = set()
         """Nodes that timed out and haven't responded since."""
         self._waiters: dict[_Waiter, None] = {}
@@ -68,27 +66,42 @@ class ApplyTracker:
         """Whether another node has asked for an entry that this node hasn't applied yet."""
         return bool(self._indexes_awaited_by_peer)
 
-    async def wait(self) -> None:
-        """Wait until all connected nodes have reached this node's current applied index.
+    async def wait(self, within_s: float) -> bool:
+        """Wait until no node routes by an older catalog than this one's. Return False on timeout.
 
         This is a trio checkpoint only if it waits.
         """
-        index = self._group.applied_index
-        lagging_nodes = {
-            int(n) for n in self._links.up_nodes if self._applied_by_node.get(n, 0) < index
-        }
-        for node in lagging_nodes:
-            self._links.send(NodeId(node), CHANNEL, ("tell", index))
-        lagging_nodes -= self._unresponsive_nodes | self._links.overdue_nodes
+        index, links = self._group.applied_index, self._links
+        lagging_nodes = {n for n in links.known_nodes if self._applied_by_node.get(n, 0) < index}
         if not lagging_nodes:
-            return
-        waiter = _Waiter(index, lagging_nodes)
+            return True
+        for node in (asked := lagging_nodes & links.up_nodes):
+            links.send(NodeId(node), CHANNEL, ("tell", index))
+        expected = asked - self._unresponsive_nodes - links.overdue_nodes
+        absent = {n for n in lagging_nodes - expected if self._assured_indexes.get(n, 0) < index}
+        if not ((expected or absent) and links.config.waits_for_leases):
+            return True
+        waiter = _Waiter(index, expected | absent)
         self._waiters[waiter] = None
         try:
-            if not await waiter.finished.wait(APPLY_TIMEOUT_S):
-                self._unresponsive_nodes |= waiter.lagging_nodes
+            if absent:
+                self._revoke_leases(absent)
+            if await waiter.finished.wait(APPLY_TIMEOUT_S):
+                return True
+            self._unresponsive_nodes |= waiter.lagging_nodes & links.up_nodes
+            self._revoke_leases(waiter.lagging_nodes - absent)
+            return await waiter.finished.wait(within_s)
         finally:
             del self._waiters[waiter]
+
+    def _revoke_leases(self, nodes: Iterable[int]) -> None:
+        for node in sorted(nodes):
+            on_ended = partial(self._assure, node, self._group.applied_index)
+            self._links.routing_leases.revoke([node], on_ended)
+
+    def _assure(self, node: int, index: int) -> None:
+        self._assured_indexes[node] = max(index, self._assured_indexes.get(node, 0))
+        self._release_waiters(node, index)
 
     def _on_peer_message(self, node: NodeId, payload: object) -> None:
         match payload:
@@ -98,7 +111,7 @@ class ApplyTracker:
             case ("reached", int(index)):
                 self._applied_by_node[node] = max(index, self._applied_by_node.get(node, 0))
                 self._unresponsive_nodes.discard(node)
-                self._release_waiters(node, lambda waiter: waiter.index <= index)
+                self._release_waiters(node, index)
             case _:
                 pass
 
@@ -120,14 +133,15 @@ class ApplyTracker:
 
     def _on_link_down(self, node: NodeId) -> None:
         """Forget a node's progress, because it may have to replay its log after a restart."""
-        self._applied_by_node.pop(node, None)
+        self._assure(node, self._applied_by_node.pop(node, 0))  # A start includes a barrier.
         self._indexes_awaited_by_peer.pop(node, None)
         self._unresponsive_nodes.discard(node)
-        self._release_waiters(node, lambda _: True)
+        if self._waiters:
+            self._revoke_leases([node])
 
-    def _release_waiters(self, node: int, is_satisfied: Callable[[_Waiter], bool]) -> None:
+    def _release_waiters(self, node: int, index: int) -> None:
         for waiter in self._waiters:
-            if is_satisfied(waiter):
+            if waiter.index <= index:
                 waiter.lagging_nodes.discard(node)
                 if not waiter.lagging_nodes:
                     waiter.finished.open()

@@ -64,6 +64,13 @@ class CatalogTimeout(CatalogError):
     """No majority answered in time. The change may still be applied later."""
 
 
+def _no_majority(within_s: float) -> CatalogTimeout:
+    return CatalogTimeout(
+        f"no majority of the cluster's nodes answered within {within_s} s; start the nodes that "
+        "are down"
+    )
+
+
 class Catalog:
     """A node's interface to the cluster's metadata, which Raft group 0 stores.
 
@@ -207,10 +214,7 @@ class Catalog:
             barrier_done = Latch()
             self._send_barrier(barrier_done)
         if not await barrier_done.wait(within_s):
-            raise CatalogTimeout(
-                f"no majority of the cluster's nodes answered within {within_s} s; start the "
-                "nodes that are down"
-            )
+            raise _no_majority(within_s)
 
     def call_when_current(self, callback: Callable[[], None]) -> None:
         """Like `barrier`, but call back instead of waiting, however long it takes."""
@@ -221,12 +225,14 @@ class Catalog:
         """Whether another node has reported a change that the model lacks."""
         return self._apply_tracker.is_behind
 
-    async def wait_applied_on_all(self) -> None:
-        """Wait until all connected nodes have applied the catalog as far as this node.
+    async def wait_applied_on_all(self, within_s: float) -> None:
+        """Wait until each node has applied the catalog as far as this one, or has lost its lease.
 
-        A node that doesn't respond within `APPLY_TIMEOUT_S` is skipped.
+        Raises:
+            CatalogTimeout: no majority revoked a missing node's lease within `within_s` seconds.
         """
-        await self._apply_tracker.wait()
+        if not await self._apply_tracker.wait(within_s):
+            raise _no_majority(within_s)
 
     def _send_barrier(self, barrier_done: Latch) -> None:
         self._is_barrier_in_flight = True

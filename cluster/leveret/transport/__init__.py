@@ -9,6 +9,7 @@ from .errors import FrameError, HandshakeRefused, TransportError
 from .identity import Address, Identity, NodeId
 from .join_client import JoinResult, JoinUnreachable, join_cluster
 from .join_frames import JoinAdmission, JoinRequest
+from .leases import LEASE_FORMAT, LapseCounter
 from .peers import Peers
 from .security import (
     CertificateAuthority,
@@ -21,6 +22,7 @@ from .sockets import SocketFactory, receive, send_now
 
 __all__ = [
     "ATTACHMENT_BYTES_MIN",
+    "LEASE_FORMAT",
     "Address",
     "BufferList",
     "CertificateAuthority",
@@ -32,6 +34,7 @@ __all__ = [
     "JoinRequest",
     "JoinResult",
     "JoinUnreachable",
+    "LapseCounter",
     "NodeId",
     "Peers",
     "SocketFactory",

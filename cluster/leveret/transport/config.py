@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from .framing import FRAME_BYTES_MAX
+from .timing import TICK_S
 
 __all__ = ["TransportConfig"]
 
@@ -65,13 +66,17 @@ class TransportConfig:
     queue_congested_bytes: int = 16 * MIB
     """Above this many unsent bytes, `Peers.is_congested` tells producers to wait."""
 
-    ping_idle_s: float = 1.0
+    ping_idle_s: float = 2 * TICK_S
     """A link sends an empty keepalive frame after it has sent nothing for this long."""
 
     silence_timeout_s: float = 3.0
     """A link is down if it receives nothing for this long.
 
     This must be at least twice `ping_idle_s`. A majority gives up sooner: see `Link.tick`."""
+
+    waits_for_leases: bool = True
+    """Only tests turn this off, to show that no confirmed message depends on a lease. The node
+    then goes on at once wherever it would wait for a peer's answer or the end of its lease."""
 
     retry_min_s: float = 0.05
     retry_max_s: float = 0.5
@@ -91,6 +96,7 @@ class TransportConfig:
         # The largest frame must fit into a queue that isn't congested yet.
         assert self.frame_max_bytes + self.queue_congested_bytes <= self.queue_limit_bytes
         assert 0 < 2 * self.ping_idle_s <= self.silence_timeout_s
+        assert self.ping_idle_s <= 2 * TICK_S, "leases would run out between two ticks"
         assert 0 < self.retry_min_s <= self.retry_max_s
         assert self.connect_timeout_s > 0
         assert self.handshake_timeout_s > 0

@@ -29,6 +29,7 @@ from . import framing
 from .buffers import PART_BYTES_MIN, Buffer, BufferQueue
 from .errors import FrameError
 from .handshake_frames import REFUSED_CHANNEL, parse_refusal, read_exactly, send_refusal
+from .timing import ANNOUNCED_PAUSE_MAX_S, TICKS_UNTIL_SILENT, TICKS_UNTIL_STALLED
 from .wire import WIRE_ERRORS, describe_error
 
 if TYPE_CHECKING:
@@ -51,19 +52,9 @@ LINK_RESUME_FIRST_FORMAT = 5
 ATTACHMENTS_FIRST_FORMAT = 7
 """The first format version in which a frame can have attachments."""
 
-TICKS_UNTIL_STALLED = 2
-"""A link is stalled if nothing got through in one direction for this many ticks."""
-TICKS_UNTIL_SILENT = 5
-"""This is long enough for a stalled link to be resumed or relayed.
-
-A silent node's consumers keep their messages for this long, and up to one tick more. A worker may
-hold a redelivered task for 1 s both before and after that, and a failover may take 5 s."""
-
 PAUSE_CHANNEL = "#pause"
 PAUSE_FIRST_FORMAT = 7
 """The first format version in which a node announces that it will be silent for a moment."""
-PAUSE_MAX_S = 3.0
-"""For how long an announced pause excuses a node's silence."""
 
 DISPATCH_MESSAGES_MAX = 128
 """The maximum number of received messages that are handled before other tasks may run."""
@@ -555,7 +546,9 @@ class Link:
         if channel == _ACK_CHANNEL:
             self._receive_ack(payload)
         elif channel == PAUSE_CHANNEL:
-            self._peer_paused_until_s = trio.current_time() + PAUSE_MAX_S if payload else -math.inf
+            self._peer_paused_until_s = (
+                trio.current_time() + ANNOUNCED_PAUSE_MAX_S if payload else -math.inf
+            )
         elif channel == REFUSED_CHANNEL:
             self.fail(f"the other node refused this node: {parse_refusal(payload)}")
         elif (

@@ -26,16 +26,18 @@ from .handshake import HELLO_CHANNEL, WELCOME_CHANNEL, Handshaker, Hello
 from .handshake_frames import check_format_supported, encode_frame, read_frame, send_refusal
 from .join_frames import JOIN_CHANNEL
 from .join_server import JoinServer
+from .leases import Leases
 from .link import LINK_RESUME_FIRST_FORMAT, PAUSE_CHANNEL, PAUSE_FIRST_FORMAT, Link, tick_interval_s
 from .listener import accept_forever, is_loopback, listen
 from .log_filter import RepeatedLogFilter
 from .relay import RELAY_CHANNEL, Tunnel, TunnelManager
 from .security import certified_in_trial
+from .timing import LEASE_S, SLOW_LEASE_MAX_S, TICKS_UNTIL_OVERDUE
 from .wire import WIRE_ERRORS, connect, describe_error, plain_wire, tls_wire
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+    from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
     from datetime import datetime
 
     from .dialler import Connection
@@ -51,10 +53,6 @@ __all__ = ["Peers"]
 log = logging.getLogger("leveret.transport")
 
 
-TICKS_UNTIL_OVERDUE = 3
-"""The number of ticks without a response after which a node counts as overdue. If the node can be
-reached through a relay, the relay takes over before that."""
-
 PAUSE_NOTICE_S = 0.01
 """The time that the links get to write the announcement of a pause."""
 
@@ -67,7 +65,6 @@ class Peers:
         "_agreed_format",
         "_before_link_hook",
         "_client_tls",
-        "_config",
         "_dial_count",
         "_dialler",
         "_down_listeners",
@@ -91,9 +88,13 @@ class Peers:
         "_unauthenticated_connections",
         "_unresponsive_ticks",
         "_up_listeners",
+        "config",
+        "delivery_leases",
         "overdue_nodes",
+        "routing_leases",
         "tls_files",
         "up_nodes",
+        "voters",
     )
 
     def __init__(
@@ -129,14 +130,14 @@ class Peers:
         self._overdue_listeners: list[Callable[[NodeId], None]] = []
         self._tick_listeners: list[Callable[[], None]] = []
         self._identity = identity
-        self._config = config or TransportConfig()
+        self.config = config or TransportConfig()
         self._handshaker = Handshaker(
-            identity, credentials, make_nonce, self._config.hello_max_bytes
+            identity, credentials, make_nonce, self.config.hello_max_bytes
         )
         self.tls_files = tls = credentials.tls
         self._server_tls = tls.create_ssl_context(server_side=True) if tls else None
         self._client_tls = tls.create_ssl_context(server_side=False) if tls else None
-        self._join_server = JoinServer(self._handshaker, self._config, hosts=self._member_hosts)
+        self._join_server = JoinServer(self._handshaker, self.config, hosts=self._member_hosts)
         self._listen_address = listen
         self._members = {node: at for node, at in members.items() if node != identity.node}
         self._sockets = sockets
@@ -166,11 +167,17 @@ class Peers:
             relays=self._relays,
             handshake=self._handshake_as_dialler,
             log_filter=self._log_filter,
-            config=self._config,
+            config=self.config,
             rng=rng,
             sockets=sockets,
         )
         self._nursery: trio.Nursery | None = None
+        self.voters: Callable[[], Collection[int]] = tuple
+        """Returns the nodes of which a majority must grant a lease, if they are known."""
+        leases = partial(Leases, self, node=identity.node, boot=identity.boot)
+        # Routing goes on without a lease, only more slowly. Deliveries don't.
+        self.routing_leases = leases("routing-lease", duration_max_s=LEASE_S)
+        self.delivery_leases = leases("delivery-lease", duration_max_s=SLOW_LEASE_MAX_S)
 
     def on_message(self, channel: str, handler: Callable[[NodeId, object], None]) -> None:
         """Call `handler(node, payload)` for each message on `channel`. One handler per channel."""
@@ -262,10 +269,15 @@ class Peers:
         """All connected nodes, including those that are only repairing their data folders."""
         return frozenset(self._links)
 
+    @property
+    def known_nodes(self) -> frozenset[int]:
+        """All other nodes, whether they are connected or not."""
+        return self.up_nodes.union(self._members)
+
     def is_congested(self, node: NodeId) -> bool:
         """Return whether so much is queued for `node` that producers should wait."""
         link = self._links.get(node)
-        return link is not None and link.queued_bytes > self._config.queue_congested_bytes
+        return link is not None and link.queued_bytes > self.config.queue_congested_bytes
 
     def incarnation(self, node: NodeId) -> int:
         """Return the incarnation of the connected `node`, or 0 if it has no link.
@@ -295,7 +307,7 @@ class Peers:
         """The nodes whose links are still up, although nothing has arrived for seconds."""
         return {node for node, link in self._links.items() if link.is_silent}
 
-    def _is_responsive(self, node: NodeId) -> bool:
+    def is_responsive(self, node: NodeId) -> bool:
         """Return whether `node` has a link that hasn't stalled."""
         link = self._links.get(node)
         return link is not None and not link.is_stalled
@@ -303,12 +315,12 @@ class Peers:
     @property
     def has_stalled_link(self) -> bool:
         """Whether a link is up, but carries no data."""
-        return not all(map(self._is_responsive, self.up_nodes))
+        return not all(map(self.is_responsive, self.up_nodes))
 
     @property
     def has_responsive_majority(self) -> bool:
         """Whether this node and the peers whose links haven't stalled are a majority."""
-        return 2 * (1 + sum(map(self._is_responsive, self._members))) > 1 + len(self._members)
+        return 2 * (1 + sum(map(self.is_responsive, self._members))) > 1 + len(self._members)
 
     async def is_process_down(self, node: NodeId) -> bool:
         """Return whether the host of `node` refuses connections, so its process must be down."""
@@ -316,7 +328,7 @@ class Peers:
         if (address := self._members.get(node)) is None or self._relays.relays_to(node):
             return False
         try:
-            socket = await connect(address, self._sockets, timeout_s=self._config.connect_timeout_s)
+            socket = await connect(address, self._sockets, timeout_s=self.config.connect_timeout_s)
         except OSError as error:
             return isinstance(error, ConnectionRefusedError)
         socket.close()
@@ -375,6 +387,8 @@ class Peers:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 nursery.start_soon(self._tick_forever, nursery)
+                nursery.start_soon(self.routing_leases.run)
+                nursery.start_soon(self.delivery_leases.run)
                 nursery.start_soon(self._dialler.run_removal_checks)
                 for node, address in list(self._members.items()):
                     self.add_peer(node, address)
@@ -388,7 +402,7 @@ class Peers:
 
     async def _tick_forever(self, nursery: trio.Nursery) -> None:
         while True:
-            await trio.sleep(tick_interval_s(self._config))
+            await trio.sleep(tick_interval_s(self.config))
             has_majority = self.has_responsive_majority
             for link in list(self._links.values()):
                 link.tick(has_majority=has_majority)
@@ -402,7 +416,7 @@ class Peers:
         ticks = self._unresponsive_ticks
         for node in ticks:
             ticks[node] = (
-                0 if node in self.up_nodes and self._is_responsive(node) else ticks[node] + 1
+                0 if node in self.up_nodes and self.is_responsive(node) else ticks[node] + 1
             )
         overdue = frozenset(node for node in ticks if ticks[node] >= TICKS_UNTIL_OVERDUE)
         if overdue and not self.has_responsive_majority:
@@ -423,7 +437,7 @@ class Peers:
 
         def check_peer(peer_hello: Hello) -> None:
             self._check_peer(peer_hello)
-            if isinstance(connection, Tunnel) and self._is_responsive(node):
+            if isinstance(connection, Tunnel) and self.is_responsive(node):
                 raise ConnectionAbortedError("the link works again")
 
         async def exchange_frames(wire: Wire) -> bool:
@@ -460,13 +474,13 @@ class Peers:
         )
 
     def _handshake_scope(self) -> trio.CancelScope:
-        return trio.CancelScope(deadline=trio.current_time() + self._config.handshake_timeout_s)
+        return trio.CancelScope(deadline=trio.current_time() + self.config.handshake_timeout_s)
 
     # The acceptor's side
 
     def _on_connection(self, socket: trio.socket.SocketType) -> None:
         assert self._nursery is not None, "`run` must be running"
-        if len(self._unauthenticated_connections) >= self._config.handshakes_max:
+        if len(self._unauthenticated_connections) >= self.config.handshakes_max:
             self._drop_unauthenticated()
         deadline_scope = self._handshake_scope()
         self._unauthenticated_connections[deadline_scope] = False
@@ -496,7 +510,7 @@ class Peers:
     ) -> None:
         async def exchange_frames(wire: Wire) -> bool:
             first_frame = await read_frame(
-                wire, (HELLO_CHANNEL, JOIN_CHANNEL), max_bytes=self._config.hello_max_bytes
+                wire, (HELLO_CHANNEL, JOIN_CHANNEL), max_bytes=self.config.hello_max_bytes
             )
             if first_frame.channel == JOIN_CHANNEL:
                 await self._join_server.admit(wire, first_frame, deadline_scope=deadline_scope)
@@ -524,7 +538,7 @@ class Peers:
     def _on_tunnel(self, tunnel: Tunnel) -> None:
         async def exchange_frames(wire: Wire) -> bool:
             first_frame = await read_frame(
-                wire, (HELLO_CHANNEL,), max_bytes=self._config.hello_max_bytes
+                wire, (HELLO_CHANNEL,), max_bytes=self.config.hello_max_bytes
             )
             await self._handshake_as_acceptor(wire, first_frame)
             return True
@@ -721,7 +735,7 @@ class Peers:
             wire,
             peer_hello,
             self._handlers,
-            self._config,
+            self.config,
             dial_number=dial_number,
             shared_format=shared_format,
             welcome_frame=welcome_frame,

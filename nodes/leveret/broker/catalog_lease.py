@@ -1,8 +1,7 @@
 """Keeps a node from routing by a catalog that lacks a change which a client has seen confirmed.
 
-Another node confirms a change without this one only if their link is down, or after
-`APPLY_TIMEOUT_S`. By then, this node has noticed that it was paused, or that a link has stalled. So
-it routes no message until a barrier has brought its catalog up to date.
+Another node confirms a change only when this one has applied it, or has lost its lease for routing.
+After such a lapse, this node routes no message until a barrier has brought its catalog up to date.
 
 Spec: docs/decisions/0010-a-node-that-is-cut-off-waits-and-says-so.md.
 """
@@ -12,41 +11,31 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from leveret.actors import Latch
+from leveret.transport import LEASE_FORMAT
 
-from .queues.leases import LapseCounter
+from .queues.leases import LapseBarrier
 
 if TYPE_CHECKING:
     from leveret.catalog import Catalog
     from leveret.transport import Peers
 
 
-class CatalogLease:
+class CatalogLease(LapseBarrier):
     """A node's right to route messages by its own copy of the catalog, without a barrier."""
 
     def __init__(self, catalog: Catalog, links: Peers) -> None:
-        self._catalog = catalog
-        self._lapses = lapses = LapseCounter()
-        self._renewed_count = 0
+        super().__init__(links.routing_leases.lapses, catalog.call_when_current)
 
-        def on_tick() -> None:
-            if links.has_stalled_link or catalog.is_behind:
-                lapses.add()
+        def suspect(*, is_skipped: bool) -> None:
+            # A node of an older release goes on without revoking the lease.
+            if is_skipped and catalog.model.format < LEASE_FORMAT:
+                self._lapses.add()
 
-        lapses.watch(links)
-        links.on_tick(on_tick)
-        links.on_down(lambda _: lapses.add())
-
-    def is_expired(self) -> bool:
-        """Return whether another node may have confirmed a change that this one lacks."""
-        return self._lapses.is_watching and self._lapses.count() != self._renewed_count
+        links.on_tick(lambda: suspect(is_skipped=links.has_stalled_link or catalog.is_behind))
+        links.on_down(lambda _: suspect(is_skipped=True))
 
     def renew(self) -> Latch:
         """Return a latch that opens once the catalog has all changes that are confirmed now."""
-        count, is_current = self._lapses.count(), Latch()
-
-        def on_current() -> None:
-            self._renewed_count = max(self._renewed_count, count)
-            is_current.open()
-
-        self._catalog.call_when_current(on_current)
+        is_current = Latch()
+        self.catch_up(is_current.open)
         return is_current

@@ -32,7 +32,6 @@ from .queues.expiry_override import effective_arguments
 from .queues.features import resolve_features
 from .queues.idle_reaper import IdleQueueReaper
 from .queues.interfaces import MoveDestination, QueueActorState
-from .queues.leases import LapseCounter
 from .queues.logs.last_messages import LastMessageReader
 from .queues.logs.queue_logs import QueueLogs
 from .queues.messages import (
@@ -208,8 +207,7 @@ class ActorDirectory:
             now_ms=wall_clock_ms,
         )
         self._links = links
-        self.lapses = LapseCounter()
-        self.lapses.watch(links)
+        self.lapses = links.delivery_leases.lapses
         self._catalog_lease = CatalogLease(catalog, links)
         self._supervisor = supervisor
         self.queue_actors: dict[int, Ref[QueueMessage]] = {}
@@ -217,8 +215,7 @@ class ActorDirectory:
         self.role_changes = PacedQueue(self._tell_role_changed)
         """The uids of the running queues that haven't yet been told of their shard's new leader."""
         self.logs = QueueLogs(
-            lapses=self.lapses,
-            catalog_barrier=catalog.call_when_current,
+            catalog_barrier=self._catalog_lease,
             node=node,
             boot=boot,
             links=links,
@@ -477,6 +474,14 @@ class ActorDirectory:
     def peers(self) -> Collection[int]:
         """Return the nodes to which this node is connected."""
         return self._links.up_nodes
+
+    def known_nodes(self) -> Collection[int]:
+        """Return all other nodes, whether they are connected or not."""
+        return self._links.known_nodes
+
+    def revoke_leases(self, nodes: Collection[int], on_ended: Callable[[], None]) -> None:
+        """Call back once these nodes can't forward the deliveries that they have now."""
+        self._links.delivery_leases.revoke(nodes, on_ended)
 
     def send_to_peer(
         self, node: int, uid: int, message: LinkMessage, *, is_urgent: bool = True

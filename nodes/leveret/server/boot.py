@@ -390,6 +390,8 @@ async def _run_broker(
             listeners.close()
             await listeners.listener.close_all(SHUTDOWN_REASON)
             directory.recorder.flush()
+        stack.peers.routing_leases.release()
+        stack.peers.delivery_leases.release()
         await _flush_logs(replicas)
         stack.journal.write_checkpoint()
         nursery.cancel_scope.cancel()

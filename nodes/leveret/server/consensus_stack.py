@@ -189,6 +189,7 @@ def build_consensus_stack(
     peers.accept_unknown_nodes(
         lambda: replicas.groups[0].leader is None or not _is_admitted(catalog_machine, membership)
     )
+    peers.voters = lambda: replicas.groups[0].configuration.voters
     peers.require_format(lambda: catalog_machine.model.format)
     catalog = Catalog(replicas.groups[0], catalog_machine, peers)
     catalog.quorum_reads.watch(replicas.groups[0], peers)

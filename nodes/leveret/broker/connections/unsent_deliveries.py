@@ -56,9 +56,14 @@ class UnsentDeliveries:
 
     async def _renew(self, lease: DeliveryLease) -> bool:
         """Ask the queue's leader anything. Whatever ends the lease arrives before the reply."""
-        lapses = self._directory.lapses.count()
-        if lease.lapses == lapses:
+        counter = self._directory.lapses
+        if lease.lapses == counter.count():
             return True
+        if lease.needs_majority and not lease.is_ended:
+            is_held = trio.Event()
+            counter.when_held(is_held.set)
+            await is_held.wait()
+        lapses = counter.held_count() if lease.needs_majority else counter.count()
         queue = cast("Ref[GetCounts] | None", self._directory.queue(lease.uid))
         request = GetCounts()
         try:

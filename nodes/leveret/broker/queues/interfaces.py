@@ -18,10 +18,11 @@ if TYPE_CHECKING:
     from leveret.broker.publishing.batch import PublishBatch
     from leveret.broker.tracing.recorder import TraceRecorder
     from leveret.storage import EntryView
+    from leveret.transport import LapseCounter
 
     from .dead_letters import DeadLetter, DeadLetterReason
     from .features import QueueFeatures
-    from .leases import DeliveryLease, LapseCounter
+    from .leases import DeliveryLease, LapseBarrier
     from .messages import LocalConsumer
     from .protocol import LinkMessage
     from .replicated.chunks import AllowedUserId
@@ -64,8 +65,8 @@ class QueueLog(Protocol):
         """Whether this node is the leader and has applied all entries of earlier terms."""
 
     @property
-    def has_lapsed(self) -> bool:
-        """Whether `is_leader` is in doubt after a lapse. A `barrier` ends the doubt."""
+    def lapse_barrier(self) -> LapseBarrier | None:
+        """Says when `is_leader` is in doubt. None if no other node can ever lead."""
 
     @property
     def leader_epoch(self) -> int:
@@ -170,6 +171,12 @@ class QueueContext(Protocol):
 
     def peers(self) -> Collection[int]:
         """Return the nodes to which this node is connected."""
+
+    def known_nodes(self) -> Collection[int]:
+        """Return all other nodes, whether they are connected or not."""
+
+    def revoke_leases(self, nodes: Collection[int], on_ended: Callable[[], None]) -> None:
+        """Call back once these nodes can't forward the deliveries that they have now."""
 
     def send_to_peer(
         self, node: int, uid: int, message: LinkMessage, *, is_urgent: bool = True

@@ -73,7 +73,7 @@ class LeaderProxy:
         self._consumers = actor_state.consumers
         self._lapses = context.lapses
         self._lease = actor_state.lease = actor_state.lease or DeliveryLease(
-            uid, context.lapses.count()
+            uid, context.lapses.held_count(), needs_majority=log.is_durable
         )
         self._attachments: dict[int, int] = {}
         """The ID of each consumer's latest attach request or first get, by consumer number."""

@@ -1,93 +1,63 @@
-"""Keeps a node from forwarding deliveries that the cluster has given to other consumers.
+"""Keeps a node from acting on what it knew before a lapse of its lease (`transport/leases.py`).
 
-The other nodes wait at least 1.4 s for a node that is frozen or cut off, and then requeue what its
-consumers hold. The node itself may not notice that until it has read its links. So after every such
-*lapse*, it first asks each queue's leader. Without a lapse, a delivery costs one look at the clock.
+After a lapse, the cluster may have changed the catalog, chosen other leaders, or given this node's
+deliveries to other consumers. Without a lapse, a check costs one look at the clock.
 
 Spec: docs/decisions/0006-deliveries-carry-bodies-from-the-leader.md.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
-
-import trio
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from leveret.transport import Peers
-
-PAUSE_MAX_S: Final = 1.25
-"""The longest time between two ticks of the links that doesn't count as a lapse."""
-
-
-class LapseCounter:
-    """Counts the times at which the cluster may have given up on this node."""
-
-    def __init__(self) -> None:
-        self.is_watching = False
-        """False until the node has had a peer. Nobody can take anything from a single node."""
-        self._count = 0
-        self._deadline_s = float("inf")
-        self._had_majority = True
-        self._now_s: Callable[[], float] = float
-
-    def watch(self, links: Peers) -> None:
-        """Count each pause of this process, and each loss of contact with the majority."""
-
-        def on_tick() -> None:
-            self.is_watching, self._now_s = True, trio.lowlevel.current_clock().current_time
-            has_majority = links.has_responsive_majority
-            self._count = self.count() + (self._had_majority and not has_majority)
-            self._had_majority, self._deadline_s = has_majority, self._now_s() + PAUSE_MAX_S
-
-        links.on_tick(on_tick)
-
-    def count(self) -> int:
-        """Return the number of lapses so far, including a pause that has only just ended."""
-        if (now_s := self._now_s()) > self._deadline_s:
-            self._count += 1
-            self._deadline_s = now_s + PAUSE_MAX_S
-        return self._count
-
-    def add(self) -> None:
-        """Count a lapse that the caller has noticed."""
-        self._count += 1
+    from leveret.transport import LapseCounter
 
 
 class LapseBarrier:
-    """Holds work back after each lapse, until this node has caught up with a Raft group."""
+    """Holds work back after each lapse, until this node has caught up with a Raft group.
 
-    def __init__(
-        self,
-        lapses: LapseCounter,
-        barrier: Callable[[Callable[[], None]], None],
-        on_open: Callable[[], object],
-        *,
-        starts_closed: bool = False,
-    ) -> None:
+    It has two strengths. Routing needs a state that was current after its input arrived, so
+    `catch_up` is enough, even without a lease. A delivery needs a state that is current when it
+    leaves, so `must_wait` also waits for the lease.
+    """
+
+    def __init__(self, lapses: LapseCounter, barrier: Callable[[Callable[[], None]], None]) -> None:
         """barrier: calls back once this node has applied all that the group has committed."""
         self._lapses = lapses
         self._barrier = barrier
-        self._on_open = on_open
-        self._passed_count = -1 if starts_closed else lapses.count()
-        self._is_waiting = False
+        self._passed_count = -1
+        self._waiters: dict[Callable[[], object], None] = {}
 
-    def is_closed(self) -> bool:
-        """Return whether the work must wait. If so, `on_open` will be called."""
-        count = self._lapses.count()
-        if count == self._passed_count:
-            return False
+    def is_expired(self) -> bool:
+        """Return whether the cluster may have gone on without this node."""
+        return self._lapses.is_watching and self._lapses.count() != self._passed_count
+
+    def catch_up(self, on_done: Callable[[], None]) -> None:
+        """Call `on_done` once this node has applied all that is committed now."""
+        count = self._lapses.held_count()
 
         def on_caught_up() -> None:
-            self._passed_count, self._is_waiting = count, False
-            self._on_open()
+            self._passed_count = max(self._passed_count, count)
+            on_done()
 
-        if not self._is_waiting:
-            self._is_waiting = True
-            self._barrier(on_caught_up)
+        self._barrier(on_caught_up)
+
+    def must_wait(self, retry: Callable[[], object]) -> bool:
+        """Return `is_expired()`. If so, call `retry` when it is worth asking again."""
+        if not self._lapses.is_watching or self._lapses.count() == self._passed_count:
+            return False
+        is_first, self._waiters[retry] = not self._waiters, None
+        if is_first:
+            self._lapses.when_held(lambda: self.catch_up(self._wake_waiters))
         return True
+
+    def _wake_waiters(self) -> None:
+        waiters, self._waiters = self._waiters, {}
+        for retry in waiters:
+            retry()
 
 
 class DeliveryLease:
@@ -95,16 +65,18 @@ class DeliveryLease:
 
     lapses: the node's count of lapses when the lease was last known to be valid.
     is_ended: the consumers had to reattach since, so no leader can vouch for the deliveries.
+    needs_majority: False for a transient queue, which also works in a minority.
     """
 
-    __slots__ = ("is_ended", "lapses", "uid")
+    __slots__ = ("is_ended", "lapses", "needs_majority", "uid")
 
-    def __init__(self, uid: int, lapses: int) -> None:
+    def __init__(self, uid: int, lapses: int, *, needs_majority: bool) -> None:
         self.uid = uid
         self.lapses = lapses
+        self.needs_majority = needs_majority
         self.is_ended = False
 
     def replace(self) -> DeliveryLease:
         """End this lease, and return the one for later deliveries."""
         self.is_ended = True
-        return DeliveryLease(self.uid, self.lapses)
+        return DeliveryLease(self.uid, self.lapses, needs_majority=self.needs_majority)

@@ -13,7 +13,7 @@ before it delivers; see `recovery`.
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
+from collections.abc import Collection, Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -596,7 +596,7 @@ class QueueActor(Actor[QueueMessage]):
 
     def _end_recovery(self, recovery: LeaderRecovery) -> Steps[None]:
         if recovery.leader_epoch == self._log.leader_epoch:
-            yield from self._start_leader()
+            yield from self._start_leader(recovery.unreported_nodes)
         self._set_recovery(None)
 
     def _set_recovery(self, recovery: LeaderRecovery | None) -> None:
@@ -605,8 +605,9 @@ class QueueActor(Actor[QueueMessage]):
         for action in actions:
             self._handle_action(action)
 
-    def _start_leader(self) -> Steps[None]:
+    def _start_leader(self, unreported_nodes: Collection[int] = ()) -> Steps[None]:
         queue_leader = self._leader = self._make_leader()
+        queue_leader.wait_for_leases(unreported_nodes)
         self._leader_handoff.on_leader_started(queue_leader)
         self._has_announced_consumer = False
         self._batcher.lag = queue_leader.lag
@@ -682,6 +683,6 @@ class QueueActor(Actor[QueueMessage]):
         ]
         self._recovery_reporter.pending_requests.pop(node, None)
         if self._recovery is not None:
-            self._recovery.awaited_nodes.discard(node)
+            self._recovery.forget_node(node)
         if self._leader is not None:
             self._leader.forget_node(node)

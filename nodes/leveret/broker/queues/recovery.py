@@ -6,8 +6,8 @@ node, itself included. A node reattaches its consumers with their unacknowledged
 until the log has applied its acknowledgements, and replies `RecoveryReported`. Until all nodes have
 replied, the queue's actor holds back all requests for the leader.
 
-A node that doesn't reply in time counts as lost. Its consumers' messages are delivered again, with
-the redelivered flag.
+A node that doesn't reply in time counts as lost. Once its lease has ended, its consumers' messages
+are delivered again, with the redelivered flag.
 
 Spec: docs/decisions/0006-deliveries-carry-bodies-from-the-leader.md.
 """
@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from leveret.actors import tell
+from leveret.transport.timing import SILENT_REPORT_TIMEOUT_S
 
 from . import protocol
 from .messages import ReattachTimeout, RecoveryTick, ResumeWork
@@ -39,7 +40,7 @@ RECOVERY_FORMAT: Final = 5
 TICK_MS: Final = 250
 OLDER_NODE_TIMEOUT_MS: Final = 500
 """The time to wait if some nodes run an older release. Such nodes reattach but send no report."""
-SILENT_NODE_TIMEOUT_MS: Final = 1_000
+SILENT_NODE_TIMEOUT_MS: Final = round(1000 * SILENT_REPORT_TIMEOUT_S)
 """The timeout for the report of a node that has probably failed.
 
 This applies if there is no link to the node, or if it has sent nothing since an unplanned leader
@@ -73,6 +74,8 @@ class LeaderRecovery:
         self._context = context
         self._ref = ref
         self.awaited_nodes = set(nodes)
+        self.unreported_nodes = set(context.known_nodes())
+        """The nodes that may have deliveries of which the new leader doesn't know."""
         self._asked_nodes = set(self.awaited_nodes)
         self._responded_nodes: set[int] = set()
         self._is_planned_handoff = False
@@ -95,6 +98,7 @@ class LeaderRecovery:
         match message:
             case protocol.RecoveryReported() if message.recovery_id == self.recovery_id:
                 self.awaited_nodes.discard(node)
+                self.unreported_nodes.discard(node)
             case protocol.ConsumerNodes():
                 # Wait for these nodes too. If this node has just started, it may not have links to
                 # all of them yet.
@@ -103,6 +107,11 @@ class LeaderRecovery:
                     self._asked_nodes.add(other)
                     self.awaited_nodes.add(other)
                     self.request_report(other)
+
+    def forget_node(self, node: int) -> None:
+        """Go on without the report of a node whose link is down."""
+        self.awaited_nodes.discard(node)
+        self.unreported_nodes.add(node)
 
     def is_complete(self) -> bool:
         """Return whether the leader can start: all reports are in, and the log is applied."""

@@ -53,11 +53,11 @@ async def change_catalog(context: NodeContext, command: Command[E]) -> CommandRe
         raise refusal_to_error(UNSUPPORTED_COMMAND)
     try:
         done = await context.catalog.change(command, CHANGE_TIMEOUT_S, _current_user())
+        await context.catalog.wait_applied_on_all(CHANGE_TIMEOUT_S)
     except ChangeRefused as error:
         raise refusal_to_error(error.refusal) from None
     except CatalogTimeout:
         raise _no_majority_error() from None
-    await context.catalog.wait_applied_on_all()
     return done
 
 
@@ -72,9 +72,9 @@ async def change_catalog_batch(
     await _wait_for_required_data_format(context, commands)
     try:
         replies = await submit_all(context.catalog, commands, CHANGE_TIMEOUT_S, _current_user())
+        await context.catalog.wait_applied_on_all(CHANGE_TIMEOUT_S)
     except CatalogTimeout:
         raise _no_majority_error() from None
-    await context.catalog.wait_applied_on_all()
     return [refusal_to_error(reply) if isinstance(reply, Refusal) else reply for reply in replies]
 
 

@@ -21,7 +21,6 @@ from leveret.broker.connections.one_channel import ONLY_CHANNEL, OneChannelConne
 from leveret.broker.connections.protocol_handler import ProtocolHandler
 from leveret.broker.outside_users import OutsideUser
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
-from leveret.broker.queues.leases import LapseBarrier
 from leveret.broker.queues.messages import ConsumerFailed, LocalConsumer, StreamPosition
 from leveret.broker.queues.replicated import stream_commands
 from leveret.broker.queues.replicated.stream_state import GroupMember
@@ -401,11 +400,8 @@ class StreamConnection(OneChannelConnection[None]):
             self._check_streams()
         else:
             member = GroupMember(directory.node, directory.boot, consumer.number)
-            barrier = LapseBarrier(
-                directory.lapses, subscription.shard.barrier, self._schedule_poll
-            )
             subscription.membership = GroupMembership(
-                self, subscription, request.properties["name"], member, barrier
+                self, subscription, request.properties["name"], member
             )
             subscription.membership.join(partition, respond)
 
@@ -443,7 +439,8 @@ class StreamConnection(OneChannelConnection[None]):
             if subscription.subscription_id not in self.subscriptions:
                 continue
             membership = subscription.membership
-            if membership is not None and membership.lapse_barrier.is_closed():
+            # After a lapse, another member of the group may be active.
+            if membership and subscription.shard.lapse_barrier.must_wait(self._schedule_poll):
                 continue
             if subscription.shard.is_remote or (membership and not membership.reconcile()):
                 self._drop_stream(subscription.queue)

@@ -6,6 +6,7 @@ Nodes send each other their advertised addresses on a channel that older nodes i
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -146,12 +147,17 @@ class StreamHub:
             if shard.streams_with_groups and shard.is_leader:
                 for absent_member in self._absent_members(shard):
                     if absent_member in previously_absent:
-                        leave = stream_commands.encode_command(
-                            stream_commands.LEAVE, *absent_member
-                        )
-                        shard.submit(leave, lambda _: None)
+                        evict = partial(self._evict, shard, absent_member)
+                        nodes = {absent_member[2].node} - {self.directory.node}
+                        self.directory.revoke_leases(nodes, evict)
                     else:
                         self._absent_at_last_poll.add(absent_member)
+
+    def _evict(self, shard: Shard, member: tuple[int, str, GroupMember]) -> None:
+        identity = self._links.identity(NodeId(member[2].node))
+        if shard.is_leader and (identity is None or identity.boot != member[2].boot):
+            leave = stream_commands.encode_command(stream_commands.LEAVE, *member)
+            shard.submit(leave, lambda _: None)
 
     def _absent_members(self, shard: Shard) -> Iterator[tuple[int, str, GroupMember]]:
         boots = {self.directory.node: self.directory.boot}

@@ -16,7 +16,6 @@ from .frames import OffsetSpec, OffsetType
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from leveret.broker.queues.leases import LapseBarrier
     from leveret.broker.queues.logs.shard import Shard
     from leveret.broker.queues.messages import LocalConsumer
     from leveret.broker.queues.replicated.stream_state import GroupMember
@@ -150,10 +149,7 @@ class GroupMembership:
         subscription: StreamSubscription,
         name: str,
         member: GroupMember,
-        lapse_barrier: LapseBarrier,
     ) -> None:
-        self.lapse_barrier = lapse_barrier
-        """After a lapse, another member may be active."""
         self._host = host
         self._subscription = subscription
         self._name = name

@@ -78,16 +78,22 @@ class StreamTopology:
         except CatalogTimeout as error:
             raise RequestRefused(ResponseCode.NOT_AVAILABLE, str(error)) from None
 
+    async def _wait_applied_on_all(self) -> None:
+        try:
+            await self._catalog.wait_applied_on_all(REQUEST_TIMEOUT_S)
+        except CatalogTimeout as error:
+            raise RequestRefused(ResponseCode.NOT_AVAILABLE, str(error)) from None
+
     async def create(self, name: str, requested_arguments: Mapping[str, str]) -> None:
         """Create a stream. The names in `requested_arguments` have no `x-` prefix."""
         await self._declare_stream(name, self._build_arguments(name, requested_arguments))
-        await self._catalog.wait_applied_on_all()
+        await self._wait_applied_on_all()
 
     async def delete(self, name: str) -> None:
         """Delete a stream."""
         await self.sync_catalog()
         await self._delete_stream(await self.find(name))
-        await self._catalog.wait_applied_on_all()
+        await self._wait_applied_on_all()
 
     async def partitions(self, name: str) -> list[str]:
         """Return the partitions of a super stream, in their order."""
@@ -144,7 +150,7 @@ class StreamTopology:
         finally:
             for command in undo:
                 self._catalog.submit(command, lambda _: None)
-        await self._catalog.wait_applied_on_all()
+        await self._wait_applied_on_all()
 
     async def delete_super_stream(self, name: str, partitions: Sequence[str]) -> None:
         """Delete a super stream.
@@ -156,7 +162,7 @@ class StreamTopology:
             if (queue := self.lookup(partition)) is not None:
                 await self._delete_stream(queue)
         await self._change_catalog(DeleteExchange(self._vhost, name, False))
-        await self._catalog.wait_applied_on_all()
+        await self._wait_applied_on_all()
 
     def _build_arguments(
         self, name: str, requested_arguments: Mapping[str, str]

@@ -27,7 +27,13 @@ from .names import (
     resolve_queue_name,
     strip_newlines,
 )
-from .requests import change_catalog, ensure_event_exchange, share_sync_if_history, sync_catalog
+from .requests import (
+    change_catalog,
+    ensure_event_exchange,
+    share_sync_if_history,
+    sync_catalog,
+    wait_applied_on_all,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -137,7 +143,7 @@ async def _change_binding(
             queue_type=str(declared.get("x-queue-type", "classic")) if kind == "queue" else None,
         )
     if is_bind and model.has_binding(binding):
-        await channel.services.catalog.wait_applied_on_all()
+        await wait_applied_on_all(channel)
         return
     command = (Bind if is_bind else Unbind)(
         binding.vhost,

@@ -112,7 +112,7 @@ async def find_existing(
     if look_up() is None:
         return None
     await sync_catalog(channel)
-    await channel.services.catalog.wait_applied_on_all()
+    await wait_applied_on_all(channel)
     return look_up()
 
 
@@ -137,6 +137,14 @@ async def _pass_barrier(channel: ChannelState) -> None:
         raise no_majority_error() from None
 
 
+async def wait_applied_on_all(channel: ChannelState) -> None:
+    """Wait until no node routes by an older catalog than this one's, or raise the error 506."""
+    try:
+        await channel.services.catalog.wait_applied_on_all(REQUEST_TIMEOUT_S)
+    except CatalogTimeout:
+        raise no_majority_error() from None
+
+
 async def change_catalog(
     channel: ChannelState, command: Command[_ChangedEntity]
 ) -> CommandResult[_ChangedEntity]:
@@ -154,7 +162,7 @@ async def change_catalog(
         result = await catalog.change(command, REQUEST_TIMEOUT_S, channel.connection.session.user)
     except CatalogTimeout:
         raise no_majority_error() from None
-    await catalog.wait_applied_on_all()
+    await wait_applied_on_all(channel)
     return result
 
 
@@ -205,7 +213,7 @@ async def submit_queue_declaration(
         raise no_majority_error()
     if isinstance(answers[0], Refusal):
         raise ChangeRefused(answers[0])
-    await catalog.wait_applied_on_all()
+    await wait_applied_on_all(channel)
     return answers[0]
 
 

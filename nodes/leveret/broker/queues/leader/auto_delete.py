@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from leveret.transport.timing import AUTO_DELETE_GRACE_S
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -18,8 +20,7 @@ if TYPE_CHECKING:
 
 DELETE_RETRY_DELAY_MS: Final = 1_000
 """The delay before the leader retries a deletion."""
-GRACE_PERIOD_MS: Final = 3_000
-"""How long an auto-delete queue waits for its consumers to return after a failure."""
+GRACE_PERIOD_MS: Final = round(1000 * AUTO_DELETE_GRACE_S)
 
 
 class AutoDeleter:

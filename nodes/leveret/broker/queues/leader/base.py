@@ -14,7 +14,7 @@ from .incremental import WakeTimer
 from .rule_check import RuleCheck
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Collection, Iterable, Sequence
     from contextlib import AbstractContextManager
 
     from leveret.actors import Ref
@@ -158,6 +158,10 @@ class Leader(ABC):
     def is_drained(self) -> bool:
         """Whether nothing waits for acknowledgements, so that they need no flush."""
         return False
+
+    def wait_for_leases(self, nodes: Collection[int]) -> None:
+        """Deliver nothing while these nodes may still forward earlier deliveries."""
+        del nodes
 
     def on_applied(self, effects: Iterable[Effect]) -> None:
         """Handle the effects of commands that the log has applied."""

@@ -22,7 +22,6 @@ from leveret.actors import tell
 from leveret.broker.publishing.lag import BACKLOG_MAX, ConsumerLag
 from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
-from leveret.broker.queues.leases import LapseBarrier
 from leveret.broker.queues.messages import CommandsApplied, ResumeWork
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.admission import ADMISSION_FORMAT
@@ -45,7 +44,7 @@ from .single_active import REATTACH_GRACE_MS
 from .tracker import MessageTracker
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
     from leveret.broker.queues.features import QueueFeatures
     from leveret.broker.queues.interfaces import MoveDestination, QueueActorState
@@ -78,8 +77,10 @@ class QueueLeader(Leader):
         "_may_read_ahead",
         "_move_labels",
         "_pending_requeues",
+        "_pending_revocations",
         "_read_ahead",
         "_requeues_before_successor",
+        "_resume",
         "_state",
         "_step_pacer",
         "_timed_parts",
@@ -151,13 +152,9 @@ class QueueLeader(Leader):
         self._lapses = context.lapses
         self._unfinished_claims = 0
         """The consumers whose messages still look ready. These must not expire or overflow."""
-        self._lapse_barrier = LapseBarrier(
-            context.lapses,
-            log.barrier,
-            partial(tell, ref, ResumeWork()),
-            starts_closed=context.lapses.is_watching and log.has_lapsed,
-        )
-        """After a lapse, another node may lead."""
+        self._lapse_barrier = log.lapse_barrier
+        self._resume = partial(tell, ref, ResumeWork())
+        self._pending_revocations = 0
         self.is_running_action = False
         """Whether an operator action is running. Only one can run at a time."""
         self._move_labels = LabelMaker()
@@ -384,7 +381,12 @@ class QueueLeader(Leader):
             or self._requeues_before_successor > 0
             or self.messages.is_catching_up
             or (self._may_read_ahead and self._read_ahead.is_recalling)
-            or (self._lapses.is_watching and self._lapse_barrier.is_closed())
+            or self._pending_revocations > 0
+            or (
+                self._lapses.is_watching
+                and self._lapse_barrier is not None
+                and self._lapse_barrier.must_wait(self._resume)
+            )
         )
 
     def scan_new_messages(self) -> None:
@@ -717,7 +719,8 @@ class QueueLeader(Leader):
 
     def _handle_count(self, node: int, message: protocol.GetCounts) -> None:
         # The reply renews a lease, so it must wait if another node may lead.
-        is_in_doubt = self._lapses.is_watching and self._lapse_barrier.is_closed()
+        barrier = self._lapse_barrier
+        is_in_doubt = barrier is not None and barrier.must_wait(self._resume)
         if not is_in_doubt:
             self._dispatch_before_request()
         if is_in_doubt or self._is_count_too_high:
@@ -844,12 +847,26 @@ class QueueLeader(Leader):
                 self.incremental_work.run(requeue_part, held)
             self.auto_deleter.on_consumer_left(subscribed_before)
 
+    def wait_for_leases(self, nodes: Collection[int]) -> None:
+        """Deliver nothing while these nodes may still forward earlier deliveries."""
+        if nodes and self._log.is_durable:
+            self._pending_revocations += 1
+            self._context.revoke_leases(nodes, self._on_leases_ended)
+
+    def _on_leases_ended(self) -> None:
+        self._pending_revocations -= 1
+        self.schedule_flush()
+
     def forget_node(self, node: int) -> None:
         """Remove the consumers of a node whose link is down."""
-        for key in [key for key in self._claimed_sequences if key[0] == node]:
+        claims = [key for key in self._claimed_sequences if key[0] == node]
+        consumers = [c for c in self.dispatcher.consumers.values() if c.key[0] == node]
+        if claims or self._unfinished_claims or any(one.held_messages for one in consumers):
+            self.wait_for_leases([node])
+        for key in claims:
             del self._claimed_sequences[key]
         with self.auto_deleter.defer_auto_delete():
-            for consumer in [c for c in self.dispatcher.consumers.values() if c.key[0] == node]:
+            for consumer in consumers:
                 self._remove_consumer(consumer)
         self.dispatcher.reattaching.pop(node, None)
         self.messages.on_node_lost(node)

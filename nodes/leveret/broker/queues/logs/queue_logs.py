@@ -7,7 +7,7 @@ from functools import partial
 
 from leveret.actors import current_turn
 from leveret.broker.queues.interfaces import QueueLog
-from leveret.broker.queues.leases import LapseCounter
+from leveret.broker.queues.leases import LapseBarrier
 from leveret.broker.queues.protocol import ApplyCommand, CommandApplied
 from leveret.broker.queues.replicated.machine import GONE, OK, Effect, ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
@@ -33,8 +33,7 @@ class QueueLogs:
         on_applied: Callable[[int, list[Effect]], None],
         now_ms: Callable[[], int],
         spill_store: SpillStore | None,
-        lapses: LapseCounter,
-        catalog_barrier: Callable[[Callable[[], None]], None],
+        catalog_barrier: LapseBarrier,
     ) -> None:
         """Start without any shards.
 
@@ -49,7 +48,7 @@ class QueueLogs:
         self._role_listeners: list[Callable[[int, Shard], None]] = []
         self._now_ms = now_ms
         self._spill_store = spill_store
-        self._lapses, self._catalog_barrier = lapses, catalog_barrier
+        self._catalog_barrier = catalog_barrier
         self.shards: dict[int, Shard] = {}
         self._transient_logs: dict[int, LocalTransientLog | RemoteTransientLog] = {}
         """The logs of the transient queues that this node has used, by uid."""
@@ -61,7 +60,7 @@ class QueueLogs:
             machine,
             on_applied=self._on_applied,
             on_role_changed=partial(self._on_role_changed, shard_number),
-            lapses=self._lapses,
+            lapses=self._links.delivery_leases.lapses,
             catalog_barrier=self._catalog_barrier,
         )
 

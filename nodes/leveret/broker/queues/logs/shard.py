@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Iterable, KeysView
+from functools import partial
 from itertools import filterfalse
 from typing import Protocol
 
 from leveret.actors.pacing import PacedQueue
-from leveret.broker.queues.leases import LapseBarrier, LapseCounter
+from leveret.broker.queues.leases import LapseBarrier
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.model import CatalogModel
 from leveret.consensus import Command, Configuration, Durability
 from leveret.storage import EntryView
+from leveret.transport import LapseCounter
 
 
 class ReplicatedGroup(Protocol):
@@ -89,13 +91,13 @@ class Shard:
         on_applied: Callable[[int, list[machine.Effect]], None],
         on_role_changed: Callable[[Shard], None],
         lapses: LapseCounter,
-        catalog_barrier: Callable[[Callable[[], None]], None],
+        catalog_barrier: LapseBarrier,
     ) -> None:
         """Serve queues from `group`, which drives `shard_machine`.
 
         on_applied: called with each queue's uid and effects, only on the leader.
         on_role_changed: called when the group's leader changes or becomes known.
-        catalog_barrier: calls back once this node's catalog is up to date.
+        catalog_barrier: says when this node's catalog may be outdated.
         """
         self._group = group
         # Both are called for every message, so avoid a wrapper method.
@@ -107,16 +109,16 @@ class Shard:
         """A counter that grows whenever this node's role or the group's leader changes."""
         self._watchers: dict[int, dict[Callable[[], None], None]] = {}
         self._watched_queues = shard_machine.queues
-        self._lapses, self._passed_lapses = lapses, lapses.count()
-        self._catalog_barrier = LapseBarrier(
-            lapses, catalog_barrier, self._on_catalog_current, starts_closed=True
-        )
-        self._may_lead = group.is_leader and not self._catalog_barrier.is_closed()
+        self.lapse_barrier = LapseBarrier(lapses, group.barrier)
+        """After a lapse, another node may lead."""
+        self._catalog_barrier = catalog_barrier
+        self._may_lead = False
         """False after a start or a lapse, until the catalog has caught up. With an outdated policy
         or binding, a queue would drop messages."""
         shard_machine.take_effects()  # discard the effects of the replay at boot
         group.on_applied(self._on_applied)
         group.on_role_change(self._on_group_role_changed)
+        self._wait_for_catalog()
 
     @property
     def leader(self) -> int | None:
@@ -127,11 +129,6 @@ class Shard:
     def is_leader(self) -> bool:
         """Whether this node leads the shard's queues."""
         return self._may_lead and self._group.is_leader
-
-    @property
-    def has_lapsed(self) -> bool:
-        """Whether this node has had a lapse since the last barrier or change of role."""
-        return self._lapses.count() > self._passed_lapses
 
     @property
     def term(self) -> int:
@@ -184,13 +181,7 @@ class Shard:
 
     def barrier(self, done: Callable[[], None]) -> None:
         """Call `done` once this node has applied all entries committed before this call."""
-        lapses = self._lapses.count()
-
-        def on_caught_up() -> None:
-            self._passed_lapses = max(self._passed_lapses, lapses)
-            done()
-
-        self._group.barrier(on_caught_up)
+        self.lapse_barrier.catch_up(done)
 
     def read(self, entry: int, *, skip_cache: bool = False) -> EntryView:
         """Return the content of log entry `entry`. With `skip_cache`, it is not cached."""
@@ -215,13 +206,22 @@ class Shard:
         known = filter(model.next_queue_uid.__gt__, self._machine.queues)
         PacedQueue(self.drop_queue).extend(filterfalse(model.queue_uids().__contains__, known))
 
-    def _on_catalog_current(self) -> None:
-        if self._group.is_leader and not self._may_lead:
-            self._on_group_role_changed()
-
     def _on_group_role_changed(self) -> None:
-        self._may_lead = not self._catalog_barrier.is_closed()
-        self._passed_lapses = self._lapses.count()
+        self._may_lead = self._may_lead and not self._catalog_barrier.is_expired()
+        self._announce_role()
+        if not self._may_lead:
+            self._wait_for_catalog()
+
+    def _wait_for_catalog(self) -> None:
+        self._catalog_barrier.catch_up(partial(self._on_catalog_current, self.leader_epoch))
+
+    def _on_catalog_current(self, leader_epoch: int) -> None:
+        if leader_epoch == self.leader_epoch:
+            self._may_lead = True
+            if self._group.is_leader:
+                self._announce_role()
+
+    def _announce_role(self) -> None:
         self.leader_epoch += 1
         self._on_role_changed(self)
         self._notify_watchers(self._watchers)

@@ -46,7 +46,8 @@ class LocalTransientLog:
     """
 
     leader: int
-    is_durable = has_lapsed = False
+    is_durable = False
+    lapse_barrier = None
     is_leader = True
     leader_epoch = term = 0
 
@@ -209,7 +210,8 @@ class RemoteTransientLog:
     keeps waiting.
     """
 
-    is_durable = has_lapsed = False
+    is_durable = False
+    lapse_barrier = None
     is_leader = False
     leader_epoch = term = 0
 

@@ -1,0 +1,302 @@
+"""Leases, which let a node act on what it knows, without asking the cluster each time.
+
+At each tick, a node asks its peers for a lease. It holds the lease while a majority of the voters
+has granted it, counted from the moment when it asked. So a delay can only shorten a lease.
+
+To go on without a node, another one *revokes* the lease. That is done when the holder answers, or
+when the grants of a majority have run out. These voters grant no more until the holder has heard of
+the revocation. Either way, the holder counts a *lapse*, and must catch up before it acts again.
+A closed link proves nothing, because the holder may not have seen it close.
+
+Nodes of older releases take no part. They count as granting while their links work.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, Protocol
+
+import trio
+
+from .identity import NodeId
+from .timing import LEASE_S, TICK_S, lease_wait_s
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable
+
+    from .config import TransportConfig
+
+LEASE_FORMAT: Final = 8
+"""The first format version in which nodes grant each other leases."""
+
+_COUNTER_BITS: Final = 20
+
+
+class _Links(Protocol):
+    """The part of `Peers` that leases need."""
+
+    config: TransportConfig
+    up_nodes: frozenset[NodeId]
+    voters: Callable[[], Collection[int]]
+
+    @property
+    def known_nodes(self) -> frozenset[int]: ...
+    def send(self, node: NodeId, channel: str, payload: object) -> bool: ...
+    def newest_format(self, node: NodeId) -> int: ...
+    def is_responsive(self, node: NodeId) -> bool: ...
+    def on_message(self, channel: str, handler: Callable[[NodeId, object], None]) -> None: ...
+    def on_tick(self, handler: Callable[[], None]) -> None: ...
+    def on_up(self, handler: Callable[[NodeId], None]) -> None: ...
+    def on_down(self, handler: Callable[[NodeId], None]) -> None: ...
+
+
+class LapseCounter:
+    """The holder's view of a lease: counts how often the others may have gone on without it."""
+
+    def __init__(self) -> None:
+        self.is_watching = False
+        """False until the node has had a peer. Nobody can take anything from a single node."""
+        self._count = 0
+        self._is_held = True
+        self._deadline_s = math.inf
+        self._now_s: Callable[[], float] = float
+        self._waiters: dict[Callable[[], None], None] = {}
+
+    def count(self) -> int:
+        """Return the number of lapses so far, including one that has only just begun."""
+        if self._now_s() > self._deadline_s:
+            self._count += 1
+            self._is_held, self._deadline_s = False, math.inf
+        return self._count
+
+    def held_count(self) -> int:
+        """Return `count()`, or -1 without a lease: what a node learns then is outdated at once."""
+        count = self.count()
+        return count if self._is_held else -1
+
+    def add(self) -> None:
+        """Count a lapse that the caller has noticed."""
+        self._count += 1
+
+    def when_held(self, callback: Callable[[], None]) -> None:
+        """Call back as soon as this node holds the lease."""
+        if self.held_count() < 0:
+            self._waiters[callback] = None
+        else:
+            callback()
+
+    def hold_until(self, deadline_s: float) -> None:
+        """Move the end of the lease."""
+        self.is_watching, self._now_s = True, trio.lowlevel.current_clock().current_time
+        if self.held_count() >= 0 or deadline_s > self._now_s():
+            self._is_held, self._deadline_s = True, deadline_s
+            waiters, self._waiters = self._waiters, {}
+            for waiter in waiters:
+                waiter()
+
+
+@dataclass(slots=True)
+class _Grant:
+    """What one peer has granted to this node. At most one request is on its way."""
+
+    ends_s: float = -math.inf
+    asked_s: float | None = None
+    duration_s: float = 0.0
+    round_trip_s: float = 0.0
+    seen_revocation: int = 0
+
+
+@dataclass(slots=True)
+class _Revocation:
+    """An attempt to end a peer's lease. `ends_s` says when each node's grant runs out."""
+
+    number: int
+    ends_s: dict[int, float] = field(default_factory=dict)
+    sleep: trio.CancelScope = field(default_factory=trio.CancelScope)
+
+
+class Leases:
+    """Holds this node's lease of one kind, and grants and revokes those of its peers."""
+
+    def __init__(
+        self, links: _Links, channel: str, *, node: NodeId, boot: int, duration_max_s: float
+    ) -> None:
+        """duration_max_s: how long a lease may become if the links are slow."""
+        self.lapses = LapseCounter()
+        self._links = links
+        self._channel = channel
+        self._node = node
+        self._duration_max_s = duration_max_s
+        self._numbers = itertools.count((boot << _COUNTER_BITS) + 1)
+        self._grants: dict[int, _Grant] = {}
+        self._granted_until_s: dict[int, float] = {}
+        self._forgotten_until_s = math.inf
+        """When the grants that this node made before its restart run out."""
+        self._last_revocations: dict[int, int] = {}
+        self._revocations: dict[int, _Revocation] = {}
+        self._waiters: dict[int, list[Callable[[], None]]] = {}
+        """For each holder, the callers that need a revocation that hasn't started yet."""
+        self._nursery: trio.Nursery | None = None
+        links.on_message(channel, self._on_message)
+        links.on_tick(self._renew)
+        links.on_up(self._on_link_up)
+        links.on_down(self._on_link_down)
+
+    async def run(self) -> None:
+        """Run the revocations until cancelled."""
+        self._forgotten_until_s = trio.current_time() + lease_wait_s(LEASE_S)
+        try:
+            async with trio.open_nursery() as self._nursery:
+                for holder in self._waiters:
+                    self._nursery.start_soon(self._serve_waiters, holder)
+                await trio.sleep_forever()
+        finally:
+            self._nursery = None
+
+    def _voters(self) -> Collection[int]:
+        return self._links.voters() or self._links.known_nodes | {self._node}
+
+    def _on_message(self, node: NodeId, payload: object) -> None:
+        match payload:
+            case ("ask", int(seen), float(duration_s)):
+                if (last := self._last_revocations.get(node, seen)) == seen:
+                    self._granted_until_s[node] = trio.current_time() + lease_wait_s(duration_s)
+                self._links.send(node, self._channel, ("answer", last))
+            case ("answer", int(last)):
+                self._on_answer(node, last)
+            case ("release",):
+                self._granted_until_s[node] = -math.inf
+            case ("revoke", int(holder), int(number)):
+                reply = "revoked", holder, number, self._stop_granting(holder)
+                self._links.send(node, self._channel, reply)
+            case ("revoked", int(holder), int(number), float(remaining_s)):
+                revocation = self._revocations.get(holder)
+                if revocation is not None and revocation.number == number:
+                    revocation.ends_s[node] = trio.current_time() + lease_wait_s(remaining_s)
+                    revocation.sleep.cancel()
+
+    def _on_link_up(self, node: NodeId) -> None:
+        self._renew()
+        for holder, revocation in self._revocations.items():
+            self._send_revocation(node, holder, revocation)
+
+    def _on_link_down(self, node: NodeId) -> None:
+        """Rely on nothing that the node has said, because it may restart and forget it."""
+        if (grant := self._grants.get(node)) is not None:
+            self._grants[node] = _Grant(seen_revocation=grant.seen_revocation)
+            self._update_deadline()
+        for revocation in self._revocations.values():
+            revocation.ends_s.pop(node, None)
+
+    # The holder
+
+    def release(self) -> None:
+        """Give the lease up for good, so that nobody waits for it after this node has stopped."""
+        self._duration_max_s = 0.0
+        self._grants.clear()
+        self._update_deadline()
+        for node in self._links.up_nodes:
+            if self._links.newest_format(node) >= LEASE_FORMAT:
+                self._links.send(node, self._channel, ("release",))
+
+    def _renew(self) -> None:
+        links, now_s = self._links, trio.current_time()
+        # A lease must last until the answer to the next request arrives.
+        round_trips_s = [self._grants[n].round_trip_s for n in links.up_nodes if n in self._grants]
+        slow_s = _nth_lowest([0.0, *round_trips_s], (len(round_trips_s) + 1) // 2 + 1)
+        duration_s = min(LEASE_S + 2 * slow_s, self._duration_max_s)
+        for node in links.up_nodes:
+            grant = self._grants.setdefault(node, _Grant())
+            if links.newest_format(node) < LEASE_FORMAT:
+                grant.ends_s = now_s + LEASE_S if links.is_responsive(node) else -math.inf
+            elif grant.asked_s is None and duration_s:
+                grant.asked_s, grant.duration_s = now_s, duration_s
+                # The peer keeps only the last request, which may be for a shorter lease.
+                grant.ends_s = min(grant.ends_s, now_s + duration_s)
+                links.send(node, self._channel, ("ask", grant.seen_revocation, duration_s))
+        self._update_deadline()
+
+    def _on_answer(self, node: NodeId, last_revocation: int) -> None:
+        grant = self._grants.get(node)
+        if grant is None or grant.asked_s is None:
+            return
+        asked_s, grant.asked_s = grant.asked_s, None
+        grant.round_trip_s = trio.current_time() - asked_s
+        if last_revocation == grant.seen_revocation:
+            grant.ends_s = asked_s + grant.duration_s
+            self._update_deadline()
+        else:
+            grant.seen_revocation = last_revocation
+            self.lapses.add()
+            self._renew()
+
+    def _update_deadline(self) -> None:
+        voters = self._voters()
+        ends_s = [grant.ends_s for node, grant in self._grants.items() if node in voters]
+        ends_s += [math.inf] * (self._node in voters) + [-math.inf] * (len(voters) + 1)
+        self.lapses.hold_until(sorted(ends_s, reverse=True)[len(voters) // 2])
+
+    # The others
+
+    def revoke(self, holders: Collection[int], on_ended: Callable[[], None]) -> None:
+        """Call back once each holder is sure to count a lapse before it relies on its lease."""
+        remaining = len(holders)
+
+        def on_one_ended() -> None:
+            nonlocal remaining
+            remaining -= 1
+            if not remaining:
+                on_ended()
+
+        if not (holders and self._links.config.waits_for_leases):
+            on_ended()
+            return
+        for holder in sorted(holders):
+            if holder not in self._waiters and self._nursery is not None:
+                self._nursery.start_soon(self._serve_waiters, holder)
+            self._waiters.setdefault(holder, []).append(on_one_ended)
+
+    async def _serve_waiters(self, holder: int) -> None:
+        while waiters := self._waiters[holder]:
+            self._waiters[holder] = []
+            revocation = self._revocations[holder] = _Revocation(next(self._numbers))
+            revocation.ends_s[self._node] = trio.current_time() + self._stop_granting(holder)
+            for node in self._links.up_nodes:
+                self._send_revocation(node, holder, revocation)
+            while (remaining_s := self._end_s(holder, revocation) - trio.current_time()) > 0:
+                with trio.CancelScope() as revocation.sleep:
+                    await trio.sleep(min(remaining_s, TICK_S))  # The voters may change.
+            del self._revocations[holder]
+            for waiter in waiters:
+                waiter()
+        del self._waiters[holder]
+
+    def _send_revocation(self, node: NodeId, holder: int, revocation: _Revocation) -> None:
+        if self._links.newest_format(node) >= LEASE_FORMAT:
+            self._links.send(node, self._channel, ("revoke", holder, revocation.number))
+        else:
+            revocation.ends_s[node] = -math.inf
+            revocation.sleep.cancel()
+
+    def _stop_granting(self, holder: int) -> float:
+        """Return for how many more seconds the holder may rely on this node."""
+        if holder == self._node:
+            self.lapses.add()
+            return 0.0
+        self._last_revocations[holder] = next(self._numbers)
+        until_s = self._granted_until_s.get(holder, self._forgotten_until_s)
+        return max(until_s - trio.current_time(), 0.0)
+
+    def _end_s(self, holder: int, revocation: _Revocation) -> float:
+        """Return the time from which every majority includes a voter whose grant has run out."""
+        if holder in revocation.ends_s:
+            return -math.inf
+        voters = self._voters()
+        ends_s = [revocation.ends_s.get(node, math.inf) for node in voters if node != holder]
+        return _nth_lowest(ends_s, len(voters) // 2 + 1)
+
+
+def _nth_lowest(values: Iterable[float], n: int) -> float:
+    return max(sorted(values)[:n], default=math.inf)
