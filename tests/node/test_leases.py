@@ -10,16 +10,19 @@ from random import Random
 import pytest
 import trio
 
-from chaos.simulation import world as world_module
 from chaos.simulation.client import ConnectionLost
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster
-from leveret.amqp import ContentReceived, spec
+from leveret.amqp import ContentReceived, Properties, spec
 from leveret.consensus.raft.replication import Replication
+from leveret.node.configuration.sections import ConsensusSection
 from leveret.transport import NodeId, Peers
 from tests.support.node.freezing import PatientClient, client_of, freeze, play
 from tests.support.node.replication import connected, cut, is_confirmed, messages, start
 
+SHORT_ELECTIONS = ConsensusSection(
+    heartbeat_s=0.04, election_timeout_min_s=0.1, election_timeout_max_s=0.2
+)
 LEASES = "leveret.transport.leases:Leases"
 
 
@@ -92,6 +95,7 @@ def stale_deliveries(seed: int, *, closes: bool = False) -> int:
     """Thaw a leader as soon as its successor delivers. Count what it still hands out."""
 
     async def main(world: SimulatedCluster) -> int:
+        world.timings = replace(world.timings, consensus=SHORT_ELECTIONS)
         frozen, other, _ = await start(world)
         publisher = await connected(world, other)
         for _ in range(12):
@@ -109,12 +113,7 @@ def stale_deliveries(seed: int, *, closes: bool = False) -> int:
         assert isinstance(delivery, ContentReceived)
         return await count_deliveries(client, 2)
 
-    section = world_module.ConsensusSection
-    short = {"heartbeat_s": 0.04, "election_timeout_min_s": 0.1, "election_timeout_max_s": 0.2}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(
-            world_module, "ConsensusSection", lambda **own: replace(section(**own), **short)
-        )
         # A real node may read its clients before its timers tell it that it was deposed.
         patch.setattr(Replication, "has_active_quorum", lambda *_: True)
         return run_simulated_cluster(seed, main)[0]
@@ -148,7 +147,7 @@ def lost_messages(seed: int) -> int:
         await trio.sleep(1)
         isolate(world, lost, closes=True)
         await operator.call(spec.QueueDeclare(queue="new", durable=True), spec.QueueDeclareOk)
-        await publisher.publish("", "new", b"later")
+        await publisher.publish_together([("new", b"not mandatory", Properties())])
         await trio.sleep(0.1)
         for node in world.nodes:
             cut(world, lost, node, is_cut=False)
