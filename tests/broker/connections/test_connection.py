@@ -97,6 +97,44 @@ async def test_a_closed_channel_does_not_wait_for_its_operation(
         assert [spec.ChannelOpenOk] == [type(m) for m in await client.hears_methods()]
 
 
+@pytest.mark.parametrize("is_in_backlog", [False, True])
+@pytest.mark.parametrize(
+    ("channel", "close", "outage_s", "answers"),
+    [
+        (1, CHANNEL_CLOSE, 10, [spec.ChannelCloseOk]),
+        (0, CONNECTION_CLOSE, 10, [spec.ConnectionCloseOk]),
+        (1, CHANNEL_CLOSE, 31, [spec.ConnectionClose]),
+        (0, CONNECTION_CLOSE, 31, []),
+    ],
+)
+async def test_a_close_is_confirmed_only_when_the_messages_are_stored(
+    autojump_clock: MockClock,
+    channel: int,
+    close: Any,
+    outage_s: float,
+    answers: list[type],
+    is_in_backlog: bool,
+) -> None:
+    async with lab() as node:
+        client, other = await node.connect(), await node.connect()
+        await declared(client)
+        node.shard_group.hold()
+        if is_in_backlog:
+            node.catalog_group.hold()
+            client.says(1, spec.QueueDeclare(queue="new", nowait=True))
+        client.publishes("q")
+        client.says(channel, close)
+        await trio.sleep(5)
+        node.catalog_group.release()
+        assert [] == await client.hears_methods()
+        await trio.sleep(outage_s - 5)
+
+        node.shard_group.release()
+
+        assert answers == [type(m) for m in await client.hears_methods()]
+        assert (1, 0) == await counts(other)
+
+
 async def test_an_exclusive_queue_goes_though_its_connection_ended_before_declare_ok() -> None:
     async with lab() as node:
         client = await node.connect()

@@ -69,6 +69,7 @@ class Channel(ChannelState):
         self._backlog: deque[tuple[Callable[[], None], int]] | None = None
         """The requests that wait for the running operation to finish, each with its size in
         bytes."""
+        self._has_backlog_of_messages = False
         self._unfinished_steps: Steps[None] | None = None
         """The rest of a long request, which takes effect even if the channel closes first."""
         self._is_operation_running = False
@@ -170,6 +171,7 @@ class Channel(ChannelState):
         if self._backlog is None:
             self._backlog = deque()
         self._backlog.append((request, size_bytes))
+        self._has_backlog_of_messages |= bool(records)
         self.pipeline = None
         self.connection.flow.charge_backlog(size_bytes, is_published=bool(records))
 
@@ -234,6 +236,7 @@ class Channel(ChannelState):
                 return
         if not self._is_operation_running:
             self._backlog = None  # Even an empty deque is large.
+            self._has_backlog_of_messages = False
             self.pipeline = None
             self._wake_waiters()
 
@@ -253,6 +256,12 @@ class Channel(ChannelState):
                 await self.publish_handler.wait_stored()
             else:
                 return
+
+    @property
+    def has_unstored_messages(self) -> bool:
+        """Whether an orderly close would make the client believe in messages that aren't stored."""
+        has_messages = self._has_backlog_of_messages or self.publish_handler.in_flight > 0
+        return has_messages and not self.is_closed
 
     # Notifications from queues about consumers
 

@@ -33,6 +33,7 @@ from leveret.amqp import errors
 from leveret.broker.channels.channel import Channel, OperationDone
 from leveret.broker.channels.confirms import Confirm
 from leveret.broker.channels.interfaces import DeliveryEncoder
+from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
 from leveret.broker.channels.shared_prefetch import WaitTimeout
 from leveret.broker.clients.exclusive_queues import ExclusiveQueues
 from leveret.broker.clients.flow_control import STALL_CHECK_INTERVAL_S
@@ -595,12 +596,34 @@ class ConnectionActor(Actor[object], Generic[C]):
         self._release_resources()
         self._start_close_timer()
 
+    async def _wait_stored(self, *channels: Channel) -> None:
+        """Wait for the channels' messages, because clients take an orderly close as their receipt.
+
+        Raises:
+            AmqpError: 506 if some aren't stored in time.
+        """
+        with trio.move_on_after(REQUEST_TIMEOUT_S):
+            for channel in channels:
+                while channel.has_unstored_messages:
+                    with trio.move_on_after(CLOSE_TIMEOUT_S):  # Other requests may take longer.
+                        await channel.wait_idle()
+                        break
+            return
+        raise errors.resource_error(
+            "some published messages aren't stored yet, because their queues can't be reached; "
+            "publish them again"
+        )
+
     async def _finish_requests(self) -> None:
         """Wait for the client's pending requests, and delete its exclusive queues.
 
         Afterwards, the client's next connection finds what this one has published, and can declare
         the same exclusive queues.
+
+        Raises:
+            AmqpError: see `_wait_stored`.
         """
+        await self._wait_stored(*self._channels.values())
         with trio.move_on_after(CLOSE_TIMEOUT_S):
             for channel in list(self._channels.values()):
                 await channel.wait_idle()

@@ -50,6 +50,11 @@ class Amqp091Channel(Channel):
     """Whether the client has sent channel.close."""
 
     @property
+    def has_unstored_messages(self) -> bool:
+        """False in confirm mode, where the client knows which messages aren't stored."""
+        return self.publish_handler.confirms is None and super().has_unstored_messages
+
+    @property
     def is_idle(self) -> bool:
         """Whether all operations and publishes on this channel have finished."""
         return not (self._is_operation_running or self.publish_handler.in_flight)

@@ -287,6 +287,11 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
                 self.start_background(self._close_channel_when_idle(channel))
 
     async def _close_channel_when_idle(self, channel: Amqp091Channel) -> None:
+        try:
+            await self._wait_stored(channel)
+        except errors.AmqpError as error:
+            tell(self.ref, CallInActor(partial(self._refuse_close, error)))
+            return
         with trio.move_on_after(CLOSE_TIMEOUT_S):
             await channel.wait_idle()
         tell(self.ref, CallInActor(partial(self._send_channel_close_ok, channel)))
@@ -297,8 +302,19 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
             self._end_channel(channel)
 
     async def _close_when_idle(self) -> None:
-        await self._finish_requests()
-        tell(self.ref, CallInActor(self._send_close_ok))
+        try:
+            await self._finish_requests()
+        except errors.AmqpError as error:
+            tell(self.ref, CallInActor(partial(self._refuse_close, error)))
+        else:
+            tell(self.ref, CallInActor(self._send_close_ok))
+
+    def _refuse_close(self, error: errors.AmqpError) -> None:
+        if self._is_running:
+            self.on_connection_error(error)
+        elif not self._is_closing:  # After connection.close, AMQP allows only a close-ok.
+            self._log_failure(error, 0)
+            self._close_after_send()
 
     def _send_close_ok(self) -> None:
         for channel in list(self._channels.values()):

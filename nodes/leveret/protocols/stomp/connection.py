@@ -308,6 +308,7 @@ class StompConnection(OneChannelConnection[str]):
 
     async def _disconnect(self, _: Frame) -> None:
         """Handle DISCONNECT by waiting until all earlier messages are stored."""
+        await self._wait_stored(self.channel)
         with trio.move_on_after(CLOSE_TIMEOUT_S):
             await self.channel.wait_idle()
             # Clear the subscriptions first, so that the client isn't notified of their
