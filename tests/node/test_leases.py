@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -17,6 +17,7 @@ from leveret.amqp import ContentReceived, Properties, spec
 from leveret.consensus.raft.replication import Replication
 from leveret.node.configuration.sections import ConsensusSection
 from leveret.transport import NodeId, Peers
+from leveret.transport.timing import FAILOVER_MAX_S
 from tests.support.node.freezing import PatientClient, client_of, freeze, play
 from tests.support.node.replication import connected, cut, is_confirmed, messages, start
 
@@ -113,6 +114,10 @@ def stale_deliveries(seed: int, *, closes: bool = False) -> int:
         assert isinstance(delivery, ContentReceived)
         return await count_deliveries(client, 2)
 
+    return run_with_unaware_leaders(seed, main)
+
+
+def run_with_unaware_leaders(seed: int, main: Callable[[SimulatedCluster], Awaitable[int]]) -> int:
     with pytest.MonkeyPatch.context() as patch:
         # A real node may read its clients before its timers tell it that it was deposed.
         patch.setattr(Replication, "has_active_quorum", lambda *_: True)
@@ -157,7 +162,40 @@ def lost_messages(seed: int) -> int:
     return run_simulated_cluster(seed, main)[0]
 
 
+def deleted_queues(seed: int) -> int:
+    """Thaw a leader for which a queue looks unused, although its successor has a consumer."""
+    declare = spec.QueueDeclare(
+        queue="brief",
+        durable=True,
+        auto_delete=seed % 2 == 0,
+        arguments={"x-expires": 8_000} if seed % 2 else {},
+    )
+
+    async def main(world: SimulatedCluster) -> int:
+        frozen, other, _ = await start(world)
+        first, second = await client_of(world, frozen), await client_of(world, other)
+        await first.call(declare, spec.QueueDeclareOk)
+        if declare.auto_delete:
+            await first.call(spec.BasicConsume(queue="brief"), spec.BasicConsumeOk)
+        await trio.sleep(0.5)
+        thaw = freeze(world, frozen)
+        isolate(world, frozen, closes=True)
+        first.drop()
+        await trio.sleep(FAILOVER_MAX_S)
+        await second.call(spec.BasicConsume(queue="brief"), spec.BasicConsumeOk)
+        await trio.sleep(5)
+        thaw()
+        await trio.sleep(0.5)
+        for node in world.nodes:
+            cut(world, frozen, node, is_cut=False)
+        await trio.sleep(8)
+        return not await is_confirmed(await connected(world, other), "brief", b"x", 5)
+
+    return run_with_unaware_leaders(seed, main)
+
+
 SCENARIOS = {
+    "a queue looks unused": deleted_queues,
     "slow links": surviving_leases,
     "short elections": stale_deliveries,
     "a leader's links close at one end": partial(stale_deliveries, closes=True),
@@ -165,6 +203,14 @@ SCENARIOS = {
     "publishes without confirms": lost_messages,
 }
 MISTAKES = {
+    "a leader deletes without asking": (
+        deleted_queues,
+        SourceEdit(
+            "leveret.broker.queues.leader.auto_delete:AutoDeleter._delete_if_leader",
+            "self._log.barrier(delete)",
+            "delete()",
+        ),
+    ),
     "a lease counts from the answer": (
         surviving_leases,
         SourceEdit(f"{LEASES}._on_answer", "asked_s + grant", "trio.current_time() + grant"),

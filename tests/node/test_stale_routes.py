@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from random import Random
 
@@ -10,7 +11,7 @@ import pytest
 import trio
 
 from chaos.simulation.client import ChannelClosed, ConnectionLost
-from chaos.simulation.world import SimulatedCluster, run_simulated_cluster
+from chaos.simulation.world import SMALL_TRANSPORT_CONFIG, SimulatedCluster, run_simulated_cluster
 from leveret.amqp import Ack, ContentReceived, MethodReceived, spec
 from leveret.consensus.replicas.replicas import LOG_CHANNEL_PREFIX
 from leveret.transport import NodeId
@@ -150,14 +151,15 @@ async def try_change(world: SimulatedCluster, rng: Random, name: str) -> str | N
     return None if found in expected else f"{fault}, {change}: {found}"
 
 
-def stale_routes(seed: int) -> list[str]:
+def stale_routes(seed: int, *, waits_for_leases: bool = True) -> list[str]:
     async def main(world: SimulatedCluster) -> list[str]:
         await start(world)
         rng = Random(seed)
         found = [await try_change(world, rng, f"q{number}") for number in range(ROUNDS)]
         return [*filter(None, found), *world.failures]
 
-    return run_simulated_cluster(seed, main)[0]
+    config = replace(SMALL_TRANSPORT_CONFIG, waits_for_leases=waits_for_leases)
+    return run_simulated_cluster(seed, main, transport_config=config)[0]
 
 
 @pytest.mark.parametrize(
@@ -165,6 +167,13 @@ def stale_routes(seed: int) -> list[str]:
 )
 def test_no_fault_lets_a_node_route_by_an_old_catalog(seed: int) -> None:
     assert [] == stale_routes(seed)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_no_confirm_depends_on_the_waits_for_leases(seed: int) -> None:
+    assert [] == [
+        one for one in stale_routes(seed, waits_for_leases=False) if one.endswith(": ack 0")
+    ]
 
 
 def test_a_change_that_waits_for_a_held_message_ends_without_a_majority() -> None:

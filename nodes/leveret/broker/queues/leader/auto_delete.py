@@ -41,6 +41,7 @@ class AutoDeleter:
         self._dispatcher = dispatcher
         self._rule_check = rule_check
         self._log = log
+        self._leader_epoch = log.leader_epoch
         self._context = context
         self.last_used_ms = log.now_ms()
         """When a client last used the queue."""
@@ -86,7 +87,7 @@ class AutoDeleter:
             and not self._dispatcher.subscribed_count
         ):
             if not self._is_auto_delete_deferred:
-                self._context.delete_queue(self._uid, on_done or _ignore)
+                self._delete_if_leader(on_done or _ignore)
                 return
             self.start_grace_period()
         if on_done is not None:
@@ -109,7 +110,24 @@ class AutoDeleter:
     def _delete_if_unchanged(self, features: QueueFeatures, last_used_ms: int) -> None:
         is_unused = last_used_ms == self.last_used_ms and not self._dispatcher.subscribed_count
         if is_unused and features is self._features:
-            self._context.delete_queue(self._uid, _ignore)
+            self._delete_if_leader(_ignore, unless_used_since_ms=last_used_ms)
+
+    def _delete_if_leader(
+        self, on_done: Callable[[object], None], *, unless_used_since_ms: float = math.inf
+    ) -> None:
+        """Ask a majority first, because a deposed leader doesn't see who uses the queue."""
+
+        def delete() -> None:
+            is_used = self._dispatcher.subscribed_count or self.last_used_ms > unless_used_since_ms
+            if is_used or self._leader_epoch != self._log.leader_epoch:
+                on_done(None)
+            else:
+                self._context.delete_queue(self._uid, on_done)
+
+        if self._context.lapses.is_watching:
+            self._log.barrier(delete)
+        else:
+            delete()
 
 
 def _ignore(_: object) -> None:
