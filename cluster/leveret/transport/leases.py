@@ -201,12 +201,14 @@ class Leases:
             if self._links.newest_format(node) >= LEASE_FORMAT:
                 self._links.send(node, self._channel, ("release",))
 
+    def _duration_s(self) -> float:
+        """Return how long a lease must last until a majority has answered the next request."""
+        peers_s = [self._grants[n].round_trip_s for n in self._links.up_nodes if n in self._grants]
+        majority_s = _nth_lowest([0.0, *peers_s], (len(peers_s) + 1) // 2 + 1)
+        return min(LEASE_S + 2 * majority_s, self._duration_max_s)
+
     def _renew(self) -> None:
-        links, now_s = self._links, trio.current_time()
-        # A lease must last until the answer to the next request arrives.
-        round_trips_s = [self._grants[n].round_trip_s for n in links.up_nodes if n in self._grants]
-        slow_s = _nth_lowest([0.0, *round_trips_s], (len(round_trips_s) + 1) // 2 + 1)
-        duration_s = min(LEASE_S + 2 * slow_s, self._duration_max_s)
+        links, now_s, duration_s = self._links, trio.current_time(), self._duration_s()
         for node in links.up_nodes:
             grant = self._grants.setdefault(node, _Grant())
             if links.newest_format(node) < LEASE_FORMAT:
@@ -227,6 +229,10 @@ class Leases:
         if last_revocation == grant.seen_revocation:
             grant.ends_s = asked_s + grant.duration_s
             self._update_deadline()
+            # Catch up on a missed tick. After a brief stall, give the long lease back at once,
+            # because it would delay a failover.
+            if grant.round_trip_s > TICK_S or grant.duration_s > self._duration_s() + TICK_S:
+                self._renew()
         else:
             grant.seen_revocation = last_revocation
             self.lapses.add()
