@@ -29,7 +29,7 @@ from leveret.transport import NodeId
 
 DELAY_KINDS: Final = ("long-lag", "long-half-open", "long-pause", "thaw")
 """A `thaw` freezes a node until the moment when another node has redelivered its messages."""
-DELAY_SEED_SHARE: Final = 0.0
+DELAY_SEED_SHARE: Final = 0.3
 DURATION_RANGE_S: Final = (1.5, 60.0)
 HEARTBEATS_PER_FAULT_MAX: Final = 600
 CHANGE_COUNT: Final = 14

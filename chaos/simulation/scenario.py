@@ -28,6 +28,7 @@ from chaos.simulation.faults import FAULT_KINDS, Nemesis, ScheduledFault, genera
 from chaos.simulation.load import generate_load
 from chaos.simulation.message_groups import GroupClients, uses_message_groups
 from chaos.simulation.network import NetworkConditions
+from chaos.simulation.route_changes import RouteClients
 from chaos.simulation.storage_invariants import StorageInvariants
 from chaos.simulation.stream_keys import StreamKeyClients, uses_stream_keys
 from chaos.simulation.stream_protocol import StreamProtocolClients, uses_stream_protocol
@@ -114,6 +115,12 @@ class SimulationPlan:
         """Whether clients of queues with message groups take part."""
         is_excluded = self.has_written_queue or self.release_installs or self.delays
         return not is_excluded and uses_message_groups(self.seed)
+
+    @property
+    def has_route_changes(self) -> bool:
+        """Whether clients that change bindings and policies take part."""
+        is_excluded = self.has_written_queue or self.release_installs
+        return bool(self.delays) or (not is_excluded and self.seed % 2 == 1)
 
     @property
     def may_lose_written_messages(self) -> bool:
@@ -376,6 +383,7 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
     stream_protocol = StreamProtocolClients(clients)
     stream_keys = StreamKeyClients(clients)
     groups = GroupClients(clients)
+    routes = RouteClients(clients, pause_s=1.0, patience_s=2 * RECOVERY_TIMEOUT_S)
     queues = QUEUES if stream is None else (*QUEUES, STREAM)
     if stream is not None:
         await stream.set_up()
@@ -396,6 +404,8 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
                 stream_keys.start(publishing)
             if plan.has_message_groups:
                 groups.start(publishing=publishing, consuming=consuming)
+            if plan.has_route_changes:
+                publishing.start_soon(routes.run)
             problems: list[str] = []
             async with trio.open_nursery() as fault_nursery:
                 fault_nursery.start_soon(Nemesis(world, history).run, list(plan.faults))
@@ -415,6 +425,7 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
                         probing.start_soon(_probe_recovery, clients, node, queue, healed_s)
             clients.is_publishing = False
         await stream_protocol.check_consumer_group()
+        problems += await routes.find_problems()
         await drain_queues(world, clients, history, stream)
     if problems := problems or [*stream_protocol.problems, *stream_keys.problems]:
         return problems
