@@ -18,6 +18,7 @@ import click
 
 from chaos.model.generate import generate_script
 from chaos.model.runner import run_seed
+from chaos.simulation.faults import FAULT_KINDS
 from chaos.simulation.mutations import MUTATIONS, SCRIPTED
 from chaos.simulation.seed_runner import SeedJob, run_job, run_seeds
 
@@ -32,6 +33,8 @@ def jobs_for(name: str, first_seed: int) -> Iterator[SeedJob]:
         if mutation.simulator == "model":
             if {*mutation.needs.split()} <= generate_script(seed).features:
                 yield job
+        elif mutation.kinds == FAULT_KINDS and job.plan.delays:
+            continue  # That scenario lacks the usual clients.
         elif not mutation.needs or getattr(job.plan, mutation.needs):
             yield job
 

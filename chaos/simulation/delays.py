@@ -18,6 +18,7 @@ from chaos.checkers.messages import check_lost
 from chaos.checkers.stale_deliveries import check_stale_deliveries
 from chaos.history import Deliver, Fault, History, parse_body
 from chaos.simulation.client import ChannelClosed, ConnectionLost, SimulationClient
+from chaos.simulation.constants import with_constants
 from chaos.simulation.faults import Nemesis, ScheduledFault
 from chaos.simulation.route_changes import RouteClients
 from chaos.simulation.timings import generate_timings, log_uniform
@@ -38,15 +39,25 @@ BACKLOG_QUEUE: Final = "backlog"
 BACKLOG_MESSAGES: Final = 120
 STALE_S: Final = 0.005
 """More than the time that a delivery takes from a node to its client."""
+NO_LEASE_WAITS: Final = {
+    "timing.CLOCK_RATE_RATIO_MAX": 0.0,
+    "apply_tracker.APPLY_TIMEOUT_S": 0.0,
+    "recovery.SILENT_NODE_TIMEOUT_MS": 0,
+}
+"""With these constants, nobody waits for another node's lease to end."""
 
 
 @dataclass(frozen=True)
 class DelayScenario:
-    """The settings and faults of one run."""
+    """The settings and faults of one run.
+
+    skips_lease_waits: deliveries may then be stale, but confirms must still be true.
+    """
 
     kind: str
     faults: tuple[ScheduledFault, ...]
     timings: NodeConfig = field(repr=False)
+    skips_lease_waits: bool
 
     @property
     def failover_s(self) -> float:
@@ -64,7 +75,7 @@ class DelayScenario:
         return (
             f"{self.kind} heartbeat={times.heartbeat_s:.3g} quorum={times.quorum_timeout_s:.3g}"
             f" election={times.election_timeout_min_s:.3g}-{times.election_timeout_max_s:.3g}"
-            f" lost={self.timings.node.lost_after_s:g}"
+            f" lost={self.timings.node.lost_after_s:g}{' no-lease-waits' * self.skips_lease_waits}"
         )
 
 
@@ -87,7 +98,8 @@ def generate_delay_scenario(
             other = rng.choice(("lag", "half-open", "pause-leader", "kill-leader", "reset"))
             at_s, short_s = rng.uniform(0, duration_s), rng.uniform(0.1, 4)
             faults.append(ScheduledFault(at_s, other, rng.randint(1, 3), short_s))
-    return DelayScenario(kind, tuple(sorted(faults, key=lambda fault: fault.at_s)), timings)
+    faults.sort(key=lambda fault: fault.at_s)
+    return DelayScenario(kind, tuple(faults), timings, skips_lease_waits=rng.random() < 0.4)
 
 
 class DelayRun:
@@ -102,6 +114,13 @@ class DelayRun:
 
     async def run(self) -> list[str]:
         """Return the problems that the checks of the history don't cover."""
+        if self._scenario.skips_lease_waits:
+            with with_constants(NO_LEASE_WAITS):
+                return await self._run_phases()
+        problems, events = await self._run_phases(), self._history.events
+        return [*problems, *check_stale_deliveries(events, ordered_queues=(), margin_s=STALE_S)]
+
+    async def _run_phases(self) -> list[str]:
         world, scenario, clients = self._world, self._scenario, self._clients
         world.timings, world.client_heartbeat_s = scenario.timings, 0
         if scenario.kind == "thaw" or self._rng.random() < 0.5:
@@ -128,7 +147,7 @@ class DelayRun:
             problems = await routes.find_problems()
             await wait_until(lambda: not any(check_lost(events)), within_s=self._patience_s)
             consuming.cancel_scope.cancel()
-        return [*problems, *check_stale_deliveries(events, ordered_queues=(), margin_s=STALE_S)]
+        return problems
 
     async def _fill_backlog(self) -> None:
         publisher = Publisher(self._clients, "p", self._rng, epoch=1)

@@ -17,6 +17,7 @@ from importlib import import_module
 from types import CodeType, FunctionType
 from typing import Final
 
+from chaos.simulation.delays import DELAY_KINDS
 from chaos.simulation.faults import FAULT_KINDS
 from chaos.simulation.maintenance import MAINTENANCE_KINDS as PLANNED_WORK
 from chaos.simulation.replica_moves import PLACEMENT_KINDS as PLACED
@@ -75,6 +76,7 @@ _GROUP_SCHEDULER_TARGET: Final = "leveret.broker.queues.leader.groups:GroupSched
 _ENQUEUE_BATCHER_TARGET: Final = "leveret.broker.queues.enqueue_batcher:EnqueueBatcher."
 _STREAM_LEADER_TARGET: Final = "leveret.broker.queues.leader.stream_leader:StreamLeader."
 _REPLICATED_PACKAGE: Final = "leveret.broker.queues.replicated."
+_ROUTE_VERIFIER_TARGET: Final = "leveret.broker.route_verifier:RouteVerifier."
 _STORAGE_PACKAGE: Final = "leveret.storage."
 _REPAIR_PACKAGE: Final = "leveret.consensus.repair."
 _LEADER_CHANGE_FAULTS: Final = ("kill-leader", "pause-leader", "stop", "isolate", "reset")
@@ -323,6 +325,47 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "return\nif self._is_barrier_in_flight:",
         ),
         simulator=SCRIPTED,
+    ),
+    "missed-queue": Mutation(
+        "a message is confirmed by the bindings that its node had when it arrived",
+        SourceEdit(
+            _ROUTE_VERIFIER_TARGET + "_release", "self._version != self.routers.version", "False"
+        ),
+        kinds=DELAY_KINDS,
+    ),
+    "own-catalog-trusted": Mutation(
+        "a node counts answers that say that its catalog is outdated",
+        SourceEdit(
+            "leveret.catalog.quorum_reads:QuorumReads._on_message",
+            "if not is_current or engine.applied_index < engine.last_index:",
+            "if False:",
+        ),
+        kinds=DELAY_KINDS,
+    ),
+    "policy-awaits-slice": Mutation(
+        "a queue follows a removed policy until a time slice reaches it",
+        SourceEdit(
+            _QUEUES_PACKAGE + "queue:QueueActor.receive",
+            "self._context.refresh_features(self.uid)",
+            "pass",
+        ),
+        kinds=DELAY_KINDS,
+    ),
+    "own-policy-trusted": Mutation(
+        "a node drops messages by a policy without asking whether it still exists",
+        SourceEdit(
+            "leveret.broker.directory:ActorDirectory.may_be_outdated",
+            "self.verifier.reads.is_needed",
+            "False",
+        ),
+        kinds=DELAY_KINDS,
+    ),
+    "lease-not-awaited": Mutation(
+        "a node's messages are redelivered while it still has its lease",
+        SourceEdit(
+            "leveret.transport.timing:lease_wait_s", "lease_s * CLOCK_RATE_RATIO_MAX", "0.0"
+        ),
+        kinds=("long-half-open", "thaw"),
     ),
     "own-clock": Mutation(
         "each node follows its own wall clock",
