@@ -458,6 +458,12 @@ class BasicReject(Method, ids=(60, 90), sender="client"):
     requeue: Bit = True
 
 
+RELEASE_BIT: Final = 1 << 62
+"""Set in the tag of a basic.reject that requeues, it says that nobody has started the message.
+
+Only a broker with the capability `release` understands it."""
+
+
 class BasicRecoverAsync(Method, ids=(60, 100), sender="client"):
     """The method basic.recover-async."""
 

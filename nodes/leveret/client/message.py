@@ -6,7 +6,7 @@ from .core.message import BaseMessage
 
 
 class Message(BaseMessage):
-    """A delivered message. Settle it once, with `ack`, `nack` or `reject`.
+    """A delivered message. Settle it once, with `ack`, `nack`, `reject` or `release`.
 
     These methods return False if the message's connection was lost. The broker then delivers the
     message again, marked as `redelivered`.
@@ -58,3 +58,18 @@ class Message(BaseMessage):
             ...     return await message.reject()
         """
         return self._settle(refuse=True, requeue=requeue)
+
+    async def release(self) -> bool:
+        """Give back a message that you haven't started to work on.
+
+        It keeps its place, isn't marked as `redelivered`, and counts for neither a delivery limit
+        nor a delayed retry. On RabbitMQ and on older nodes, this is the same as `nack`.
+
+        Raises:
+            AlreadySettled: the message was settled before.
+
+        Examples:
+            >>> async def leave_to_others(message: Message) -> bool:
+            ...     return await message.release()
+        """
+        return self._settle(refuse=True, release=True)

@@ -69,6 +69,7 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
     (protocol.Resync(), ("again",)),
     (protocol.QueueUnavailable("it has crashed"), ("failed", "it has crashed")),
     (protocol.ApplyCommand(1, b"c"), ("apply", 1, b"c")),
+    (protocol.Release(1, [2]), ("unstarted", 1, (2,), False)),
     (protocol.RequeueInOrder(1, [2], True), ("requeue in order", 1, (2,), True)),
     (protocol.CommandApplied(1, ("full", 3)), ("applied", 1, ("full", 3))),
     (Reply(1, protocol.Done()), ("reply", 1, "ok")),

@@ -13,7 +13,7 @@ from leveret.amqp import errors
 from leveret.broker.clients.counters import ChannelCounts
 from leveret.broker.publishing.batch import ChannelIdentity
 from leveret.broker.queues.messages import Detach, LocalConsumer, Settle
-from leveret.broker.queues.protocol import Reject, Requeue, StreamCredit
+from leveret.broker.queues.protocol import Reject, Release, Requeue, StreamCredit
 from leveret.broker.stream_arguments import not_supported_error
 from leveret.broker.tracing.archive import EventKind
 
@@ -219,7 +219,7 @@ class AckHandler:
 
     def _check_outcome(self, outcome: AckOutcome, messages: Iterable[UnackedMessage]) -> None:
         """Raise an error for a nack or reject on a stream, which can't requeue or dead-letter."""
-        if outcome != "ack":
+        if outcome not in ("ack", "release"):
             self._raise_if_from_stream("basic.nack and basic.reject", messages)
 
     def _raise_if_from_stream(self, operation: str, messages: Iterable[UnackedMessage]) -> None:
@@ -251,13 +251,18 @@ class AckHandler:
         for unacked in messages:
             by_source.setdefault(_source_of(unacked), []).append(unacked.sequence)
         for (uid, consumer), sequences in by_source.items():
+            if consumer.stream is not None:  # Released. A stream keeps its messages anyway.
+                send_to_queue(self._connection, uid, StreamCredit(consumer.number, sequences))
+                continue
             if uid not in self._recorder.untraced_queues:
-                kind: EventKind = "requeued" if outcome == "requeue" else "rejected"
+                kind: EventKind = "rejected" if outcome == "reject" else "requeued"
                 self._recorder.on_settled(uid, self.client_identity, kind, sequences)
             if outcome == "requeue":
                 send_to_queue(
                     self._connection, uid, Requeue(consumer.number, sequences, delivered=True)
                 )
+            elif outcome == "release":
+                send_to_queue(self._connection, uid, Release(consumer.number, sequences))
             else:
                 self._counters.settled += len(sequences)
                 send_to_queue(self._connection, uid, Reject(consumer.number, sequences))

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from .unacked import UnackedMessage
 
 
-AckOutcome = Literal["ack", "reject", "requeue"]
+AckOutcome = Literal["ack", "reject", "requeue", "release"]
 """How the client settles a delivered message."""
 
 

@@ -403,6 +403,14 @@ class LeaderProxy:
         if kind is protocol.Requeue:
             self.deliver_buffered(consumer_number, sequences)
 
+    def release(self, message: protocol.Release, *, is_leader: bool) -> None:
+        """Give back messages that a client hasn't started, and those that would overtake them."""
+        is_known = is_leader or self._context.cluster_format() >= protocol.RELEASE_FORMAT
+        kind = protocol.Release if is_known else protocol.Requeue
+        self._send_to_leader(kind(message.consumer, message.sequences, delivered=False))
+        self.return_buffered(message.consumer)
+        self.deliver_buffered(message.consumer, message.sequences)
+
     def return_buffered(self, consumer_number: int) -> None:
         """Return the messages in a consumer's read-ahead buffer to the leader, as undelivered."""
         self._return_messages(consumer_number, self.read_ahead_buffers.get(consumer_number))

@@ -78,6 +78,18 @@ class RequeueInOrder(Requeue, frozen=True, tag="requeue in order"):
     """
 
 
+RELEASE_FORMAT: Final = 8
+
+
+class Release(Requeue, frozen=True, tag="unstarted"):
+    """A `Requeue` of messages that the client saw but didn't start.
+
+    They aren't flagged as redelivered, even if they reach their next consumer out of order.
+    """
+
+    delivered: bool = False
+
+
 class Reject(_WireMessage, frozen=True, tag="reject"):
     """A consumer rejects these messages without requeueing them."""
 
@@ -295,6 +307,7 @@ ToLeader = (
     | FromChannel
     | ReleaseSettled
     | RequeueInOrder
+    | Release
     | ClaimHeld
     | EnableReadAhead
     | StreamFilterValues

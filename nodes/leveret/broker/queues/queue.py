@@ -270,6 +270,8 @@ class QueueActor(Actor[QueueMessage]):
                     self._leader.on_congestion_timer()
             case protocol.DeliveriesWritten():
                 self._send_to_leader(message)
+            case protocol.Release():
+                self._proxy.release(message, is_leader=self._leader is not None)
             case protocol.Requeue():
                 self._proxy.requeue(
                     message.consumer, message.sequences, delivered=message.delivered

@@ -492,6 +492,7 @@ class ConnectionCore:
         known = capabilities if isinstance(capabilities, dict) else {}
         removes_duplicates = known.get("publisher_deduplication") is True
         self.wire.broker_deduplicates = self.wire.is_robust and removes_duplicates
+        self.wire.broker_releases = known.get("release") is True
         # Without another node to go to, waiting for this one is the quickest way back.
         nodes = start.server_properties.get("cluster_addresses")
         self._has_quick_heartbeats = (

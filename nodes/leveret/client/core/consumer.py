@@ -300,10 +300,10 @@ class ChannelConsumers:
             del self.active[consumer.encoded_tag]
 
     def _requeue_buffered(self, consumer: ConsumerCore) -> None:
-        """Requeue a consumer's buffered messages, at their original positions."""
+        """Release a consumer's buffered messages, which the program has never seen."""
         for message in consumer.ready:
             if not message.is_settled and not message.is_stale:
-                message._settle(refuse=not consumer.reads_stream)
+                message._settle(refuse=not consumer.reads_stream, release=True)
 
     def requeue_late_delivery(self, delivery: Delivery) -> None:
         """Requeue a message that RabbitMQ delivered after its consumer was cancelled."""

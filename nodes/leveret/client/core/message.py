@@ -91,10 +91,16 @@ class BaseMessage(Delivery):
         return True
 
     def _settle(
-        self, *, multiple: bool = False, refuse: bool = False, requeue: bool = True
+        self,
+        *,
+        multiple: bool = False,
+        refuse: bool = False,
+        requeue: bool = True,
+        release: bool = False,
     ) -> bool:
         """Acknowledge or reject without batching.
 
+        With `release`, the other arguments apply only if the broker can't release messages.
         Return False if the message's channel was lost.
         """
         epoch = self._epoch
@@ -105,7 +111,7 @@ class BaseMessage(Delivery):
             self._settlements.stale_count += 1
             return False
         self._settlements.settle(
-            self.delivery_tag, multiple=multiple, refuse=refuse, requeue=requeue
+            self.delivery_tag, multiple=multiple, refuse=refuse, requeue=requeue, release=release
         )
         return True
 

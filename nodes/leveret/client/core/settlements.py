@@ -157,12 +157,21 @@ class Settlements:
         if self._transaction.pending_commit is None:
             self.epoch.write_acks(self.wire.output)
 
-    def settle(self, tag: int, *, multiple: bool, refuse: bool, requeue: bool) -> None:
+    def settle(
+        self, tag: int, *, multiple: bool, refuse: bool, requeue: bool, release: bool = False
+    ) -> None:
         """Settle a delivery with its own frame, after flushing the earlier acks."""
         transaction = self._transaction
         if transaction.pending_commit is not None:
             transaction.deferred_settlements.append(
-                partial(self.settle, tag, multiple=multiple, refuse=refuse, requeue=requeue)
+                partial(
+                    self.settle,
+                    tag,
+                    multiple=multiple,
+                    refuse=refuse,
+                    requeue=requeue,
+                    release=release,
+                )
             )
             return
         self.flush()
@@ -170,10 +179,12 @@ class Settlements:
         if self.epoch.is_settled(tag):
             return
         method: Method
-        if not refuse:
+        if release and self.wire.broker_releases:
+            method = spec.BasicReject(delivery_tag=tag | spec.RELEASE_BIT)
+        elif not refuse:
             method = spec.BasicAck(delivery_tag=tag, multiple=multiple)
-        elif multiple:
-            method = spec.BasicNack(delivery_tag=tag, multiple=True, requeue=requeue)
+        elif multiple or release:  # RabbitMQ 4.3 counts a reject as a failure, but not a nack.
+            method = spec.BasicNack(delivery_tag=tag, multiple=multiple, requeue=requeue)
         else:
             method = spec.BasicReject(delivery_tag=tag, requeue=requeue)
         self.wire.write(self._channel_number, method)

@@ -104,6 +104,10 @@ class Amqp091Channel(Channel):
                 permissions = self.connection.permissions
                 with suppress(PermissionPending):  # The complete message is checked again.
                     permissions.authorize_publish(method.exchange, method.routing_key)
+            case spec.BasicReject(requeue=True) if (
+                tag := method.delivery_tag - spec.RELEASE_BIT
+            ) in self.ack_handler.unacked:
+                self.ack_handler.settle([(tag, False)], "release")
             case spec.BasicNack() | spec.BasicReject():
                 multiple = isinstance(method, spec.BasicNack) and method.multiple
                 outcome: AckOutcome = "requeue" if method.requeue else "reject"

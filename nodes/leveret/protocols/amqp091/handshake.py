@@ -47,6 +47,7 @@ CAPABILITIES: Final[dict[str, Value]] = {
     "publisher_deduplication": True,
     "publisher_renumbering": True,
     "confirmed_acks": True,
+    "release": True,
     QUICK_HEARTBEATS: True,
 }
 
