@@ -1,4 +1,4 @@
-"""A typed value arrives equal, or the call raises: in tasks, results, messages and workflows."""
+"""A typed value keeps its meaning, or is refused: in tasks, results, messages and workflows."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 from leveret.client import JSON, MSGPACK, Consumer, Properties
 from leveret.client.payloads import encode_payload
 from leveret.client.type_tags import TYPES_HEADER, Tag, ValueChanged, write_header
+from leveret.client.typed_values import as_json, convert
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import App, chord, group, signature
 from leveret.tasks.calls.outbox import deserialize_call, serialize_call
@@ -27,6 +28,7 @@ from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.worker.direct_reply import _reply_properties
 from tests.support.generated_types import annotated_values, snapshot
+from tests.support.loose_values import loose_values
 from tests.support.tasks.values import Charge, Event, Refund
 
 T = TypeVar("T")
@@ -107,7 +109,8 @@ def check(way, case, serializer):
         if not is_fragile:
             raise
     else:
-        assert snapshot(value) == snapshot(arrived)
+        is_retyped = is_fragile and as_json(value) == as_json(arrived) and "**" not in repr(value)
+        assert is_retyped or snapshot(value) == snapshot(arrived)
 
 
 WAYS = [as_argument, after_retry_in_a_process, as_result, as_message]
@@ -169,6 +172,11 @@ class Tags(pydantic.BaseModel):
 class Envelope(Generic[T]):
     content: T
     details: dict[str, Any] = field(default_factory=dict)
+
+
+@dataclass
+class Parcel:
+    details: dict
 
 
 @dataclass
@@ -238,7 +246,8 @@ def test_these_values_arrive_equal(way, annotation, value):
     [
         (Login(password="hay"), "password is a secret"),
         (WithTax(100), "cents gets another value"),
-        (noted(), "private attribute _note"),
+        (Draft(note="hay"), "note becomes NoneType"),
+        (Parcel({"login": [Login(password="hay")]}), "a secret"),
     ],
 )
 def test_these_values_are_refused_with_the_reason(way, value, reason):
@@ -247,9 +256,36 @@ def test_these_values_are_refused_with_the_reason(way, value, reason):
     assert "hay" not in str(caught.value)
 
 
-def test_a_call_with_another_class_than_the_annotation_raises():
-    with pytest.raises(ValueChanged, match="value becomes Charge instead of Refund"):
-        receive_call(echo_task(Charge), Refund(1))
+def test_a_change_of_type_warns_once(caplog):
+    @dataclass
+    class Fee:
+        cents: int
+
+    assert [Charge(1)] * 3 == [as_argument(Charge, Fee(1), "json") for _ in range(3)]
+    assert 1 == caplog.text.count("value becomes Charge instead of Fee")
+
+
+def test_a_private_attribute_stays_behind():
+    assert ["a"] == as_argument(Tags, noted(), "json").names
+
+
+def test_a_result_that_does_not_fit_its_own_class_stays_plain():
+    assert {"cents": None} == as_result(Charge, Charge(None), "json")
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+@pytest.mark.parametrize("way", [as_argument, as_result, as_message])
+def test_loosely_annotated_values_arrive_as_they_did_without_tags(way):
+    accepted = 0
+    for value in loose_values(seed=1, count=400):
+        try:
+            before = convert(json.loads(JSON.encode(value)), type(value))
+        except REFUSALS:
+            continue
+        arrived = way(type(value), value, "json")
+        assert arrived in (value, before) or as_json(arrived) == as_json(before)
+        accepted += 1
+    assert accepted > 200
 
 
 def test_a_task_without_annotations_gets_plain_data():

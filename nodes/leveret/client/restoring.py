@@ -16,6 +16,7 @@ from .type_tags import (
     NUMBER_KEYS,
     PLAIN_TYPES,
     SEQUENCES,
+    InvalidInstance,
     Tag,
     ValueChanged,
     changed_error,
@@ -60,6 +61,8 @@ class Restorer:
         self._variables: dict[object, object] = {}
         self._depth = 0
         """The number of typed values that enclose the current one."""
+        self._has_text_for_bytes = False
+        """Whether pydantic has written the current value. It uses UTF-8 instead of Base64."""
 
     def restore(self, data: Any, tag: Tag | None, annotations: Sequence[object]) -> Any:
         """Restore a value that may have any of these annotations."""
@@ -78,6 +81,8 @@ class Restorer:
         elif tag.kind in LEAVES:
             kind = LEAVES[tag.kind]
             if (is_open and self._depth) or (len(members) > 1 and kind in members):
+                if kind is bytes and self._has_text_for_bytes and isinstance(data, str):
+                    return data.encode()
                 return _convert_key(data, kind) if tag.kind in NUMBER_KEYS else convert(data, kind)
             if tag.kind in NUMBER_KEYS and not is_open:
                 data = _convert_key(data, kind) if str not in members else data
@@ -140,13 +145,19 @@ class Restorer:
             self._part(f"[{index}]", *item)
             for index, item in enumerate(zip(data, tag.items(len(data)), parts, strict=True))
         ]
-        if named:
-            return origin(*restored)
+        if hasattr(origin, "_make"):
+            return (
+                origin._make(restored)
+                if len(data) == len(origin._fields)
+                else convert(data, origin)
+            )
         sent = SEQUENCES[tag.kind]
         kind = next((one for one in (sent, *SEQUENCES.values()) if issubclass(one, origin)), origin)
         try:
             return kind(restored)
         except TypeError as error:  # an item of a set isn't hashable
+            if annotation is sent:
+                return restored
             raise ValidationError(str(error)) from None
 
     def _part(self, path: str, data: object, tag: Tag | None, annotation: object) -> Any:
@@ -161,8 +172,6 @@ class Restorer:
             kind = self._generic_arguments.get(tag.kind)
             found = None if kind is None else (kind, kind)
         if found is None:
-            if is_open and self._depth:
-                raise ValueChanged(f"no annotation names the class {short_name(tag.kind)}")
             return data if is_open else _convert_to_other_class(data, tag, members)
         if tag.change and not tag.is_invalid:
             raise changed_error(tag)
@@ -172,7 +181,7 @@ class Restorer:
                 return _convert_enum(data, kind)
             return self._restore_instance(data, tag, kind, member)
         except ValidationError as error:
-            raise (ValueChanged(error.reason, error.field) if tag.change else error) from None
+            raise (InvalidInstance(error.reason, error.field) if tag.change else error) from None
 
     def _restore_instance(self, data: Any, tag: Tag, kind: Any, member: object) -> Any:
         fields = fields_of(kind) or {}
@@ -230,6 +239,10 @@ class Restorer:
         ]
         self._variables = dict(zip(getattr(kind, "__parameters__", ()), arguments, strict=False))
         self._depth += 1
+        had_text = self._has_text_for_bytes
+        if is_pydantic_class(kind):
+            config = getattr(kind, "model_config", {})
+            self._has_text_for_bytes = config.get("ser_json_bytes", "utf8") == "utf8"
         restored = {}
         try:
             for name, item in values.items():
@@ -243,6 +256,7 @@ class Restorer:
                     restored[name] = item  # the model may have its own way to read it
         finally:
             self._variables, self._depth = outer, self._depth - 1
+            self._has_text_for_bytes = had_text
         return restored
 
 

@@ -1,13 +1,21 @@
-"""Tries out at the sender whether a typed value will arrive as it is."""
+"""Tries out at the sender whether a typed value will arrive as it is.
+
+A value that would get another meaning is refused. One that only changes its type causes a warning.
+"""
 
 # ruff: noqa: ANN401 - values of any type
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+import logging
+import sys
+from collections import deque
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from datetime import datetime, time
-from typing import Any
+from typing import Any, Final, NamedTuple
+from weakref import WeakSet
 
-from .restoring import Restorer, restore
+from .restoring import Restorer
 from .type_tags import (
     PLAIN_TYPES,
     Tag,
@@ -17,10 +25,12 @@ from .type_tags import (
     describe,
     fields_of,
 )
-from .typed_values import (
-    convert,
-    to_plain,
-)
+from .typed_values import as_json, convert, is_typed_class, to_plain
+
+log = logging.getLogger("leveret.client")
+
+_COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
+_warned_classes: Final[WeakSet[type]] = WeakSet()
 
 
 def tag_of(value: object) -> Tag | None:
@@ -45,29 +55,30 @@ def tag_of(value: object) -> Tag | None:
             return tag._replace(change=str(error)[:200], is_invalid=True)
         return tag._replace(change=str(error)[:200])
     change = find_change(value, restored)
-    if not change and getattr(value, "__pydantic_private__", None):
-        change = _find_private_change(value, restored, lambda: restore(data, tag, kind))
     return tag._replace(change=change) if change else tag
 
 
-def _classes_of(value: Any) -> Iterator[type]:
-    """Yield the classes in a value, if it has a generic class that the receiver may specialize."""
-    pending, is_generic = [value], False
-    found: set[type] = set()
+def _walk(value: object) -> Iterator[Any]:
+    """Yield a value and all that it contains, except for plain scalars."""
+    pending = [value]
     while pending:
         one = pending.pop()
         kind: type = type(one)
         if kind in PLAIN_TYPES:
             continue
-        found.add(kind)
-        is_generic = is_generic or bool(getattr(kind, "__parameters__", ()))
+        yield one
         if isinstance(one, dict):
             pending += *one, *one.values()
-        elif isinstance(one, list | tuple | set | frozenset):
+        elif isinstance(one, _COLLECTIONS):
             pending += one
         else:
             pending += [getattr(one, name, None) for name in fields_of(kind) or ()]
-    yield from found if is_generic else ()
+
+
+def _classes_of(value: object) -> set[type]:
+    """Return the classes in a value, if it has a generic class that the receiver may specialize."""
+    found: set[type] = set(map(type, _walk(value)))
+    return found if any(getattr(kind, "__parameters__", ()) for kind in found) else set()
 
 
 def refuse_changes(tag: Tag | None) -> None:
@@ -82,42 +93,128 @@ def refuse_changes(tag: Tag | None) -> None:
 # Comparing values
 
 
+class _Change(NamedTuple):
+    text: str
+    keeps_meaning: bool = False
+
+
 def find_change(sent: Any, received: Any, path: str = "") -> str:
-    """Return where and how `received` differs from `sent`, or "". It never shows a value."""
+    """Return where and how `received` means something else than `sent`, or "".
+
+    Lesser changes are logged, once for each class. Neither text shows a value.
+    """
+    warning = ""
+    for change in _changes(sent, received, path):
+        if not change.keeps_meaning:
+            return change.text
+        warning = warning or change.text
+    if warning and type(sent) not in _warned_classes:
+        _warned_classes.add(type(sent))
+        log.warning(
+            "a value of the class %s doesn't arrive exactly as it was sent: %s. If that matters, "
+            "use a field or parameter whose annotation names the type",
+            type(sent).__name__,
+            warning,
+        )
+    return ""
+
+
+def _changes(sent: Any, received: Any, path: str) -> Iterator[_Change]:
     kind: type = type(sent)
+    if kind in PLAIN_TYPES and type(received) is kind and sent == received:
+        return
     where = path.lstrip(".") or "it"
-    pairs: Iterable[tuple[str, object, object]]
-    if kind not in PLAIN_TYPES and (fields := fields_of(kind)) is not None:
-        if type(received) is not kind and kind not in _generic_origin(type(received)):
-            return f"{where} becomes {type(received).__name__} instead of {kind.__name__}"
-        ignored = {
-            name
-            for name, one in getattr(sent, "__dataclass_fields__", {}).items()
-            if not one.compare
-        }
-        names = [one for one in (*fields, "__pydantic_extra__") if one not in ignored]
-        pairs = (
-            (f".{name}", getattr(sent, name, None), getattr(received, name, None)) for name in names
-        )
-    elif isinstance(sent, dict) and isinstance(received, dict):
-        if sent.keys() != received.keys():
-            return f"the keys of {where} change"
-        pairs = ((f"[{key!r}]", item, received[key]) for key, item in sent.items())
-    elif isinstance(sent, list | tuple) and isinstance(received, list | tuple):
+    retyped = f"{where} becomes {type(received).__name__} instead of {kind.__name__}"
+    is_alike = type(received) is kind or kind in _generic_origin(type(received))
+    if fields_of(kind) is not None and fields_of(received.__class__) is not None:
+        if not is_alike:
+            yield _Change(retyped, keeps_meaning=True)
+        yield from _field_changes(sent, received, path)
+    elif isinstance(sent, Mapping) and isinstance(received, Mapping):
         if len(sent) != len(received):
-            return f"the length of {where} changes"
-        pairs = (
-            (f"[{index}]", *pair) for index, pair in enumerate(zip(sent, received, strict=True))
-        )
+            yield _Change(f"the keys of {where} change")
+        keys = sent if sent.keys() == received.keys() else received
+        for old, new in zip(sent, keys, strict=False):
+            yield from _changes(old, new, f"a key of {where}")
+            yield from _changes(sent[old], received[new], f"{path}[{old!r}]")
+    elif isinstance(sent, _COLLECTIONS) and isinstance(received, list | tuple | deque):
+        if not is_alike:
+            yield _Change(retyped, keeps_meaning=True)
+        if len(sent) != len(received):
+            yield _Change(f"the length of {where} changes")
+        for index, (old, new) in enumerate(zip(sent, received, strict=False)):
+            yield from _changes(old, new, f"{path}[{index}]")
     elif _is_equal(sent, received):
-        return ""
-    elif hasattr(sent, "get_secret_value"):
-        return f"{where} is a secret, which is masked unless a field_serializer reveals it"
-    elif type(received) is kind:
-        return f"{where} gets another value"
+        if not is_alike and is_typed_class(kind):
+            yield _Change(retyped, keeps_meaning=True)
+    elif _has_masked_secret(sent, received):
+        verb = "is" if hasattr(sent, "get_secret_value") else "has"
+        yield _Change(
+            f"{where} {verb} a secret, which is masked unless a field_serializer reveals it"
+        )
+    elif isinstance(sent, _COLLECTIONS) and isinstance(received, set | frozenset):
+        is_same = {str(as_json(one)) for one in sent} == {str(as_json(one)) for one in received}
+        with suppress(Exception):  # a validator may raise anything
+            item_type = type(next(iter(received)))
+            is_same = is_same or received == {convert(as_json(one), item_type) for one in sent}
+        yield _Change(f"the items of {where} change" if is_alike else retyped, is_same)
+    elif is_alike:
+        yield _Change(f"{where} gets another value")
     else:
-        return f"{where} becomes {type(received).__name__} instead of {kind.__name__}"
-    return next(filter(None, (find_change(a, b, path + step) for step, a, b in pairs)), "")
+        yield _Change(retyped, _is_same_data(sent, received))
+
+
+def _field_changes(sent: Any, received: Any, path: str) -> Iterator[_Change]:
+    # An unrelated class takes the fields that it wants, as it does from a dictionary.
+    is_related = isinstance(sent, type(received))
+    options = getattr(sent, "__dataclass_fields__", {})
+    for name in (
+        *(fields_of(sent.__class__) or ()),
+        *(getattr(sent, "__pydantic_extra__", None) or ()),
+    ):
+        if name in options and not options[name].compare:
+            continue
+        old, new = (_field_value(one, name) for one in (sent, received))
+        if new is not ...:
+            yield from _changes(old, new, f"{path}.{name}")
+        elif is_related and old is not ...:
+            yield _Change(f"{path}.{name} is lost".lstrip("."))
+    private = getattr(received, "__pydantic_private__", None) or {}
+    for name, value in (getattr(sent, "__pydantic_private__", None) or {}).items():
+        if not _is_equal(value, private.get(name)):
+            yield _Change(f"the private attribute {name} isn't sent", keeps_meaning=True)
+
+
+def _field_value(value: object, name: str) -> object:
+    extra = getattr(value, "__pydantic_extra__", None) or {}
+    return extra[name] if name in extra else getattr(value, name, ...)
+
+
+def _has_masked_secret(sent: object, received: object) -> bool:
+    secrets = (one for one in _walk(sent) if hasattr(one, "get_secret_value"))
+    return any(str(one) and str(one) in str(received) for one in secrets)
+
+
+def _is_same_data(sent: Any, received: Any) -> bool:
+    """Return whether values of two types are ways to write the same thing, like 1 and "1"."""
+    if hasattr(received, "get_secret_value"):
+        received = received.get_secret_value()
+    if isinstance(sent, bytes | bytearray) or isinstance(received, bytes | bytearray):
+        old, new = (one.encode() if isinstance(one, str) else one for one in (sent, received))
+        return _is_equal(old, new)  # Base64 is another text
+    old, new = as_json(sent), as_json(received)
+    if _is_equal(old, new) or str(old).lower() == str(new).lower():
+        return True
+    with suppress(Exception):  # pydantic, if the program uses it, writes some values differently
+        if sys.modules["pydantic_core"].to_jsonable_python(sent) == new:
+            return True
+    for data, value in ((old, received), (new, sent)):
+        with suppress(Exception):  # a validator may raise anything
+            converted = convert(data, type(value))
+            # A class fills in the fields that a dictionary lacks, perhaps with new IDs.
+            if _is_equal(converted, value) or isinstance(sent, dict):
+                return True
+    return False
 
 
 def _generic_origin(kind: type) -> tuple[object, ...]:
@@ -137,14 +234,3 @@ def _is_equal(sent: Any, received: Any) -> bool:
         )
     except Exception:  # noqa: BLE001 - arrays, for example, have no truth value
         return is_alike
-
-
-def _find_private_change(sent: Any, received: Any, restore_again: Callable[[], Any]) -> str:
-    """Compare a model's private attributes, except those that differ in each instance anyway."""
-    first = received.__pydantic_private__ or {}
-    for name, value in sent.__pydantic_private__.items():
-        if value != first.get(name) and first.get(name) == restore_again().__pydantic_private__.get(
-            name
-        ):
-            return f"the private attribute {name} isn't sent"
-    return ""

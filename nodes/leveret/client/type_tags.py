@@ -45,7 +45,11 @@ LEAVES: Final = _SCALARS | NUMBER_KEYS
 
 
 class ValueChanged(ValidationError):
-    """A value wouldn't arrive as it was sent."""
+    """A value would arrive with another meaning."""
+
+
+class InvalidInstance(ValueChanged):
+    """A value didn't fit the annotations of its own class even when it was sent."""
 
 
 class Tag(NamedTuple):

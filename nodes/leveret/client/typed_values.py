@@ -301,7 +301,7 @@ def _convert_parts(annotation: object, data: object) -> object:
     if not isinstance(origin, type):
         return data
     if issubclass(origin, Enum):  # its values aren't only strings, or only integers
-        found = (one for one in origin if one is data or _as_json(one) == _as_json(data))
+        found = (one for one in origin if one is data or as_json(one) == as_json(data))
         if (member := next(found, None)) is None:
             raise ValidationError(f"Invalid enum value {data!r}")
         return member
@@ -321,7 +321,7 @@ def _convert_parts(annotation: object, data: object) -> object:
     return data
 
 
-def _as_json(value: object) -> object:
+def as_json(value: object) -> object:
     """Return a value as it arrives in JSON, with lists for tuples, or itself if it can't travel."""
     try:
         return json.loads(json.dumps(to_plain(value)))

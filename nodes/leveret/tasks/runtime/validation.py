@@ -18,7 +18,7 @@ from typing import Any
 from leveret.client import typed_values
 from leveret.client.restoring import restore
 from leveret.client.round_trips import find_change
-from leveret.client.type_tags import Tag, ValueChanged
+from leveret.client.type_tags import InvalidInstance, Tag, ValueChanged
 from leveret.client.typed_values import ValidationError
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.tagged import SERIALIZED_WITH_TYPE, untag
@@ -100,9 +100,9 @@ class TypeConverter:
         value, tag = untag(value)
         try:
             return value if self._result_converter is None else self._result_converter(value, tag)
-        except ValueChanged:
-            raise
-        except ValidationError:
+        except ValidationError as error:
+            if isinstance(error, ValueChanged) and not isinstance(error, InvalidInstance):
+                raise
             return value
 
     def _convert(self, name: str, value: object) -> object:
