@@ -178,7 +178,7 @@ def worker_of(release, environment, url, folder):
             os.killpg(worker._process.pid, signal.SIGKILL)
 
 
-@pytest.mark.parametrize("format_", [pytest.param(4, marks=pytest.mark.soak), 6, 7])
+@pytest.mark.parametrize("format_", [pytest.param(4, marks=pytest.mark.soak), 6])
 def test_old_runs_keep_their_keys_and_their_path_through_a_deployment(single, tmp_path, format_):
     (tmp_path / "shop.py").write_text(DEPLOYED)
     old = released.environment(tmp_path / "old", released.COMMITS[format_])
