@@ -151,7 +151,7 @@ async def test_a_task_that_blocks_the_loop_is_revoked_while_others_run(
         result = await hog.send()
         await wait_for(started)
         assert 1 == await (await plain.send())
-        worker.registry.cancel_scopes[result.id].cancel()  # what `revoke(terminate=True)` does
+        worker.registry.revoke([result.id], terminate=True)
         with pytest.raises(TaskRevokedError):
             await result
         release.set()

@@ -10,6 +10,7 @@ from leveret.task_protocol.ids import new_id
 from leveret.tasks import App
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.worker import Worker, leases
+from leveret.tasks.worker.attempt import Attempt
 from leveret.tasks.worker.request_tracker import RequestTracker
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
@@ -114,7 +115,9 @@ async def test_an_end_is_told_that_came_while_claims_began_anew(
         RequestTracker(),
     )
     app.conf.broker_url = leveret_broker.url
-    registry.active[request.id] = request, 0.0
+    attempt = Attempt(None, request, None, None)
+    attempt.started_at = 0.0
+    registry.add(attempt)
     answer = leases._hold_lease_queue
 
     async def elected_first(channel, task_status):
@@ -131,7 +134,7 @@ async def test_an_end_is_told_that_came_while_claims_began_anew(
             nursery.start_soon(ours.run, channel)
             await trio.sleep(1)
             await ours.announce_finished(request)
-            registry.active.clear()
+            registry.remove(attempt)
             ours.release(request)
             await trio.sleep(12)
 

@@ -144,7 +144,7 @@ async def test_short_tasks_share_a_request_only_if_nothing_waits_for_it(
 ):
     channel, began_s = SlowChannel(), trio.current_time()
     async with trio.open_nursery() as nursery:
-        batcher = EarlyAckBatcher(channel, nursery, range(waiting_count))
+        batcher = EarlyAckBatcher(channel, nursery, lambda: waiting_count)
         for number in range(100):
             batcher.ack(number, is_urgent=is_urgent)
             await trio.sleep(COLLECT_S / 9.9)
@@ -160,7 +160,7 @@ async def test_lone_tasks_share_a_request_only_in_quick_succession(
 ):
     channel, began_s = SlowChannel(), []
     async with trio.open_nursery() as nursery:
-        batcher = EarlyAckBatcher(channel, nursery, ())
+        batcher = EarlyAckBatcher(channel, nursery, lambda: 0)
         for number in range(31):
             began_s.append(trio.current_time())
             batcher.ack(number, is_urgent=False, spare_prefetch=100)

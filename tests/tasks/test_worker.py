@@ -295,7 +295,7 @@ async def test_a_worker_has_no_more_messages_than_it_runs_slow_tasks(
             await slow.send()
         await trio.sleep(1)
 
-        assert 4 == len(worker.registry.cancel_scopes)
+        assert 4 == len(list(worker.registry))
 
 
 @pytest.mark.parametrize("raised", [SystemExit(3), asyncio.CancelledError("gone"), GeneratorExit()])
@@ -385,7 +385,7 @@ async def test_what_is_not_due_waits_in_no_worker(app, leveret_worker, autojump_
         for _ in range(3):
             await as_celery_calls(worker, note.s("late"), countdown=3600)
         await (await note.send("now"))
-        assert {} == worker.registry.scheduled
+        assert [] == worker.registry.scheduled
         await trio.sleep(3700)
 
     assert "now" == ran[0][0]

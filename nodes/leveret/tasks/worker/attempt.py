@@ -1,15 +1,12 @@
-"""One delivery of a task in a worker, and the clean-up of all that the worker records about it."""
+"""One delivery of a task in a worker: an entry of the worker's table of attempts."""
 
 from __future__ import annotations
 
-import time
-from dataclasses import dataclass, field
+import os
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
 import trio
-
-from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -18,13 +15,7 @@ if TYPE_CHECKING:
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
 
-    from .crash_journal import CrashJournal
     from .decisions import DeliveryFacts
-    from .direct_reply import DirectReplySender
-    from .duplicates import DuplicateFilter
-    from .leases import Leases
-    from .request_tracker import RequestTracker
-    from .unique_keys import UniqueKeyManager
 
 
 class Resource(Enum):
@@ -36,32 +27,29 @@ class Resource(Enum):
     ASYNCIO_LOOP = auto()
 
 
-@dataclass(frozen=True)
-class AttemptRecords:
-    """The places in which a worker records its attempts."""
+class Phase(Enum):
+    """How far an attempt has come. The first three are the lists of `inspect`."""
 
-    registry: RequestTracker
-    journal: CrashJournal | None
-    leases: Leases
-    duplicates: DuplicateFilter
-    unique_keys: UniqueKeyManager
-    direct_replies: DirectReplySender
-    unfinished: dict[Attempt, None] = field(default_factory=dict)
-    """The attempts that wait or run, oldest first."""
+    SCHEDULED = auto()
+    RESERVED = auto()
+    ACTIVE = auto()
+    REPORTING = auto()
 
 
 class Attempt:
-    """A delivery that the worker has accepted. Leaving its `with` block removes all its records."""
+    """A delivery that the worker has accepted.
+
+    The event loop owns it. A thread may only claim it with `stop_waiting`, and then set
+    `started_at`.
+    """
 
     def __init__(
         self,
-        records: AttemptRecords,
         task: Task[..., Any, Any],
         request: Request,
         delivery: Message,
         facts: DeliveryFacts,
     ) -> None:
-        self._records = records
         self.task = task
         self.request = request
         self.delivery = delivery
@@ -73,25 +61,23 @@ class Attempt:
         """At most one item. Whoever removes it, in any thread, either starts or withdraws the
         attempt."""
         self.withdrawn_from: Resource | None = None
-        self.has_started = False
+        self.is_due = True
+        self.started_at: float | None = None
+        self.has_stopped = False
+        self.pid: int | None = None
+        """The process that runs it, unless it runs in the shared thread pool."""
+        self.terminate_signal: int | None = None
         self.has_finished = False
         """Whether the broker has the outcome, so that a redelivery must not run."""
 
-    def __enter__(self) -> None:
-        records = self._records
-        records.duplicates.on_start(self.request)
-        records.registry.cancel_scopes[self.request.id] = self.cancel_scope
-        records.unfinished[self] = None
-
-    def __exit__(self, *_: object) -> None:
-        records, request = self._records, self.request
-        if self in records.unfinished:
-            self.stop_running()
-        if records.journal is not None:
-            records.journal.task_finished(request)
-        records.leases.release(request)
-        records.registry.terminate_signals.pop(request.id, None)
-        records.duplicates.on_stop(request, has_finished=self.has_finished)
+    @property
+    def phase(self) -> Phase:
+        """The phase. It is derived, so that a late thread can't undo the attempt's end."""
+        if self.has_stopped:
+            return Phase.REPORTING
+        if self.started_at is not None:
+            return Phase.ACTIVE
+        return Phase.RESERVED if self.is_due else Phase.SCHEDULED
 
     def wait_for(self, resource: Resource) -> None:
         """Record what the attempt waits for next, unless it has been withdrawn."""
@@ -112,33 +98,27 @@ class Attempt:
             self.withdrawn_from = resource
             self.cancel_scope.cancel()
 
-    def start_running(self, *, in_worker_process: bool) -> None:
-        """Record the task as running. Any thread may call this."""
-        records, request = self._records, self.request
-        self.has_started = True
-        records.registry.active[request.id] = request, time.time()
-        records.registry.reserved.pop(request.id, None)
-        if records.journal is not None:
-            records.journal.task_started(
-                request,
-                in_worker_process=in_worker_process,
-                is_acknowledged=not self.facts.acks_late,
-            )
+    def revoke(self, *, terminate: bool, signum: int) -> None:
+        """Cancel the attempt if it hasn't started. With `terminate`, cancel it anyway."""
+        if terminate or (self.started_at is None and self.stop_waiting()):
+            self.terminate_signal = signum
+            self.cancel_scope.cancel()
 
-    def stop_running(self) -> None:
-        """Record that the task neither waits nor runs. Its outcome isn't reported yet."""
-        records, request = self._records, self.request
-        registry = records.registry
-        del records.unfinished[self]
-        self.waits_for.clear()
-        # The journal keeps what nobody else would report after a crash.
-        if (
-            records.journal is not None
-            and self.facts.acks_late
-            and not records.direct_replies.was_sent(request)
-        ):
-            records.journal.task_finished(request)
-        if KEY_HEADER in request.headers:
-            records.unique_keys.stop_renewing(request.id)
-        for held in (registry.reserved, registry.active, registry.pids, registry.cancel_scopes):
-            held.pop(request.id, None)
+    def describe(self) -> dict[str, Any]:
+        """Return the attempt in the format of `inspect`."""
+        request, started_at = self.request, self.started_at
+        return {
+            "id": request.id,
+            "name": request.task,
+            "args": request.args,
+            "kwargs": request.kwargs,
+            "type": request.task,
+            "hostname": request.hostname,
+            "time_start": started_at,
+            "acknowledged": started_at is not None,
+            "delivery_info": {
+                name: request.delivery_info.get(name)
+                for name in ("exchange", "routing_key", "priority", "redelivered")
+            },
+            "worker_pid": None if started_at is None else self.pid or os.getpid(),
+        }

@@ -214,17 +214,13 @@ def ping(worker: WorkerState, _arguments: dict[str, Any]) -> object:
 @remote_command
 def active(worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """List the running tasks."""
-    return [
-        worker.registry.describe(request) for request, _ in list(worker.registry.active.values())
-    ]
+    return [one.describe() for one in worker.registry.active]
 
 
 @remote_command
 def reserved(worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """List the tasks that wait for a free slot."""
-    return [
-        worker.registry.describe(request) for request in list(worker.registry.reserved.values())
-    ]
+    return [one.describe() for one in worker.registry.reserved]
 
 
 @remote_command
@@ -232,11 +228,11 @@ def scheduled(worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """List the tasks that wait for their ETA."""
     return [
         {
-            "eta": request.eta.isoformat() if request.eta else None,
+            "eta": one.request.eta.isoformat() if one.request.eta else None,
             "priority": 6,
-            "request": worker.registry.describe(request),
+            "request": one.describe(),
         }
-        for request in worker.registry.scheduled.values()
+        for one in worker.registry.scheduled
     ]
 
 
@@ -245,7 +241,7 @@ def query_task(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Show the state of the tasks with these IDs."""
     found = {id_: worker.registry.find(id_) for id_ in _as_id_list(arguments.get("ids"))}
     return {
-        id_: [one[0], worker.registry.describe(one[1])]
+        id_: ["reserved" if one.started_at is None else "active", one.describe()]
         for id_, one in found.items()
         if one is not None
     }

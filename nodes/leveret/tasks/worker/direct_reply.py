@@ -32,8 +32,7 @@ if TYPE_CHECKING:
     from leveret.tasks.protocol.message import Request
 
     from .crash_journal import CrashJournal
-    from .prefetch import AdaptivePrefetch
-    from .request_tracker import RequestTracker
+    from .worker_state import WorkerState
 
 _ADDRESS_PATTERN: Final = re.compile(re.escape(DIRECT_REPLY_QUEUE) + r"\.[\w.-]{1,200}")
 TRACE_ADDRESS: Final = f"{DIRECT_REPLY_QUEUE}.trace"
@@ -54,16 +53,16 @@ class DirectReplySender:
     def __init__(
         self,
         transport: AsyncTransport,
-        registry: RequestTracker,
-        prefetch: AdaptivePrefetch,
+        worker: WorkerState,
         nursery: trio.Nursery,
         journal: CrashJournal | None = None,
     ) -> None:
         self._transport = transport
         self._journal = journal
         self._channel: Channel | None = None
-        self._registry = registry
-        self._prefetch = prefetch
+        self._registry = worker.registry
+        self._pools = worker.pools
+        self._prefetch = worker.prefetch
         self._nursery = nursery
         self._sent_by_threads: dict[str, OutgoingMessage] = {}
         """The results that pool threads have sent directly, by task ID, until they are stored."""
@@ -92,7 +91,7 @@ class DirectReplySender:
             channel is None
             or not isinstance(address, str)
             or not _ADDRESS_PATTERN.fullmatch(address)  # headers are untrusted
-            or self._registry.reserved
+            or self._pools.count_waiting()
             or len(result.body) > DIRECT_REPLY_BYTES_MAX
             or not self._transport.connection.is_connected
             or self._transport.connection.is_on_reserve

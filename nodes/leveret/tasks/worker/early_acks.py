@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sized
+    from collections.abc import Awaitable, Callable
 
     from leveret.client import Channel, Message
 
@@ -43,11 +43,13 @@ class _AckBatch:
 class EarlyAckBatcher:
     """Batches the confirmed acknowledgements for one channel's deliveries.
 
-    waiting_tasks: the tasks that wait for a slot.
+    count_waiting: returns how many tasks wait for a slot.
     """
 
-    def __init__(self, channel: Channel, nursery: trio.Nursery, waiting_tasks: Sized) -> None:
-        self._waiting_tasks = waiting_tasks
+    def __init__(
+        self, channel: Channel, nursery: trio.Nursery, count_waiting: Callable[[], int]
+    ) -> None:
+        self._count_waiting = count_waiting
         self._channel = channel
         self._nursery = nursery
         self._next_batch = _AckBatch()
@@ -70,7 +72,7 @@ class EarlyAckBatcher:
         if not index:
             batch.began_s = trio.current_time()
         # The broker sends more tasks only after an acknowledgement, so don't run out of them.
-        if is_urgent or len(batch.messages) >= max(len(self._waiting_tasks), spare_prefetch):
+        if is_urgent or len(batch.messages) >= max(self._count_waiting(), spare_prefetch):
             batch.is_due.set()
         if not self._is_sending:
             self._is_sending = True

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import pickle
+import time
 from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -33,7 +34,7 @@ from leveret.tasks.runtime.async_library import ASYNCIO
 from leveret.tasks.utils.functional import LRUCache
 
 from . import thread_pool
-from .attempt import Attempt, AttemptRecords, Resource
+from .attempt import Attempt, Resource
 from .decisions import (
     Action,
     DeliveryFacts,
@@ -58,8 +59,6 @@ from .unique_keys import UniqueKeyManager
 from .unknown_tasks import pass_on
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
-
     from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.task import Task
 
@@ -113,9 +112,7 @@ class TaskExecutor:
         self._failed_calls = FailedCallKeeper(app, transport)
         self._suspects = SuspectReporter(transport)
         self._unique_keys = UniqueKeyManager(transport, held_messages, nursery)
-        self._records = AttemptRecords(
-            worker.registry, journal, leases, self._duplicates, self._unique_keys, direct_replies
-        )
+        self._journal = journal
         self._cluster_limiter = ClusterLimiter(
             transport, held_messages, nursery, worker.pools.slot_limiter()
         )
@@ -126,8 +123,6 @@ class TaskExecutor:
         self._is_giving_back = False
         self._held_redeliveries = LRUCache(REMEMBERED_TASKS_MAX)
         """For each attempt key, how often the worker had reconnected when it began to wait."""
-        self.attempts: Collection[Attempt] = self._records.unfinished
-        """The attempts that wait or run, oldest first."""
         self.task_ran = trio.Event()
         """An event that is set whenever a task has finished running."""
 
@@ -138,7 +133,7 @@ class TaskExecutor:
     def give_back_all(self) -> None:
         """Return all tasks that haven't started to the broker, now and from now on."""
         self._is_giving_back = True
-        for attempt in self.attempts:
+        for attempt in self._registry:
             for resource in list(attempt.waits_for):
                 attempt.withdraw(resource)
 
@@ -216,13 +211,35 @@ class TaskExecutor:
             )
             await delivery.ack()
         elif action is not Action.POSTPONE:
-            attempt = Attempt(self._records, task, request, delivery, facts)
-            with attempt:
+            attempt = Attempt(task, request, delivery, facts)
+            self._registry.add(attempt)
+            self._duplicates.on_start(request)
+            try:
                 trace.log_received(request)
                 signals.task_received.send(task, request=request)
                 self._events.task_received(request)
-                self._registry.received_counts[request.task] += 1
                 await self._report_and_settle(attempt, await self._execute(attempt, action))
+            finally:
+                self._forget(attempt)
+
+    def _stop(self, attempt: Attempt) -> None:
+        """Record that a task neither waits nor runs. Its outcome isn't reported yet."""
+        request, attempt.has_stopped = attempt.request, True
+        attempt.waits_for.clear()
+        # The journal keeps what nobody else would report after a crash.
+        if self._journal and attempt.facts.acks_late and not self._direct_replies.was_sent(request):
+            self._journal.task_finished(request)
+        if KEY_HEADER in request.headers:
+            self._unique_keys.stop_renewing(request)
+
+    def _forget(self, attempt: Attempt) -> None:
+        if not attempt.has_stopped:
+            self._stop(attempt)
+        if self._journal is not None:
+            self._journal.task_finished(attempt.request)
+        self._leases.release(attempt.request)
+        self._duplicates.on_stop(attempt.request, has_finished=attempt.has_finished)
+        self._registry.remove(attempt)
 
     async def _handle_unknown_task(self, request: Request, delivery: Message) -> None:
         failed = TaskOutcome(states.FAILURE, NotRegistered(request.task))
@@ -335,7 +352,12 @@ class TaskExecutor:
                 outcome = TaskOutcome(states.REJECTED, Reject(outcome.value, requeue=True))
         try:
             await self._report_outcome(
-                task, request, outcome, delivery, is_rejected=settlement is Settlement.REJECT
+                task,
+                request,
+                outcome,
+                delivery,
+                is_rejected=settlement is Settlement.REJECT,
+                signum=attempt.terminate_signal,
             )
         except ClientError as error:
             log.warning(
@@ -376,6 +398,7 @@ class TaskExecutor:
         delivery: Message | None = None,
         *,
         is_rejected: bool = False,
+        signum: int | None = None,
     ) -> None:
         """Log a task's outcome, send its signals and events, and publish its result.
 
@@ -391,7 +414,7 @@ class TaskExecutor:
         if outcome.state == states.REVOKED:
             is_expired = outcome.value.args == (REASON_EXPIRED,)
             is_terminated = outcome.value.args == (REASON_TERMINATED,)
-            signum = self._registry.terminate_signals.get(request.id) if is_terminated else None
+            signum = signum if is_terminated else None
             details = {"terminated": is_terminated, "signum": signum, "expired": is_expired}
             signals.task_revoked.send(task, request=request, **details)
         self._events.task_finished(request, outcome)
@@ -463,7 +486,7 @@ class TaskExecutor:
         """
         task, request = attempt.task, attempt.request
         if action is Action.REVOKE:
-            attempt.stop_running()
+            self._stop(attempt)
             return _revoked(REASON_EXPIRED if attempt.facts.is_expired else "revoked")
         progress = ProgressReporter(task, request, self._finalizer, self._events, self._nursery)
         outcome, runs = None, attempt.facts.unfinished_runs
@@ -482,7 +505,7 @@ class TaskExecutor:
                 run = self._run_with_permit if is_limited else self._run_in_slot
                 async with self._pools.isolation_limiter(runs) if is_isolated else _NO_LIMITER:
                     outcome = await run(attempt, progress, is_isolated=is_isolated)
-        attempt.stop_running()
+        self._stop(attempt)
         await progress.flush(close=True)
         if outcome is not None:
             return outcome
@@ -492,7 +515,7 @@ class TaskExecutor:
             raise RequeueMessage
         if self._direct_replies.was_sent(request):  # too late to revoke: the caller has the result
             return TaskOutcome(states.SUCCESS, None)
-        return _revoked(REASON_TERMINATED if attempt.has_started else "revoked")
+        return _revoked("revoked" if attempt.started_at is None else REASON_TERMINATED)
 
     async def _publish_again(self, attempt: Attempt) -> None:
         """Move a task to the end of its queue, where it doesn't hold up those that can start here.
@@ -568,7 +591,7 @@ class TaskExecutor:
                 if slots.available_tokens:
                     slots.acquire_nowait()  # saves a pass through the event loop
                 else:
-                    await slots.acquire()
+                    await self._pools.wait_for_slot()
             try:
                 if is_rerun:  # only now, because a task that just waits isn't a suspect
                     await self._suspects.report_rerun(request)
@@ -616,7 +639,7 @@ class TaskExecutor:
 
         async def on_start(pid: int) -> None:
             nonlocal hooks
-            self._registry.pids[request.id] = pid
+            attempt.pid = pid
             if reports_start:
                 self._events.add_task_event("started", request, pid=pid)
                 if self._tracks_start(task):
@@ -637,7 +660,7 @@ class TaskExecutor:
             task,
             request,
             limits,
-            terminate_signals=self._registry.terminate_signals,
+            terminate_signal=lambda: attempt.terminate_signal,
             on_start=on_start,
             on_loop=on_loop,
             requeue_if_lost=in_child
@@ -683,12 +706,9 @@ class TaskExecutor:
         """
         request, rate_limiters = attempt.request, self._worker.rate_limiters
         if request.eta is not None and request.eta > (now := clock.now()):
-            self._registry.scheduled[request.id] = request
-            try:
-                await self._held_messages.hold_for((request.eta - now).total_seconds())
-            finally:
-                self._registry.scheduled.pop(request.id, None)
-        self._registry.reserved[request.id] = request
+            attempt.is_due = False
+            await self._held_messages.hold_for((request.eta - now).total_seconds())
+            attempt.is_due = True
         if KEY_HEADER in request.headers:
             await self._unique_keys.acquire(request, acks_early=not attempt.facts.acks_late)
         if request.task not in rate_limiters:
@@ -709,7 +729,11 @@ class TaskExecutor:
             return _revoked(REASON_EXPIRED)
         if self._registry.is_revoked(request):
             return _revoked("revoked")
-        attempt.start_running(in_worker_process=not in_child)
+        attempt.started_at = time.time()
+        if self._journal is not None:
+            self._journal.task_started(
+                request, in_worker_process=not in_child, is_acknowledged=not attempt.facts.acks_late
+            )
         return None
 
     def _time_limits(self, task: Task[..., Any, Any], request: Request) -> TimeLimits:

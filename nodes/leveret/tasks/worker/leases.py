@@ -104,7 +104,7 @@ class Leases:
                     await trio.sleep(POLL_INTERVAL_S)
 
     def _running_keys(self) -> set[str]:
-        return {attempt_key(request) for request, _ in list(self._registry.active.values())}
+        return {attempt_key(one.request) for one in self._registry.active}
 
     async def _lease_all_on_interruption(self) -> None:
         """Lease all running tasks when the broker is about to redeliver them to other workers."""

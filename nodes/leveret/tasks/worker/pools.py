@@ -14,7 +14,7 @@ from __future__ import annotations
 import ctypes
 import os
 import threading
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Sized
 from functools import partial
 from typing import Any, Final
 
@@ -93,6 +93,8 @@ class ExecutionPools:
         self._isolated_limiter = trio.CapacityLimiter(min(concurrency, os.cpu_count() or 1))
         """Limits isolated tasks, because each needs its own process and memory may be short."""
         self._exclusive_limiter = trio.CapacityLimiter(1)
+        self._slot_waiter_count = 0
+        self._queued_jobs: Sized = ()
         self.runs_in_worker_process = False
         """Whether any tasks run in the worker's own process."""
 
@@ -146,6 +148,18 @@ class ExecutionPools:
         """Return the limiter to hold while a task runs: `async with pools.slot_limiter()`."""
         return self._slots
 
+    async def wait_for_slot(self) -> None:
+        """Acquire a slot of `slot_limiter`, and count as waiting until then."""
+        self._slot_waiter_count += 1
+        try:
+            await self._slots.acquire()
+        finally:
+            self._slot_waiter_count -= 1
+
+    def count_waiting(self) -> int:
+        """Return how many tasks wait for a slot. Any thread may call this."""
+        return self._slot_waiter_count + len(self._queued_jobs)
+
     def resize(self, delta: int) -> int:
         """Change the number of slots by `delta`, and return the new number."""
         slots = int(self._slots.total_tokens) + delta
@@ -155,7 +169,9 @@ class ExecutionPools:
 
     def open_thread_pool(self, nursery: trio.Nursery) -> thread_pool.ThreadPool:
         """Return a thread pool that uses this worker's slots."""
-        return thread_pool.ThreadPool(nursery, self._slots, self._thread_limiter)
+        pool = thread_pool.ThreadPool(nursery, self._slots, self._thread_limiter)
+        self._queued_jobs = pool.queued_jobs
+        return pool
 
     def can_use_thread_pool(self, task: Task[..., Any, Any], limits: TimeLimits) -> bool:
         """Return whether a task may run in the shared thread pool."""
@@ -194,7 +210,7 @@ class ExecutionPools:
         request: Request,
         limits: TimeLimits,
         *,
-        terminate_signals: Mapping[str, int],
+        terminate_signal: Callable[[], int | None],
         on_start: OnStart,
         on_loop: Callable[[], None],
         requeue_if_lost: bool = False,
@@ -202,13 +218,13 @@ class ExecutionPools:
     ) -> TaskOutcome:
         """Run a task that already holds a slot, and return its outcome.
 
-        terminate_signals: by task ID, the signal for the process of a task that is terminated.
+        terminate_signal: returns the signal for the process of a task that is terminated.
         on_loop: called when an event loop is about to start an `async def` task.
         requeue_if_lost: if its process dies, requeue the task instead of failing it.
         in_child: run it in a child process, if the worker has any.
         """
         if self._processes is not None and in_child:
-            outcome = await self._processes.run(request, limits, terminate_signals, on_start)
+            outcome = await self._processes.run(request, limits, terminate_signal, on_start)
             if requeue_if_lost and isinstance(outcome, WorkerLostError):
                 return TaskOutcome(states.REJECTED, Reject(outcome, requeue=True))
             return (

@@ -14,7 +14,7 @@ import pickle
 import signal
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from multiprocessing.process import BaseProcess
@@ -182,14 +182,14 @@ class ProcessPool:
         self,
         request: Request,
         limits: TimeLimits,
-        terminate_signals: Mapping[str, int],
+        terminate_signal: Callable[[], int | None],
         on_start: OnStart,
     ) -> TaskOutcome | Exception:
         """Run a task in a child. Return its outcome, or an error if the child died or was killed.
 
         Cancellation kills the child.
 
-        terminate_signals: the signal to try before that, by task ID.
+        terminate_signal: returns the signal to try before that, if any.
         """
         while True:
             was_idle = bool(self._idle_children)
@@ -209,8 +209,8 @@ class ProcessPool:
                     continue  # the child died while it was idle, so the task isn't to blame
                 return child.worker_lost_error()
             except trio.Cancelled:
-                if has_started and request.id in terminate_signals:
-                    await child.terminate(terminate_signals[request.id])
+                if has_started and (signum := terminate_signal()) is not None:
+                    await child.terminate(signum)
                 raise
             finally:
                 self._release(child, is_usable=outcome is not None)

@@ -18,7 +18,7 @@ from leveret.tasks.endpoint import shared_loop
 from .attempt import Attempt, Resource
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection
+    from collections.abc import Awaitable, Callable, Iterable
 
     from leveret.client import Connection
 
@@ -77,7 +77,7 @@ class LoopProbe:
 
 
 async def give_back_stalled_tasks(
-    attempts: Collection[Attempt],
+    attempts: Iterable[Attempt],
     *,
     connection: Connection,
     loop: LoopProbe,
@@ -104,7 +104,7 @@ async def give_back_stalled_tasks(
                 one
                 for one in attempts
                 if Resource.SLOT in one.waits_for
-                or (one.has_started and not one.delivery.is_settled)
+                or (one.started_at is not None and not one.delivery.is_settled)
             ]
             surplus = using_credit[prefetch.count - prefetch.held_count :]
             await _give_back(connection, list(filter(_may_return, surplus)), Resource.SLOT)

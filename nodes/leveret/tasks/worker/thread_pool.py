@@ -25,7 +25,7 @@ from outcome import capture
 from leveret.tasks.endpoint.direct_reply import STORE_DELAY_S
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sized
 
     from outcome import Outcome
 
@@ -98,6 +98,7 @@ class ThreadPool:
         self._trio_token = trio.lowlevel.current_trio_token()
         self._lock = threading.Lock()
         self._job_queue: deque[_Job] = deque()
+        self.queued_jobs: Sized = self._job_queue
         self._finished_jobs: deque[_Job] = deque()
         self._is_loop_notified = False
         """Whether a call of `_collect_finished` is already scheduled."""

@@ -47,7 +47,8 @@ class UniqueKeyManager:
         self._transport = transport
         self._held_messages = held_messages
         self._nursery = nursery
-        self._renewal_scopes: dict[str, trio.CancelScope] = {}
+        self._renewal_scopes: dict[int, trio.CancelScope] = {}
+        """By the `id()` of the request, because retries share a task ID."""
 
     async def acquire(self, request: Request, *, acks_early: bool) -> None:
         """Make sure that a task holds its key before it runs.
@@ -76,7 +77,7 @@ class UniqueKeyManager:
             if acks_early:
                 await self._transport.channel.purge_queue(key)
                 await self._transport.send(marker_batch(key, request.id, RENEWED_KEY_TTL_MS))
-                scope = self._renewal_scopes[request.id] = trio.CancelScope()
+                scope = self._renewal_scopes[id(request)] = trio.CancelScope()
                 self._nursery.start_soon(self._renew_periodically, key, request.id, scope)
             else:
                 await self._transport.send(marker_batch(key, request.id, _key_ttl_ms(request)))
@@ -104,10 +105,10 @@ class UniqueKeyManager:
                         error,
                     )
 
-    def stop_renewing(self, id_: str) -> None:
+    def stop_renewing(self, request: Request) -> None:
         """Stop renewing the key of a task that is no longer running."""
-        if id_ in self._renewal_scopes:
-            self._renewal_scopes.pop(id_).cancel()
+        if id(request) in self._renewal_scopes:
+            self._renewal_scopes.pop(id(request)).cancel()
 
     async def on_outcome(self, request: Request, outcome: TaskOutcome) -> None:
         """Release a task's key, or keep it for a retry, a requeue or a replacement."""

@@ -230,9 +230,7 @@ class Worker(WorkerState):
         ):
             self.events.connection = transport.connection
             leases = Leases(transport, self.registry)
-            direct_replies = DirectReplySender(
-                transport, self.registry, self.prefetch, background, self._journal
-            )
+            direct_replies = DirectReplySender(transport, self, background, self._journal)
             if self._journal is not None:
                 self._journal.urls = self.app.broker_urls(self.app.conf.broker_write_url)
             if self._crash_report.exit_reason:
@@ -270,7 +268,9 @@ class Worker(WorkerState):
                     held_messages=held_messages,
                     leases=leases,
                     direct_replies=direct_replies,
-                    early_acks=EarlyAckBatcher(task_channel, task_nursery, self.registry.reserved),
+                    early_acks=EarlyAckBatcher(
+                        task_channel, task_nursery, self.pools.count_waiting
+                    ),
                     journal=self._journal,
                 )
                 conf = self.app.conf
@@ -461,7 +461,7 @@ class Worker(WorkerState):
             consuming.start_soon(
                 partial(
                     give_back_stalled_tasks,
-                    executor.attempts,
+                    self.registry,
                     connection=transport.connection,
                     loop=self.asyncio_loop,
                     prefetch=self.prefetch,
