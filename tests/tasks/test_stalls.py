@@ -8,7 +8,8 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from leveret.client import connect
-from leveret.tasks import states
+from leveret.protocols.amqp091 import handshake
+from leveret.tasks import Queue, states
 from leveret.tasks.endpoint import shared_loop
 from leveret.tasks.execution.runner import run_with_time_limits
 from leveret.tasks.protocol.message import Request
@@ -82,6 +83,26 @@ async def test_prefetched_long_tasks_go_to_a_worker_that_starts_later(
                 await result
 
     assert list(range(20)) == sorted(number for _, number in runs)
+
+
+@pytest.mark.parametrize("can_release", [True, False])
+async def test_giving_back_uses_up_no_delivery_limit(app, autojump_clock, monkeypatch, can_release):
+    if not can_release:
+        monkeypatch.delitem(handshake.CAPABILITIES, "release")
+    arguments = {"x-queue-type": "quorum", "x-delivery-limit": 0}
+    app.conf.task_queues, runs = [Queue("celery", queue_arguments=arguments)], []
+
+    @app.task(bind=True, name="long")
+    async def long(self, number):
+        runs.append((number, self.request.hostname, self.request.delivery_info["redelivered"]))
+        await trio.sleep(0 if number else 60)
+
+    async with broker() as node, worker(app, node.url, hostname="a", concurrency=1) as first:
+        await hoard(first, long, 50)
+        async with worker(app, node.url, hostname="b", concurrency=1):
+            await trio.sleep(3)
+            assert [(number, "b", False) for number in range(1, 50)] == sorted(runs[1:])
+            await trio.sleep(60)
 
 
 async def test_a_worker_that_shuts_down_starts_no_further_task(app, autojump_clock):

@@ -79,6 +79,11 @@ class Attempt:
             return Phase.ACTIVE
         return Phase.RESERVED if self.is_due else Phase.SCHEDULED
 
+    @property
+    def can_release(self) -> bool:
+        """Whether the broker takes the message back without counting the delivery."""
+        return self.delivery._settlements.wire.broker_releases
+
     def wait_for(self, resource: Resource) -> None:
         """Record what the attempt waits for next, unless it has been withdrawn."""
         if self.withdrawn_from is None:

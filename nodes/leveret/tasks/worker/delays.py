@@ -64,10 +64,38 @@ async def postpone(
     """
     if transport.connection.guarantee != "exactly once":
         return False
+    try:
+        await republish(transport, request, delivery, delay_s, headers)
+    except ClientError as error:
+        log.info(
+            "could not postpone task %s through the broker, so this worker keeps the task until "
+            "it is due. Reason: %s",
+            request.id,
+            error,
+        )
+        return False
+    return True
+
+
+async def republish(
+    transport: AsyncTransport,
+    request: Request,
+    delivery: Message,
+    delay_s: float = 0,
+    headers: dict[str, Any] | None = None,
+) -> None:
+    """Replace a message with a copy in the same queue. Only Leveret applies the delay.
+
+    Raises:
+        ClientError: the broker didn't accept the copy.
+    """
+    if delivery.is_stale and not delivery.is_settled:
+        return  # the broker has taken it back
     count, queue = _next_postpone_count(delivery), request.delivery_info["queue"]
     properties = copy(delivery.properties)
+    properties.user_id = None
     properties.headers = {
-        **(properties.headers or {}),
+        **{key: one for key, one in delivery.headers.items() if key != "CC"},
         **(headers or {}),
         "x-delay": int(delay_s * 1000),
         message.POSTPONED_HEADER: count,
@@ -78,20 +106,10 @@ async def postpone(
     # Use a sequence number, so the broker drops the duplicate if we die before the ack.
     name = request.id if is_generated_id(request.id) else new_id()
     publisher = f"eta/{name}/{attempt_number(request)}", count
-    try:
-        async with transport.connection.channel(publisher=publisher) as channel:
-            await channel.publish(delivery.body, queue, properties=properties, mandatory=True)
-    except ClientError as error:
-        log.info(
-            "could not postpone task %s through the broker, so this worker keeps the task until "
-            "it is due. Reason: %s",
-            request.id,
-            error,
-        )
-        return False
+    async with transport.connection.channel(publisher=publisher) as channel:
+        await channel.publish(delivery.body, queue, properties=properties, mandatory=True)
     if not delivery.is_settled:
         await delivery.ack()
-    return True
 
 
 def _next_postpone_count(delivery: Message) -> int:

@@ -43,10 +43,10 @@ from .decisions import (
     decide_action,
     decide_settlement,
 )
-from .delays import overflow_delay_s, postpone
+from .delays import overflow_delay_s, postpone, republish
 from .duplicates import REMEMBERED_TASKS_MAX, DuplicateFilter, attempt_key, is_generated_id
 from .events import REASON_EXPIRED, REASON_TERMINATED
-from .failed_calls import FailedCallKeeper
+from .failed_calls import CHANNELS_MAX, FailedCallKeeper
 from .finalizer import TaskFinalizer, is_plain_success
 from .held_messages import HeldMessages, RequeueMessage
 from .permits import WAITING_TASKS_MAX, ClusterLimiter
@@ -121,6 +121,7 @@ class TaskExecutor:
         self._can_isolate = worker.pools.has_processes
         self._accept = serialization.content_types(app.conf.accept_content)
         self._is_giving_back = False
+        self._republishing = trio.Semaphore(CHANNELS_MAX)
         self._held_redeliveries = LRUCache(REMEMBERED_TASKS_MAX)
         """For each attempt key, how often the worker had reconnected when it began to wait."""
         self.task_ran = trio.Event()
@@ -143,7 +144,7 @@ class TaskExecutor:
             await self._handle_delivery(delivery, queue)
         except RequeueMessage:
             with suppress(AlreadySettled):
-                await delivery.nack()
+                await delivery.release()
         except Exception as error:
             # A malformed message or a bug in Leveret must not affect other tasks. Requeue the
             # message once; if it fails again, report the failure to the caller.
@@ -315,14 +316,11 @@ class TaskExecutor:
         """Hold a redelivered task, unless this worker was holding it when its connection broke."""
         recoveries = self._transport.connection.recoveries
         if self._held_redeliveries.setdefault(attempt_key(request), recoveries) == recoveries:
-            # Holding it lets the next message in, and a stalled worker would get them all.
             wait = partial(trio.sleep_until, trio.current_time() + REDELIVERY_GRACE_S)
             try:
-                await (
-                    wait()
-                    if self._worker.prefetch.is_stalled
-                    else self._held_messages.hold_until(wait)
-                )
+                # Holding it lets the next message in, which only helps if that one can start.
+                is_busy = self._pools.count_waiting() > self._worker.prefetch.extra_count
+                await (wait() if is_busy else self._held_messages.hold_until(wait))
             except RequeueMessage:
                 if self._is_giving_back:
                     raise
@@ -366,8 +364,11 @@ class TaskExecutor:
                 error,
             )
             if not isinstance(error, ConnectionClosed):
-                await self._held_messages.hold_for(REQUEUE_DELAY_S)
-            raise RequeueMessage from error
+                with suppress(RequeueMessage):
+                    await self._held_messages.hold_for(REQUEUE_DELAY_S)
+            settlement = Settlement.REQUEUE
+        except RequeueMessage:  # It has run, so the next worker must see a redelivery.
+            settlement = Settlement.REQUEUE
         finally:
             if attempt.early_ack is not None:
                 await self._finish_early_ack(attempt)
@@ -509,26 +510,29 @@ class TaskExecutor:
         await progress.flush(close=True)
         if outcome is not None:
             return outcome
-        if attempt.withdrawn_from is Resource.ASYNCIO_LOOP:
-            await self._publish_again(attempt)
         if attempt.withdrawn_from is not None:
+            await self._move_to_end_if_needed(attempt)
             raise RequeueMessage
         if self._direct_replies.was_sent(request):  # too late to revoke: the caller has the result
             return TaskOutcome(states.SUCCESS, None)
         return _revoked("revoked" if attempt.started_at is None else REASON_TERMINATED)
 
-    async def _publish_again(self, attempt: Attempt) -> None:
-        """Move a task to the end of its queue, where it doesn't hold up those that can start here.
+    async def _move_to_end_if_needed(self, attempt: Attempt) -> None:
+        """Publish a withdrawn task again, if releasing it wouldn't do.
 
-        If it can be requeued instead, a failure doesn't matter.
+        A task that waits for the asyncio loop would come straight back, and hold up those that can
+        start here. A broker that can't release would count each stall towards the delivery limit.
         """
-        request, delivery = attempt.request, attempt.delivery
-        if attempt.task.ordered_by or await postpone(self._transport, request, delivery, 0):
-            return
-        if delivery.is_settled:
-            await self._transport.channel.publish(
-                delivery.body, request.delivery_info["queue"], properties=delivery.properties
-            )
+        is_needed = attempt.withdrawn_from is Resource.ASYNCIO_LOOP or not (
+            attempt.can_release or self._is_giving_back
+        )
+        if is_needed and not attempt.task.ordered_by:
+            try:
+                async with self._republishing:
+                    await republish(self._transport, attempt.request, attempt.delivery)
+            except ClientError:
+                if attempt.delivery.is_settled:
+                    raise
 
     async def _run_with_permit(
         self, attempt: Attempt, progress: ProgressReporter, *, is_isolated: bool

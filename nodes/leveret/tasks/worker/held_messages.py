@@ -15,7 +15,7 @@ from .prefetch import AdaptivePrefetch
 
 
 class RequeueMessage(Exception):
-    """Raised to return a message to the broker, on shutdown or after a lost connection."""
+    """Raised to give a message back to the broker. It is released, unless its task has run."""
 
 
 class HeldMessages:

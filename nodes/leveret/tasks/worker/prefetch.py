@@ -38,7 +38,6 @@ class AdaptivePrefetch:
         self.held_count = 0
         """The number of messages that the worker holds but can't run yet."""
         self._mean_runtime_s = PREFETCH_WORK_S * concurrency
-        self._has_stalled = False
 
     def record_runtime(self, runtime_s: float) -> None:
         """Add a task's run time to the moving average."""
@@ -48,15 +47,9 @@ class AdaptivePrefetch:
             self._mean_runtime_s = max(self._mean_runtime_s, runtime_s / 2)
         self._mean_runtime_s += (runtime_s - self._mean_runtime_s) * _SMOOTHING_FACTOR
 
-    def record_stall(self, waited_s: float) -> None:
-        """Note that a task has waited this long for a slot, so the running tasks are that slow."""
-        self._mean_runtime_s = max(self._mean_runtime_s, waited_s)
-        self._has_stalled = True
-
-    @property
-    def is_stalled(self) -> bool:
-        """Whether tasks have waited long for a slot, and haven't become short since."""
-        return self._has_stalled and not self.short_task_count
+    def record_stall(self, gap_s: float) -> None:
+        """Note that a slot becomes free only every `gap_s`, so the running tasks are slow."""
+        self._mean_runtime_s = max(self._mean_runtime_s, gap_s * self.concurrency)
 
     @property
     def count(self) -> int:

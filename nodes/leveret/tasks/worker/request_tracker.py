@@ -9,6 +9,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any, Final
 
+import trio
+
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.signature import as_list
 from leveret.tasks.stamps import are_revoked
@@ -26,6 +28,7 @@ class RequestTracker:
     def __init__(self) -> None:
         self._attempts: dict[str, dict[Attempt, None]] = {}
         """By task ID, oldest first. Retries, and calls with a chosen ID, can share an ID."""
+        self._added: trio.Event | None = None
         self.revoked: OrderedDict[str, float] = OrderedDict()
         self.revoked_stamps: dict[str, list[Any]] = {}
         """The revoked values of each stamp, by the stamp's name."""
@@ -37,6 +40,15 @@ class RequestTracker:
         """Record a delivery that the worker has accepted."""
         self._attempts.setdefault(attempt.request.id, {})[attempt] = None
         self.received_counts[attempt.request.task] += 1
+        if self._added is not None:
+            self._added.set()
+            self._added = None
+
+    async def wait_for_any(self) -> None:
+        """Wait for the next attempt, unless there are some."""
+        if not self._attempts:
+            self._added = self._added or trio.Event()
+            await self._added.wait()
 
     def remove(self, attempt: Attempt) -> None:
         """Forget an attempt that has ended."""

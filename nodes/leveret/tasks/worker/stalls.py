@@ -15,7 +15,7 @@ import trio
 from leveret.client import ClientError
 from leveret.tasks.endpoint import shared_loop
 
-from .attempt import Attempt, Resource
+from .attempt import Attempt, Phase, Resource
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from leveret.client import Connection
 
     from .prefetch import AdaptivePrefetch
+    from .request_tracker import RequestTracker
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -31,8 +32,10 @@ BLOCKED_AFTER_S: Final = 1.5
 """The asyncio loop counts as blocked if it hasn't run a callback for this long."""
 UNHEALTHY_AFTER_S: Final = 5.0
 """A worker whose asyncio loop has been blocked for this long doesn't answer `ping`."""
-RETURNS_MAX: Final = 3
-"""A message that has returned to its queue this often stays, to spare its delivery limit."""
+SLOT_CHECK_INTERVAL_S: Final = 0.2
+"""How often a worker measures its progress while tasks wait for a slot."""
+BACKLOG_MAX_S: Final = 2.0
+"""A worker has stalled if its waiting tasks would take longer than this."""
 
 
 class LoopProbe:
@@ -76,43 +79,55 @@ class LoopProbe:
             await trio.sleep(CHECK_INTERVAL_S / 10)
 
 
-async def give_back_stalled_tasks(
-    attempts: Iterable[Attempt],
-    *,
-    connection: Connection,
-    loop: LoopProbe,
-    prefetch: AdaptivePrefetch,
-    update_prefetch: Callable[[], Awaitable[None]],
+async def watch_asyncio_loop(
+    attempts: Iterable[Attempt], connection: Connection, loop: LoopProbe
 ) -> None:
-    """Periodically withdraw the attempts that have stalled, until cancelled.
-
-    attempts: those that wait or run, oldest first.
-    """
-    oldest, waited_s = None, 0.0
+    """Give back the attempts that wait for a blocked asyncio loop, until cancelled."""
     while True:
         await trio.sleep(CHECK_INTERVAL_S)
         loop.check()
         if loop.is_blocked:
             await _give_back(connection, list(attempts), Resource.ASYNCIO_LOOP)
-        first = next((one for one in attempts if Resource.SLOT in one.waits_for), None)
-        waited_s = waited_s + CHECK_INTERVAL_S if first is not None and first is oldest else 0.0
-        oldest = first
-        if waited_s:
-            prefetch.record_stall(waited_s)
-            await update_prefetch()  # first, or the broker would deliver the same tasks again
-            using_credit = [
-                one
-                for one in attempts
-                if Resource.SLOT in one.waits_for
-                or (one.started_at is not None and not one.delivery.is_settled)
-            ]
-            surplus = using_credit[prefetch.count - prefetch.held_count :]
-            await _give_back(connection, list(filter(_may_return, surplus)), Resource.SLOT)
 
 
-def _may_return(attempt: Attempt) -> bool:
-    count = attempt.delivery.headers.get("x-delivery-count")
-    return not isinstance(count, int) or count < RETURNS_MAX
+async def watch_slots(
+    attempts: RequestTracker,
+    connection: Connection,
+    prefetch: AdaptivePrefetch,
+    lower_prefetch: Callable[[], Awaitable[None]],
+) -> None:
+    """Give back the attempts that would wait long for a slot, until cancelled."""
+    stalled_s = 0.0
+    while True:
+        await attempts.wait_for_any()
+        waiting = [one for one in attempts if Resource.SLOT in one.waits_for]
+        interval_s = min(max(stalled_s, SLOT_CHECK_INTERVAL_S), CHECK_INTERVAL_S)
+        await trio.sleep(interval_s)
+        left_count = len([one for one in waiting if Resource.SLOT in one.waits_for])
+        started_count = len(waiting) - left_count
+        waiting.clear()  # An idle worker must not keep their arguments in memory.
+        if left_count * interval_s <= started_count * BACKLOG_MAX_S:
+            stalled_s = 0.0
+            continue
+        stalled_s += interval_s
+        prefetch.record_stall(interval_s / max(started_count, 1))
+        await lower_prefetch()  # first, or the broker would deliver the same tasks again
+        await _give_back(connection, _surplus(attempts, prefetch), Resource.SLOT)
+
+
+def _surplus(attempts: Iterable[Attempt], prefetch: AdaptivePrefetch) -> list[Attempt]:
+    """Return the attempts beyond the prefetch count that can go back without harm."""
+    using_credit = [
+        one
+        for one in attempts
+        if Resource.SLOT in one.waits_for
+        or (one.phase is Phase.ACTIVE and not one.delivery.is_settled)
+    ]
+    return [
+        one
+        for one in using_credit[prefetch.count - prefetch.held_count :]
+        if one.can_release or not (one.delivery.redelivered or one.task.ordered_by)
+    ]
 
 
 async def _give_back(connection: Connection, attempts: list[Attempt], resource: Resource) -> None:

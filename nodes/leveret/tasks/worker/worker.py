@@ -57,7 +57,7 @@ from .leases import Leases
 from .poison_tasks import publish_crash_report
 from .pools import PROCESSES, SOLO, THREADS, ExecutionPools
 from .processes import ProcessPool
-from .stalls import give_back_stalled_tasks
+from .stalls import watch_asyncio_loop, watch_slots
 from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -458,16 +458,9 @@ class Worker(WorkerState):
             consuming.start_soon(self._adapt_prefetch, channel, executor)
             consuming.start_soon(self._update_prefetch_on_resize, channel)
             consuming.start_soon(self._autoscale)
-            consuming.start_soon(
-                partial(
-                    give_back_stalled_tasks,
-                    self.registry,
-                    connection=transport.connection,
-                    loop=self.asyncio_loop,
-                    prefetch=self.prefetch,
-                    update_prefetch=partial(self._lower_prefetch, channel),
-                )
-            )
+            connection, lower = transport.connection, partial(self._lower_prefetch, channel)
+            consuming.start_soon(watch_asyncio_loop, self.registry, connection, self.asyncio_loop)
+            consuming.start_soon(watch_slots, self.registry, connection, self.prefetch, lower)
             task_status.started()
             if self._journal is not None:
                 self._journal.mark_ready()
