@@ -42,6 +42,45 @@ async def test_only_the_last_attempt_has_a_result_and_follow_ups(app, leveret_wo
     assert ["fetch", "fetch", ["page"]] == seen
 
 
+@pytest.mark.parametrize("throw", [False, True])
+@pytest.mark.parametrize("is_resent", [False, True])
+@pytest.mark.parametrize("options", [{}, {"ordered_by": lambda _: "all"}], ids=["plain", "ordered"])
+async def test_each_retry_of_one_attempt_runs(
+    app, leveret_worker, autojump_clock, throw, is_resent, options
+):
+    sent = []
+
+    @app.task(bind=True, **options)
+    async def deliver(self, numbers):
+        if self.request.retries == 2:
+            sent.append((*numbers, self.request.id))
+            return
+        self.request.delivery_info["redelivered"] = is_resent  # workers then look for duplicates
+        for number in numbers:
+            with suppress(Retry):
+                self.retry([[number]], countdown=number * 3 % 10, throw=throw)
+
+    async with leveret_worker(app):
+        result = await deliver.send(list(range(10)))
+        await trio.sleep(120)
+
+    assert [(number, result.id) for number in range(10)] == sorted(sent)
+
+
+def test_each_retry_of_an_eager_attempt_runs(app):
+    sent = []
+
+    @app.task(bind=True)
+    def deliver(self, number=None):
+        sent.append(number)
+        for one in range(0 if self.request.retries else 3):
+            self.retry([one], throw=False)
+
+    deliver.apply()
+
+    assert [None, 0, 1, 2] == sent
+
+
 async def test_the_rest_of_a_chain_has_the_nesting_of_a_replacement(app, leveret_worker):
     @app.task(bind=True)
     def note(self, seen):

@@ -213,6 +213,9 @@ class Reject(TaskPredicate):
 class Retry(TaskPredicate):
     """Raised by `Task.retry`, to run the task again. `when` is a delay in seconds, or a time."""
 
+    is_separate = False
+    """Whether it is sent even if the attempt calls `retry` or `replace` again."""
+
     def __init__(
         self,
         message: str | None = None,

@@ -190,14 +190,16 @@ def run_eagerly(
     request.parent_id = options.get("parent_id") or (parent and parent[1].id) or None
     request.root_id = options.get("root_id") or (parent and parent[1].root_id) or request.id
     is_stored = _prepare_result_storage(app, task)
-    while True:
+    pending = [request]
+    while pending:
+        request = pending.pop()
         outcome = _run_sync_or_async(task, request)
-        if outcome.state == states.RETRY and throw:
-            raise outcome.value
-        # Stop unless a retry is scheduled. A `Retry` without `sig` was raised directly by the task.
-        if outcome.state != states.RETRY or outcome.value.sig is None:
-            break
-        request = outcome.value.sig
+        if outcome.state == states.RETRY:
+            if throw:
+                raise outcome.value
+            # A `Retry` without `sig` was raised directly by the task.
+            retries = [*(request.earlier_retries or ()), outcome.value]
+            pending += [one.sig for one in reversed(retries) if isinstance(one.sig, Request)]
     if outcome.state == REPLACED:
         replacement = cast(
             "EagerResult[Any]", apply(add_options(outcome.value.sig, {"task_id": request.id}))

@@ -19,7 +19,7 @@ from leveret.client import Properties
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol.calls import truncated_repr
 from leveret.task_protocol.failures import FAILURE_HEADER
-from leveret.tasks.exceptions import InvalidTaskError
+from leveret.tasks.exceptions import InvalidTaskError, Retry
 
 from . import serialization
 
@@ -36,6 +36,9 @@ POSTPONED_HEADER: Final = "x-postponed"
 """Header that counts how often workers have returned the message to wait for its ETA."""
 UNKNOWN_SINCE_HEADER: Final = "x-unknown-since"
 """Since when, in milliseconds since 1970, the call has waited for a worker that has its task."""
+BRANCH_HEADER: Final = "x-retry-branch"
+"""Tells apart the retries that one attempt has sent, which have the same task ID. The last one gets
+no new branch. Like a custom header, it passes on to later retries."""
 FENCING_TOKEN_HEADER: Final = "x-fencing-token"  # noqa: S105 - not a secret
 
 _PROTOCOL_HEADERS: Final = frozenset(
@@ -214,8 +217,10 @@ class Request:
     fencing_token: int | None = None
     """For a task with `ordered_by`: a number that is higher for each later run of its key."""
 
-    # This isn't a dataclass field, because copies of a request may be sent to other processes.
+    # These aren't dataclass fields, because copies of a request may be sent to other processes.
     _saved_context = cast("Context | None", None)
+    earlier_retries = cast("list[Retry] | None", None)
+    """The retries that the task has asked for before `next_attempt`."""
 
     lang: ClassVar[str] = "py"
     utc: ClassVar[bool] = True
@@ -247,6 +252,13 @@ class Request:
         if name.startswith("__") or name not in headers:
             raise AttributeError(f"the task's request has no attribute or header named {name!r}")
         return headers[name]
+
+    def add_next_attempt(self, predicate: BaseException) -> None:
+        """Record a call of `retry` or `replace`."""
+        previous, self.next_attempt = self.next_attempt, predicate
+        if isinstance(previous, Retry) and previous.is_separate and previous is not predicate:
+            self.earlier_retries = self.earlier_retries or []
+            self.earlier_retries.append(previous)
 
     def save_context(self) -> None:
         """Remember the task's context variables for `run_in_saved_context`."""

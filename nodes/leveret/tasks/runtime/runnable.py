@@ -422,6 +422,8 @@ class RunnableTask(Generic[P, R, T]):
             retry_request.expires = parse_time_option("expires", options["expires"], now)
         retry_error = Retry(exc=exc, when=when, is_eager=request.is_eager, sig=retry_request)
         retry_error.options = options
+        # An `except Exception` that catches a plain retry, and retries again, means only one.
+        retry_error.is_separate = not throw or args is not None or kwargs is not None
         if not (throw and request.is_eager):  # as in Celery, an eager task may catch it for good
             self._set_next_attempt(retry_error)
         if throw:
@@ -433,7 +435,7 @@ class RunnableTask(Generic[P, R, T]):
         request = self.request
         if request.called_directly:
             return
-        request.next_attempt = predicate
+        request.add_next_attempt(predicate)
         if request.report_state is not None:  # the task's process may still be killed
             request.report_state("", predicate)
 

@@ -18,7 +18,7 @@ from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import Request
 
-from .duplicates import attempt_number, is_generated_id
+from .duplicates import attempt_key, is_generated_id
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -89,7 +89,7 @@ async def republish(
     Raises:
         ClientError: the broker didn't accept the copy.
     """
-    if delivery.is_stale and not delivery.is_settled:
+    if delivery.is_stale:
         return  # the broker has taken it back
     count, queue = _next_postpone_count(delivery), request.delivery_info["queue"]
     properties = copy(delivery.properties)
@@ -104,8 +104,8 @@ async def republish(
     if request.delivery_info["redelivered"]:
         properties.headers[message.RESENT_HEADER] = True
     # Use a sequence number, so the broker drops the duplicate if we die before the ack.
-    name = request.id if is_generated_id(request.id) else new_id()
-    publisher = f"eta/{name}/{attempt_number(request)}", count
+    name = attempt_key(request).replace(".", "/") if is_generated_id(request.id) else new_id()
+    publisher = f"eta/{name}", count
     async with transport.connection.channel(publisher=publisher) as channel:
         await channel.publish(delivery.body, queue, properties=properties, mandatory=True)
     if not delivery.is_settled:

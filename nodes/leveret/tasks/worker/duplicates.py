@@ -22,7 +22,7 @@ from leveret.tasks.endpoint import Endpoint
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.operations import Operation, run_steps_async
 from leveret.tasks.endpoint.result_store import StoredMessages, await_earlier_results, read_stored
-from leveret.tasks.protocol.message import Request
+from leveret.tasks.protocol.message import BRANCH_HEADER, Request
 
 from .batched_lookup import BatchedLookup, lookup_channel
 
@@ -40,7 +40,11 @@ def attempt_number(request: Request) -> int:
 
 def attempt_key(request: Request) -> str:
     """Return a string that identifies one attempt of a task."""
-    return f"{request.id}.{attempt_number(request)}"
+    return f"{request.id}.{attempt_number(request)}{_branch(request)}"
+
+
+def _branch(request: Request) -> str:
+    return f"/{request.headers[BRANCH_HEADER]!s:.36}" if BRANCH_HEADER in request.headers else ""
 
 
 def is_generated_id(id_: str) -> bool:
@@ -75,8 +79,9 @@ class DuplicateFilter:
         has_finished: whether the broker has stored the task's outcome.
         """
         if has_finished:
-            self._finished_attempts[request.id] = attempt_number(request)
-            self._finished_attempts.move_to_end(request.id)
+            key = request.id + _branch(request)
+            self._finished_attempts[key] = attempt_number(request)
+            self._finished_attempts.move_to_end(key)
             if len(self._finished_attempts) > REMEMBERED_TASKS_MAX:
                 self._finished_attempts.popitem(last=False)
         if remaining_count := self._running.pop(request.id) - 1:
@@ -91,8 +96,10 @@ class DuplicateFilter:
         while request.id in self._running:
             await self._stop_events.setdefault(request.id, trio.Event()).wait()
         attempt = attempt_number(request)
-        if self._finished_attempts.get(request.id, -1) >= attempt:
+        if self._finished_attempts.get(request.id + _branch(request), -1) >= attempt:
             return True
+        if BRANCH_HEADER in request.headers:  # the stored attempts are those of other retries
+            return False
         if self._app.result_destination(request.reply_to) != RESULT_STREAM:
             return False
         last_attempt = await self._stored_attempts.get(request.id)

@@ -229,6 +229,8 @@ class TaskFinalizer:
             runtime_s=outcome.runtime_s,
         )
         inherited = {"root_id": request.root_id, "parent_id": request.id}
+        if request.earlier_retries and outcome.state in {states.RETRY, REPLACED}:
+            await self._send_earlier_retries(request, request.earlier_retries)
         if outcome.state == states.SUCCESS:
             if request.callbacks or request.chain:
                 request.run_in_saved_context(
@@ -291,6 +293,15 @@ class TaskFinalizer:
             result.messages.clear()
             add_final_state(states.FAILURE, exception_to_dict(error))
             await self._send_with_retry(result)
+
+    async def _send_earlier_retries(self, request: Request, retries: list[Retry]) -> None:
+        """Send these before the last one, whose result makes workers skip this attempt."""
+        batch = OutgoingBatch()
+        for retry in retries:
+            assert isinstance(retry.sig, message.Request)
+            retry.sig.headers = {**retry.sig.headers, message.BRANCH_HEADER: new_id()}
+            batch.messages.append(request.run_in_saved_context(self._retry_message, request, retry))
+        await self._send_follow_ups(request, batch)
 
     async def _send_follow_ups(self, request: Request, batch: OutgoingBatch) -> None:
         """Send follow-up messages, with their `task-sent` events and publish signals."""
@@ -459,8 +470,11 @@ class TaskFinalizer:
         ]
         plan_messages(batch, sig, self._app, (), {}, options, rest)
         for outgoing in batch.messages[planned_count:]:
-            keep_order(request, outgoing.properties.headers or {})
-            limit_blocking_delay(outgoing.properties.headers or {})
+            headers = outgoing.properties.headers or {}
+            keep_order(request, headers)
+            limit_blocking_delay(headers)
+            if message.BRANCH_HEADER in request.headers:
+                headers[message.BRANCH_HEADER] = request.headers[message.BRANCH_HEADER]
 
     async def _propagate_failure(
         self, batch: OutgoingBatch, request: Request, outcome: TaskOutcome
@@ -611,7 +625,8 @@ class TaskFinalizer:
             }
         run_headers = describe_run(request.task, request.hostname, runtime_s)
         addressing = destination, request.correlation_id, self._app.conf.result_serializer
-        attempt = attempt_number(request) if ends_attempt else None
+        is_branch = message.BRANCH_HEADER in request.headers
+        attempt = attempt_number(request) if ends_attempt and not is_branch else None
         try:
             outgoing = state_message(
                 meta, *addressing, finished_attempt=attempt, run_headers=run_headers

@@ -74,7 +74,9 @@ def portable_error(error: BaseException, serializer: str, pickled_as: object = N
             parts = {name: portable(getattr(sig, name), serializer) for name in ("args", "kwargs")}
             sig = sig.copy(**parts, added_to_chord=[])
         options = portable(error.options, serializer)
-        return _Call(_retry, Retry(error.message, cause, error.when, sig=sig), options)
+        retry = Retry(error.message, cause, error.when, sig=sig)
+        retry.is_separate = error.is_separate
+        return _Call(_retry, retry, options)
     if isinstance(error, Reject):
         fallback: tuple[Any, ...] = Reject, (repr(error.reason), error.requeue)
     else:

@@ -63,7 +63,7 @@ class ProgressReporter:
         if self._is_closed:  # the task was abandoned, and its outcome must stay the last state
             return
         if not state:  # from `retry` or `replace`, in case the task's process is killed
-            request.next_attempt = meta
+            request.add_next_attempt(meta)
             return
         if state in states.EXCEPTION_STATES and isinstance(meta, BaseException):
             meta = exception_to_dict(meta)
