@@ -56,7 +56,7 @@ from .progress import ProgressReporter
 from .rate_limiter import RateLimiter
 from .request import finish_request_hooks, start_request_hooks
 from .unique_keys import UniqueKeyManager
-from .unknown_tasks import pass_on
+from .unknown_tasks import UnknownTasks
 
 if TYPE_CHECKING:
     from leveret.tasks.endpoint.async_transport import AsyncTransport
@@ -124,6 +124,7 @@ class TaskExecutor:
         self._republishing = trio.Semaphore(CHANNELS_MAX)
         self._held_redeliveries = LRUCache(REMEMBERED_TASKS_MAX)
         """For each attempt key, how often the worker had reconnected when it began to wait."""
+        self.unknown_tasks = UnknownTasks(transport, held_messages)
         self.task_ran = trio.Event()
         """An event that is set whenever a task has finished running."""
 
@@ -190,7 +191,13 @@ class TaskExecutor:
         }
         task = self._app.tasks.find(request.task)
         if task is None:
-            await self._handle_unknown_task(request, delivery)
+            try:
+                await self._handle_unknown_task(request, delivery)
+            except ClientError as error:
+                log.warning("could not report the end of task %s: %s", _name(request), error)
+                if not isinstance(error, ConnectionClosed):
+                    await self._held_messages.hold_for(REQUEUE_DELAY_S)
+                raise RequeueMessage from error
             return
         acks_late = self._app.conf.task_acks_late if task.acks_late is None else task.acks_late
         # With `ordered_by`, the acknowledgement lets the next call start.
@@ -243,6 +250,12 @@ class TaskExecutor:
         self._registry.remove(attempt)
 
     async def _handle_unknown_task(self, request: Request, delivery: Message) -> None:
+        is_expired = request.expires is not None and request.expires <= clock.now()
+        if is_expired or self._registry.is_revoked(request):
+            revoked = _revoked(REASON_EXPIRED if is_expired else "revoked")
+            await self._report_outcome(None, request, revoked)
+            await self._settle(request, delivery, Settlement.ACK)
+            return
         failed = TaskOutcome(states.FAILURE, NotRegistered(request.task))
         timeout_s = self._app.conf.task_unknown_timeout
         if message.UNKNOWN_SINCE_HEADER not in delivery.headers:
@@ -255,17 +268,13 @@ class TaskExecutor:
                     _name(request),
                     timeout_s,
                 )
-        if await pass_on(self._transport, self._held_messages, request, delivery, timeout_s):
+        if await self.unknown_tasks.pass_on(request, delivery, timeout_s):
             return
         log.error(
             "task %s is not registered in this worker: add its module to the app's include=[…]",
             _name(request),
         )
-        try:
-            await self._failed_calls.keep(request, failed, delivery)
-        except ClientError as error:
-            await self._held_messages.hold_for(REQUEUE_DELAY_S)
-            raise RequeueMessage from error
+        await self._failed_calls.keep(request, failed, delivery)
         settlement = decide_settlement(failed, SettlementFacts(is_registered=False))
         await self._unique_keys.release(request.headers, request.id)
         await self._finalizer.finalize(request, None, failed, is_rejected=True)
@@ -393,7 +402,7 @@ class TaskExecutor:
 
     async def _report_outcome(
         self,
-        task: Task[..., Any, Any],
+        task: Task[..., Any, Any] | None,
         request: Request,
         outcome: TaskOutcome,
         delivery: Message | None = None,

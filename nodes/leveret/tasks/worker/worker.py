@@ -403,7 +403,7 @@ class Worker(WorkerState):
         async with trio.open_nursery() as consuming:
 
             async def consume(queue: Queue, task_status: trio.TaskStatus[None]) -> None:
-                with trio.CancelScope() as scope:
+                with trio.CancelScope() as scope, executor.unknown_tasks.consuming(queue.name):
                     while True:
                         try:
                             await transport.declare(queue)
