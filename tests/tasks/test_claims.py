@@ -82,6 +82,29 @@ async def test_a_task_that_has_just_begun_goes_on_when_its_node_stops(autojump_c
         assert 0 == await left(group.url)
 
 
+@pytest.mark.parametrize("number", [1, 2, 3])
+async def test_after_a_shared_fault_only_the_tasks_that_nobody_runs_start(
+    autojump_clock, monkeypatch, number
+):
+    monkeypatch.setattr(leases, "REDELIVERY_GRACE_S", LONG_S)  # the recovery must end the wait
+    runs = []
+    first, second = Process("first", runs), Process("second", runs)
+    async with cluster(3) as group:
+        url = group.urls[number - 1]
+        async with worker(first.app, url, concurrency=1) as busy, connect(url) as connection:
+            for _ in range(2):
+                await first.app.call_async(first.app.tasks["long"].s())
+            await trio.sleep(0.5)
+            busy.drop_queue("celery")
+            async with connection.channel() as channel:
+                assert await channel.get("celery") is not None
+                async with worker(second.app, url, hostname="second@host", concurrency=2):
+                    await group.kill(number)
+                    await trio.sleep(10)
+
+                    assert ["first", "second"] == runs
+
+
 async def test_it_begins_again_when_its_worker_is_killed(autojump_clock):
     runs = []
     first, second = (Process(name, runs) for name in ("first", "second"))

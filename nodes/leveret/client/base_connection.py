@@ -22,7 +22,7 @@ PARTITION_GRACE_S: Final = 0.2
 """Delay before the client leaves a node that reports being cut off from its cluster.
 
 The delay is short because the node has already waited for up to 3 s, and a worker then holds its
-redelivered tasks for another second."""
+redelivered tasks for a moment."""
 REPEATED_PARTITION_GRACE_S: Final = 2.0
 """Replaces `PARTITION_GRACE_S` if the client has only just left another cut-off node.
 

@@ -9,6 +9,7 @@ import logging
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
+from random import Random
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import trio
@@ -24,6 +25,7 @@ from leveret.client import (
 from leveret.client.core import stream_keys
 from leveret.client.core.connection import State
 from leveret.client.loops import current_loop
+from leveret.client.reconnect import Backoff
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.message import RESENT_HEADER
@@ -82,12 +84,18 @@ def is_closed(connection: Connection) -> bool:
     return connection._core.state is State.CLOSED
 
 
+def retry_backoff(last_s: float = RETRY_DELAY_S) -> Backoff:
+    """Return the delays between attempts. They start short, because they add to each failover."""
+    return Backoff(Random(), last_s=last_s)  # noqa: S311 - only jitter
+
+
 async def retry_until_quorum(connection: Connection, request: Callable[[], Awaitable[T]]) -> T:
     """Call `request`, and retry it while the cluster has no quorum.
 
     Raises:
         ClientError: the request failed for another reason, or the connection is closed.
     """
+    backoff = None
     while True:
         try:
             return await request()
@@ -95,7 +103,8 @@ async def retry_until_quorum(connection: Connection, request: Callable[[], Await
             if is_closed(connection):
                 raise
             log.warning("repeating a request to the broker after an error: %s", error)
-        await current_loop().sleep(RETRY_DELAY_S)
+        backoff = backoff or retry_backoff()
+        await current_loop().sleep(backoff.next())
 
 
 def connect_with_retry(

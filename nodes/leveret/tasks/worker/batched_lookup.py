@@ -14,7 +14,7 @@ from typing import Final, Generic, TypeVar
 import trio
 
 from leveret.client import Channel, ClientError, NotFound
-from leveret.tasks.endpoint.async_transport import AsyncTransport
+from leveret.tasks.endpoint.async_transport import AsyncTransport, retry_backoff
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -23,7 +23,7 @@ BATCH_DELAY_S: Final = 0.01
 """How long a lookup waits to be batched with others."""
 LOOKUP_TIMEOUT_S: Final = 30.0
 """How long a failing lookup is retried, for example while a queue has no leader."""
-RETRY_DELAY_S: Final = 0.5
+RETRY_DELAY_MAX_S: Final = 0.5
 
 
 @contextmanager
@@ -77,6 +77,7 @@ class BatchedLookup(Generic[T]):
 
     async def _fetch_with_retry(self, ids: set[str]) -> dict[str, T]:
         deadline = trio.current_time() + LOOKUP_TIMEOUT_S
+        backoff = retry_backoff(RETRY_DELAY_MAX_S)
         while True:
             try:
                 return await self._fetch(ids)
@@ -88,4 +89,4 @@ class BatchedLookup(Generic[T]):
                         error,
                     )
                     return {}
-            await trio.sleep(RETRY_DELAY_S)
+            await trio.sleep(backoff.next())

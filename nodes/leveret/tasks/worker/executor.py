@@ -72,9 +72,6 @@ log = logging.getLogger("leveret.tasks.worker")
 
 REQUEUE_DELAY_S: Final = 5.0
 """The delay before requeuing a task whose result the broker didn't accept."""
-REDELIVERY_GRACE_S: Final = 1.0
-"""How long to hold a redelivered task, so that its previous worker's lease or crash report can
-arrive first."""
 
 _NO_LIMITER: Final = nullcontext()
 
@@ -325,7 +322,7 @@ class TaskExecutor:
         """Hold a redelivered task, unless this worker was holding it when its connection broke."""
         recoveries = self._transport.connection.recoveries
         if self._held_redeliveries.setdefault(attempt_key(request), recoveries) == recoveries:
-            wait = partial(trio.sleep_until, trio.current_time() + REDELIVERY_GRACE_S)
+            wait = partial(self._leases.wait_for_previous_worker, trio.current_time())
             try:
                 # Holding it lets the next message in, which only helps if that one can start.
                 is_busy = self._pools.count_waiting() > self._worker.prefetch.extra_count

@@ -42,6 +42,12 @@ LEASE_EXPIRY_S: Final = 10.0
 FINISHED_RETENTION_S: Final = 600.0
 """How long a worker announces that a leased task has finished. Other workers need this, because the
 task may store no result."""
+REDELIVERY_GRACE_S: Final = 1.0
+"""The longest wait for the lease or crash report of a redelivered task's previous worker."""
+RECOVERY_SKEW_S: Final = 0.5
+"""How much later than this worker another one may recover from the same fault."""
+SAME_FAULT_S: Final = 2.0
+"""For how long after that a redelivery is put down to the same fault."""
 CLEANUP_TIMEOUT_S: Final = 1.0
 _FINISHED_PREFIX: Final = "ended."
 """The routing key prefix that marks a task as finished."""
@@ -62,6 +68,8 @@ class Leases:
         self._remote_leases = BatchedLookup(self._query_leases)
         self._sleep_scope = trio.CancelScope()
         """Cancel this scope to start the next check at once."""
+        self._others_recovered = trio.Event()
+        """Set for a while when the workers that shared a fault with this one have their leases."""
 
     # This worker's leases
 
@@ -80,7 +88,7 @@ class Leases:
         previously_running: set[str] = set()
         bound: set[str] = set()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._lease_all_on_interruption)
+            nursery.start_soon(self._lease_all_on_interruption, nursery)
             while True:
                 self._sleep_scope = trio.CancelScope()
                 running = self._running_keys()
@@ -106,12 +114,27 @@ class Leases:
     def _running_keys(self) -> set[str]:
         return {attempt_key(one.request) for one in self._registry.active}
 
-    async def _lease_all_on_interruption(self) -> None:
+    async def _lease_all_on_interruption(self, nursery: trio.Nursery) -> None:
         """Lease all running tasks when the broker is about to redeliver them to other workers."""
+        recovery = trio.CancelScope()
         while True:
             await self._transport.connection.wait_interrupted()
             self._leased_keys |= self._running_keys()
             self._sleep_scope.cancel()
+            recovery.cancel()
+            recovery = trio.CancelScope()
+            nursery.start_soon(self._follow_recovery, recovery)
+
+    async def _follow_recovery(self, scope: trio.CancelScope) -> None:
+        with scope, suppress(ClientError):
+            with lookup_channel(self._transport) as channel:
+                await channel.declare_exchange(LEASE_EXCHANGE)  # returns once leases are possible
+            await trio.sleep(RECOVERY_SKEW_S)
+            self._others_recovered.set()
+            try:
+                await trio.sleep(SAME_FAULT_S)
+            finally:
+                self._others_recovered = trio.Event()
 
     async def announce_finished(self, request: Request) -> None:
         """Announce that a leased task has finished, since another worker may hold its message."""
@@ -142,6 +165,14 @@ class Leases:
 
     # Other workers' leases
 
+    async def wait_for_previous_worker(self, delivered_at: float) -> None:
+        """Give the previous worker of a redelivered task time to lease it.
+
+        If this worker has just reconnected, the other one has had the same time to do so.
+        """
+        with trio.move_on_at(delivered_at + REDELIVERY_GRACE_S):
+            await self._others_recovered.wait()
+
     async def has_finished_elsewhere(self, request: Request, held_messages: HeldMessages) -> bool:
         """Return whether another worker has finished a task. Wait while one is running it.
 
@@ -150,7 +181,7 @@ class Leases:
         """
         if not is_generated_id(request.id):
             return False
-        key = attempt_key(request)
+        key, delay_s = attempt_key(request), POLL_INTERVAL_S / 32
         while (
             lease_prefix := await self._remote_leases.get(key)
         ) == "" and key not in self._leased_keys:
@@ -159,7 +190,8 @@ class Leases:
                 "that worker to finish",
                 request.id,
             )
-            await held_messages.hold_for(POLL_INTERVAL_S)
+            await held_messages.hold_for(delay_s)
+            delay_s = min(2 * delay_s, POLL_INTERVAL_S)
         return lease_prefix == _FINISHED_PREFIX
 
     async def _query_leases(self, keys: set[str]) -> dict[str, str]:

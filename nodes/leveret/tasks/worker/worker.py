@@ -65,7 +65,8 @@ log = logging.getLogger("leveret.tasks.worker")
 ASYNC_CONCURRENCY: Final = 100
 """The default concurrency if all of an app's tasks are `async def`."""
 RETRY_DELAY_S: Final = 1.0
-"""The delay before a failed consumer or channel is restarted."""
+"""The least time between two starts of a consumer or channel. So one that has been working restarts
+at once."""
 SHUTDOWN_BROKER_TIMEOUT_S: Final = 10.0
 """How long a stopping worker waits for an unreachable broker."""
 DELIVER_BEFORE_SYNC_ARGUMENTS: Final = {"x-durability": "written"}
@@ -405,6 +406,7 @@ class Worker(WorkerState):
             async def consume(queue: Queue, task_status: trio.TaskStatus[None]) -> None:
                 with trio.CancelScope() as scope, executor.unknown_tasks.consuming(queue.name):
                     while True:
+                        restart_at = trio.current_time() + RETRY_DELAY_S
                         try:
                             await transport.declare(queue)
                             async with channel.consume(
@@ -442,7 +444,7 @@ class Worker(WorkerState):
                                 error,
                             )
                         transport.forget_declaration(queue)
-                        await trio.sleep(RETRY_DELAY_S)
+                        await trio.sleep_until(restart_at)
                 self._consumer_scopes.pop(queue.name, None)
 
             for queue in self.queues:
@@ -529,6 +531,7 @@ async def _run_with_restarts(
     during the restart.
     """
     while True:
+        restart_at = trio.current_time() + RETRY_DELAY_S
         try:
             async with connection.channel(confirms=False) as channel:
                 await work(channel)
@@ -540,7 +543,7 @@ async def _run_with_restarts(
                 "tasks are not affected",
                 extra={"why": str(errors.exceptions[0])},
             )
-        await trio.sleep(RETRY_DELAY_S)
+        await trio.sleep_until(restart_at)
 
 
 def _user_tasks(app: App) -> list[Any]:
