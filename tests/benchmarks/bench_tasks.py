@@ -12,6 +12,9 @@ prefork" runs the same program after `install_as_celery()`. The last lines compa
 
 "chords" calls one chord of three tasks at a time, and its figures are for a whole chord. The last
 two contenders get their tasks from a Leveret node, and store their results in it or in Redis.
+
+With --mixed, three workers get 1,200 tasks instead, of which 18 sleep for a second or for --mixed
+SECONDS. The result is the time until the last result.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ TURNS = 7
 """Runs of "one" in each round. Each is short, so a busy moment of the machine could spoil it."""
 
 APP = """
-import os
+import os, time
 if os.environ["SIDE"] == "as_celery":
     from leveret.tasks import install_as_celery
     install_as_celery()
@@ -67,6 +70,11 @@ app.conf.task_default_queue = os.environ["NAME"]
 def noop():
     return None
 
+@app.task
+def sleep(seconds):
+    if seconds:
+        time.sleep(seconds)
+
 @app.task(ignore_result=True)
 def silent():
     return None
@@ -75,7 +83,7 @@ def silent():
 CALLER = """
 import json, sys, time, warnings
 warnings.simplefilter("ignore")
-from bench_app import app, chord, group, noop, silent
+from bench_app import app, chord, group, noop, silent, sleep
 
 def one(count, call=noop.delay):
     times = []
@@ -97,6 +105,16 @@ def without(count):
     for _ in range(count // 100):
         group(silent.s() for _ in range(100)).apply_async()
     noop.delay().get(timeout=60)  # the last one
+
+def workers(count):
+    while len(app.control.ping(timeout=1, limit=count)) < count:
+        pass
+    many(600)
+    time.sleep(0.5)  # they adapt to short tasks
+
+def mixed(long_ms):
+    is_long = [n >= 300 and n % 150 < 3 for n in range(1200)]
+    group(sleep.s(one * long_ms / 1000) for one in is_long).apply_async().get(timeout=600)
 
 one(20)
 many(200)
@@ -187,7 +205,7 @@ def start_broker(kind: str, folder: Path, stack: ExitStack) -> Broker | None:
 
 @contextmanager
 def running(
-    side: str, folder: Path, url: str, backend: str
+    side: str, folder: Path, url: str, backend: str, worker_count: int = 1
 ) -> Iterator[tuple[subprocess.Popen[str], int, float]]:
     """A caller, the process of its worker, and seconds from the start to the first results."""
     name = f"{side}-{backend.partition(':')[0]}"
@@ -208,10 +226,11 @@ def running(
     }
     begun = time.perf_counter()
     with (folder / f"{side}.log").open("ab") as log, ExitStack() as stack:
-        command = [sys.executable, "-m", *WORKERS[side], "-n", f"{name}@bench"]
-        worker = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
-        stack.callback(worker.wait)
-        stack.callback(worker.terminate)
+        for number in range(worker_count):
+            command = [sys.executable, "-m", *WORKERS[side], "-n", f"{name}@bench{number}"]
+            worker = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
+            stack.callback(worker.wait)
+            stack.callback(worker.terminate)
         caller = subprocess.Popen(
             [sys.executable, "-c", CALLER],
             cwd=folder,
@@ -245,11 +264,31 @@ def measure(
     return Figures(count / wall_s, *used, *at)
 
 
+def compare_mixed(
+    names: list[str], brokers: dict[str, Broker | None], folder: Path, long_s: float, rounds: int
+) -> None:
+    """Print how long each contender's three workers take for short and long tasks."""
+    long_ms, ideal_s = round(long_s * 1000), 18 * long_s / 6
+    for name in names:
+        side, kind, backend = CONTENDERS[name]
+        broker, store = brokers[kind], brokers.get(backend, Broker(backend, 0))
+        if broker is None or store is None:
+            continue
+        times = []
+        with running(side, folder, broker.url, store.url, 3) as (caller, worker, _):
+            for _ in range(rounds):
+                measure(caller, worker, broker.pid, "workers", 3)
+                times.append(long_ms / measure(caller, worker, broker.pid, "mixed", long_ms).rate)
+        median_s = statistics.median(times)
+        print(f"mixed   {name:24}{median_s:6.1f} s, {median_s / ideal_s:.2f} of the ideal time")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
     parser.add_argument("--count", type=int, default=2000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", choices=CONTENDERS, action="append")
+    parser.add_argument("--mixed", type=float, nargs="?", const=1.0, metavar="SECONDS")
     options = parser.parse_args()
     runs = [("many", options.count), ("without", options.count)]
     runs += [("one", options.count // 10)] * TURNS + [("chords", options.count // 20)]
@@ -263,6 +302,9 @@ def main() -> None:
             one for name in names for one in CONTENDERS[name][1:] if ":" not in one
         )
         brokers = {kind: start_broker(kind, folder, stack) for kind in kinds}
+        if options.mixed:
+            compare_mixed(names, brokers, folder, options.mixed, options.rounds)
+            return
         for _ in range(options.rounds):
             with ExitStack() as started:
                 measures = {}
