@@ -146,6 +146,19 @@ async def test_an_unknown_call_waits_for_a_worker_and_is_kept_in_the_end(autojum
     assert ["ann"] == new.sent
 
 
+async def test_a_call_that_hits_a_bug_in_the_worker_is_kept(autojump_clock, monkeypatch) -> None:
+    mailer = Mailer()
+    mailer.is_down = False
+    async with managed() as here, worker(mailer.app, here.cluster.url):
+        with monkeypatch.context() as patch:
+            patch.setattr("leveret.tasks.worker.executor.decide_action", lambda _: 1 / 0)
+            await mailer.app.call_async(mailer.app.signature("mail", ["ann"]))
+            await trio.sleep(5)
+        assert 1 == await change_all(here.api, f"{CALLS}/rerun")
+        await trio.sleep(5)
+    assert ["ann"] == mailer.sent
+
+
 async def test_runs_are_cancelled_and_resumed_in_bulk(autojump_clock) -> None:
     path = "/api/workflow-batches/%2F"
     async with shop_on() as (shop, here):

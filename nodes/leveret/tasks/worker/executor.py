@@ -145,16 +145,40 @@ class TaskExecutor:
                 await delivery.release()
         except Exception as error:
             # A malformed message or a bug in Leveret must not affect other tasks. Requeue the
-            # message once; if it fails again, report the failure to the caller.
+            # message once; if it fails again, it fails for good.
             log.exception("an unexpected error prevented the worker from processing a task")
             headers = delivery.headers
             details = {"task_id": headers.get("id"), "request": delivery, "exception": error}
             signals.task_internal_error.send(headers.get("task"), **details)
             with suppress(AlreadySettled):
-                if delivery.redelivered:
-                    with suppress(ClientError):
-                        await self._finalizer.report_unreadable(delivery.properties, error)
-                await delivery.reject(requeue=not delivery.redelivered)
+                await (
+                    self._refuse(delivery, queue, error)
+                    if delivery.redelivered
+                    else delivery.nack()
+                )
+
+    async def _refuse(self, delivery: Message, queue: str, error: Exception) -> None:
+        """Fail a message that this worker can't process. Keep it, because another one may."""
+        headers = delivery.headers
+        try:
+            if headers.get("task") and headers.get("id"):
+                unread = Request(str(headers["task"]), str(headers["id"]))
+                unread.reply_to = delivery.properties.reply_to
+                route = {"exchange": delivery.exchange, "routing_key": delivery.routing_key}
+                unread.delivery_info = {"queue": queue, **route}
+                await self._failed_calls.keep(unread, TaskOutcome(states.FAILURE, error), delivery)
+        except ClientError as reason:
+            log.warning("could not keep a failed call, so it returns to its queue: %s", reason)
+            with suppress(RequeueMessage):
+                await self._held_messages.hold_for(REQUEUE_DELAY_S)
+            await delivery.release()
+            return
+        try:
+            await self._unique_keys.release(headers, headers.get("id"))
+            await self._finalizer.report_unreadable(delivery.properties, error)
+        except (ClientError, TypeError, ValueError) as reason:  # its headers are untrusted
+            log.warning("could not tell a caller that its task has failed: %s", reason)
+        await delivery.reject()
 
     async def _handle_delivery(self, delivery: Message, queue: str) -> None:
         try:
@@ -166,16 +190,7 @@ class TaskExecutor:
                 extra={"queue": delivery.routing_key},
             )
             signals.task_rejected.send(self, message=delivery, exc=error)
-            headers = delivery.properties.headers or {}
-            if headers.get("task") and headers.get("id"):  # another `accept_content` may read it
-                unread = Request(str(headers["task"]), str(headers["id"]))
-                unread.reply_to = delivery.properties.reply_to
-                route = {"exchange": delivery.exchange, "routing_key": delivery.routing_key}
-                unread.delivery_info = {"queue": queue, **route}
-                await self._failed_calls.keep(unread, TaskOutcome(states.FAILURE, error), delivery)
-            await self._unique_keys.release(headers, headers.get("id"))
-            await self._finalizer.report_unreadable(delivery.properties, error)
-            await delivery.reject()
+            await self._refuse(delivery, queue, error)
             return
         request.hostname = self._worker.hostname
         is_resent = message.RESENT_HEADER in delivery.headers
