@@ -233,3 +233,16 @@ def tags(events: Iterable[Event]) -> list[int]:
         for event in events
         if isinstance(event, ContentReceived) and isinstance(event.method, spec.BasicDeliver)
     ]
+
+
+async def test_a_recall_ends_if_the_client_requeues_the_extra_messages_too(
+    autojump_clock: MockClock,
+) -> None:
+    async with reading() as (_, _, reader):
+        held, reader.held = reader.held, []
+        for part in held[:PREFETCH], held[PREFETCH:]:
+            reader.says("requeue in order", NUMBER, part, True)
+        await trio.sleep(0.01)
+        list(reader.hears())
+
+        assert held[:PREFETCH] == reader.held[:PREFETCH]

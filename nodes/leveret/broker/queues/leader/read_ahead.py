@@ -115,7 +115,12 @@ class ReadAhead:
     @property
     def is_recalling(self) -> bool:
         """Whether the leader is waiting for read-ahead messages to be returned."""
-        if self._recalled_consumer is not None and not self._recalled_consumer.read_ahead_count:
+        # If a recall crosses a requeue, the node frees the slots early, and passes the extra
+        # messages on to its client. If the client requeues these too, none is left to return.
+        if (reader := self._recalled_consumer) is not None and (
+            not reader.read_ahead_count
+            or len(reader.deferred_requeues) >= len(reader.held_messages)
+        ):
             self._recalled_consumer = None
         return self._recalled_consumer is not None
 
