@@ -181,6 +181,7 @@ class Restorer:
                 return _convert_enum(data, kind)
             return self._restore_instance(data, tag, kind, member)
         except ValidationError as error:
+            error.is_outdated = True
             raise (InvalidInstance(error.reason, error.field) if tag.change else error) from None
 
     def _restore_instance(self, data: Any, tag: Tag, kind: Any, member: object) -> Any:

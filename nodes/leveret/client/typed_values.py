@@ -39,6 +39,9 @@ class ValidationError(ValueError):
     is wrong.
     """
 
+    is_outdated = False
+    """Whether the value was a valid instance when it was sent, so its class has changed since."""
+
     def __init__(self, reason: str, field: str = "") -> None:
         super().__init__(f"{field}: {reason}" if field else reason)
         self.reason = reason
@@ -47,7 +50,9 @@ class ValidationError(ValueError):
     def inside(self, parent: str) -> ValidationError:
         """Return the same error, with `parent` at the start of its path."""
         separator = "." if parent and self.field and not self.field.startswith("[") else ""
-        return type(self)(self.reason, f"{parent}{separator}{self.field}")
+        error = type(self)(self.reason, f"{parent}{separator}{self.field}")
+        error.is_outdated = self.is_outdated
+        return error
 
 
 def to_plain(value: object) -> object:

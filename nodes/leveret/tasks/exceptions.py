@@ -152,6 +152,10 @@ class BackendStoreError(BackendError):
         self.task_id = task_id
 
 
+class UnusableValue(CeleryError):
+    """Leveret can't pass on the arguments or the result of a workflow's step, so the run pauses."""
+
+
 class SoftTimeLimitExceeded(Exception):
     """Raised inside a task at its soft time limit, so that it can clean up."""
 

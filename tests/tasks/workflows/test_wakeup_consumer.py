@@ -450,47 +450,6 @@ async def test_a_worker_that_stops_ends_its_step_and_leaves_the_rest_to_another(
     assert [1, 2] == done
 
 
-async def test_a_step_whose_value_has_no_form_fails_and_a_run_may_catch_that(
-    app, leveret_worker, autojump_clock
-):
-    @app.workflow
-    async def odd(flow):
-        try:
-            await flow.call(object)
-        except TypeError as error:
-            return str(error)
-
-    async with leveret_worker(app):
-        assert "object" in await (await odd.send())
-
-
-@pytest.fixture
-def leveret_settings():
-    return {"amqp.max_message_size_bytes": 50_000}
-
-
-@pytest.mark.parametrize("kind", ["function", "task"])
-async def test_a_step_whose_value_or_arguments_are_too_large_fails(
-    app, leveret_worker, autojump_clock, kind
-):
-    async def large():
-        return "x" * 60_000
-
-    @app.task(name="count")
-    async def count(text):
-        return len(text)
-
-    @app.workflow
-    async def much(flow):
-        try:
-            await (flow.call(large) if kind == "function" else flow.call(count, "x" * 60_000))
-        except Exception as error:  # noqa: BLE001 - as programs do
-            return type(error).__name__
-
-    async with leveret_worker(app):
-        assert "MessageTooLarge" == await (await much.send())
-
-
 async def test_a_wait_that_the_broker_cannot_keep_fails(app, leveret_worker, autojump_clock):
     @app.workflow
     async def long(flow):

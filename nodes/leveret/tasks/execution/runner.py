@@ -18,6 +18,7 @@ from typing import Any, Final, NoReturn, cast
 
 import trio
 
+from leveret.task_protocol.histories.records import is_history_queue
 from leveret.tasks import signals, states
 from leveret.tasks.endpoint.shared_loop import is_cancellation
 from leveret.tasks.exceptions import (
@@ -26,6 +27,7 @@ from leveret.tasks.exceptions import (
     Retry,
     SoftTimeLimitExceeded,
     TimeLimitExceeded,
+    UnusableValue,
 )
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import Request
@@ -282,6 +284,16 @@ def check_serializable(task: AnyTask, request: Request, value: object) -> None:
         )
 
 
+def unstorable_result_error(error: Exception, reply_to: str | None) -> Exception:
+    """Return what to report for a result that can't be stored.
+
+    A workflow must not take it for a failure of its step, whose work is done.
+    """
+    if not is_history_queue(reply_to or ""):
+        return error
+    return UnusableValue(f"it has succeeded, but its result can't be stored: {error!r}")
+
+
 def _handle_return(
     task: AnyTask, request: Request, value: object, started_at: float
 ) -> TaskOutcome:
@@ -296,7 +308,8 @@ def _handle_return(
             if is_needed and not request.is_eager:
                 check_serializable(task, request, value)
         except Exception as error:  # noqa: BLE001 - a serializer may raise anything
-            return _handle_exception(task, request, error, started_at)
+            reported = unstorable_result_error(error, request.reply_to)
+            return _handle_exception(task, request, reported, started_at)
     outcome = TaskOutcome(states.SUCCESS, value, runtime_s=time.perf_counter() - started_at)
     finishing_tasks[request.id] = states.SUCCESS, value, None
     call = request.id, request.args, request.kwargs

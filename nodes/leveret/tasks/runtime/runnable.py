@@ -34,7 +34,7 @@ from leveret.tasks.protocol.tagged import untag
 from leveret.tasks.support.introspection import signature_of
 
 from .async_library import choose_library
-from .validation import TypeConverter
+from .validation import MisfitHandler, TypeConverter
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -236,10 +236,10 @@ class RunnableTask(Generic[P, R, T]):
         if self._type_converter is not None:
             self._type_converter.check_arrival(sent, arrived)
 
-    def _convert_result(self, value: object) -> Any:
+    def _convert_result(self, value: object, on_misfit: MisfitHandler | None = None) -> Any:
         """Return a stored result as its annotated type."""
         converter = self._type_converter
-        return untag(value)[0] if converter is None else converter.result(value)
+        return untag(value)[0] if converter is None else converter.result(value, on_misfit)
 
     @property
     def calls_itself(self) -> bool:

@@ -24,6 +24,8 @@ from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.tagged import SERIALIZED_WITH_TYPE, untag
 from leveret.tasks.support.introspection import signature_of
 
+MisfitHandler = Callable[[Any, ValidationError], object]
+
 
 class TypeConverter:
     """Converts plain data for one function's parameters and return value.
@@ -91,8 +93,10 @@ class TypeConverter:
             if change:
                 raise ValueChanged(f"the argument would not arrive as it is, because {change}")
 
-    def result(self, value: object) -> Any:
+    def result(self, value: object, on_misfit: MisfitHandler | None = None) -> Any:
         """Return the converted result. One that doesn't fit stays as it is, so it isn't lost.
+
+        on_misfit: gets such a result and the error, and returns what to use instead.
 
         Raises:
             ValueChanged: the function has returned a typed value that can't be restored.
@@ -103,7 +107,7 @@ class TypeConverter:
         except ValidationError as error:
             if isinstance(error, ValueChanged) and not isinstance(error, InvalidInstance):
                 raise
-            return value
+            return value if on_misfit is None else on_misfit(value, error)
 
     def _convert(self, name: str, value: object) -> object:
         convert, (value, tag) = self._converters.get(name), untag(value)
@@ -136,9 +140,11 @@ def check_arrival(
     _converter_for(function).check_arrival(sent, arrived)
 
 
-def convert_result(function: Callable[..., Any], value: object) -> Any:
+def convert_result(
+    function: Callable[..., Any], value: object, on_misfit: MisfitHandler | None = None
+) -> Any:
     """Convert the result of any function. See `TypeConverter.result`."""
-    return _converter_for(function).result(value)
+    return _converter_for(function).result(value, on_misfit)
 
 
 def convert_to(value: object, annotation: object) -> Any:

@@ -53,7 +53,13 @@ from leveret.tasks.endpoint.operations import run_steps_async
 from leveret.tasks.endpoint.result_cache import decoded_result, describe_run, state_message
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.exceptions import ChordError, Retry
-from leveret.tasks.execution.runner import REPLACED, TaskOutcome, call_async_task, exception_to_dict
+from leveret.tasks.execution.runner import (
+    REPLACED,
+    TaskOutcome,
+    call_async_task,
+    exception_to_dict,
+    unstorable_result_error,
+)
 from leveret.tasks.execution.step_errors import is_step, step_error_to_dict
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.runtime.runnable import RunnableTask
@@ -291,7 +297,10 @@ class TaskFinalizer:
             await self._send_with_retry(result)
         except MessageTooLarge as error:
             result.messages.clear()
-            add_final_state(states.FAILURE, exception_to_dict(error))
+            reply_to = request.reply_to if outcome.state == states.SUCCESS else None
+            add_final_state(
+                states.FAILURE, exception_to_dict(unstorable_result_error(error, reply_to))
+            )
             await self._send_with_retry(result)
 
     async def _send_earlier_retries(self, request: Request, retries: list[Retry]) -> None:

@@ -30,6 +30,7 @@ from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.exceptions import WorkerLostError
+from leveret.tasks.execution.runner import unstorable_result_error
 from leveret.tasks.runtime.validation import convert_arguments
 
 from . import messages
@@ -545,7 +546,9 @@ class WorkflowActivation:
         try:
             await self._write_end(meta, is_cancelled=is_cancelled)
         except UNSTORABLE_ERRORS as error:
-            meta = to_task_meta(error)
+            assert history.start is not None
+            reply_to = history.start.reply_to if meta.status == states.SUCCESS else None
+            meta = to_task_meta(unstorable_result_error(error, reply_to))
             await self._write_end(meta)
         await self._report_end(meta)
         await self._answer_queries()

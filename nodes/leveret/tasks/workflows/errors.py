@@ -6,8 +6,9 @@ from dataclasses import FrozenInstanceError
 from traceback import format_exception
 from typing import Final
 
+from leveret.client.typed_values import ValidationError
 from leveret.task_protocol.histories.records import split_history_queue_name
-from leveret.tasks.exceptions import CeleryError, WorkerLostError
+from leveret.tasks.exceptions import CeleryError, UnusableValue, WorkerLostError
 
 CANCELLED_MESSAGE: Final = "the run was cancelled"
 
@@ -51,9 +52,14 @@ class UnknownRun(CeleryError, LookupError):
         )
 
 
+def is_outdated(error: object) -> bool:
+    """Return whether an error says that a value's class has changed since the value was sent."""
+    return isinstance(error, ValidationError) and error.is_outdated
+
+
 def pause_reason(error: BaseException) -> str:
     """Describe why a run can't continue. Unexpected errors include their traceback."""
-    if isinstance(error, Mismatch | WorkerLostError):
+    if isinstance(error, Mismatch | UnusableValue | WorkerLostError):
         return str(error)
     return f"{error!r}\n{''.join(format_exception(error))}"
 

@@ -25,6 +25,7 @@ from leveret.tasks.support.introspection import signature_of
 
 from . import calls
 from .errors import Cancelled
+from .misfits import convert_or_pause, keep_plain
 from .nursery import BranchGroup, Nursery, returns_coroutine
 from .options import Duration, ErrorClasses, StepOptions, to_seconds
 from .replay import Replay
@@ -144,7 +145,7 @@ class StepCaller:
         self._options.check_for(kind)
         arguments = calls.arguments_text(call)
         self._check_keys(name, arguments)
-        value = await self._await_step(
+        step = self._new_step(
             kind,
             name,
             key_name,
@@ -154,13 +155,26 @@ class StepCaller:
             arguments=calls.digest(arguments),
             on_asyncio=on_asyncio,
         )
-        if kind == "task":
+        value = await suspend_branch(step)
+        subject = f"the result of step {step.step_id} ({name})"
+        convert = partial(self._convert_result, step, target, value, subject)
+        return await convert_or_pause(self._replay, subject, convert)
+
+    def _convert_result(self, step: Step, target: object, value: object, subject: str) -> Any:
+        on_misfit = partial(keep_plain, self._replay, step.step_id, subject)
+        if step.kind == "task":
             task = (
-                target if isinstance(target, RunnableTask) else self._workflow.app.tasks.find(name)
+                target
+                if isinstance(target, RunnableTask)
+                else self._workflow.app.tasks.find(step.name)
             )
-            return untag(value)[0] if task is None else task._convert_result(value)
+            return untag(value)[0] if task is None else task._convert_result(value, on_misfit)
         function = target.function if isinstance(target, WorkflowDefinition) else target
-        return convert_result(function, value) if inspect.isroutine(function) else untag(value)[0]
+        return (
+            convert_result(function, value, on_misfit)
+            if inspect.isroutine(function)
+            else untag(value)[0]
+        )
 
     def _check_keys(self, name: str, arguments: str) -> None:
         """Warn if separate reads of `flow.key` have given two steps the same key."""
@@ -342,7 +356,10 @@ class Flow(StepCaller):
         step = self._new_step("signal", name, signal=signal, seconds=seconds)
         unread = self._scheduler.take_signal(signal, step.step_id)
         payload = await suspend_branch(step) if unread is None else unread.unwrap()
-        return None if payload is None else convert_to(payload, as_type)
+        if payload is None:
+            return None
+        convert = partial(convert_to, payload, as_type)
+        return await convert_or_pause(self._replay, f"the signal {signal}", convert)
 
     async def wait_until(
         self,
@@ -398,7 +415,8 @@ class Flow(StepCaller):
         call = None
         try:
             args = [payload] if signature_of(function).parameters else []
-            call = calls.with_typed_arguments(partial(function, *args))
+            convert = partial(calls.with_typed_arguments, partial(function, *args))
+            call = await convert_or_pause(self._replay, f"the signal {record.name}", convert)
             value = call()
             if inspect.iscoroutine(value):
                 value = await value

@@ -14,9 +14,10 @@ from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.config.configuration import Configuration
 from leveret.tasks.endpoint.result_cache import decoded_result
+from leveret.tasks.exceptions import UnusableValue
 from leveret.tasks.protocol import serialization
 
-from .errors import Mismatch
+from .errors import Mismatch, is_outdated
 from .scheduler import RULES, BranchScheduler, Step
 
 RETIRED_VERSION: Final = "retired"
@@ -179,6 +180,13 @@ class Replay:
                 if record.body
                 else None
             )
+            if kind == records.STEP_FAILED and (
+                isinstance(value, UnusableValue) or is_outdated(value)
+            ):
+                raise UnusableValue(
+                    f"step {step.step_id} ({step.name}): {value}. Correct the code, and use "
+                    "retry_run, which executes the step again"
+                )
             self.scheduler.complete_step(
                 step, Error(value) if kind == records.STEP_FAILED else Value(value)
             )
@@ -205,9 +213,13 @@ class Replay:
         )
         if self._is_strict:
             raise Mismatch(text)
+        self.warn(step.step_id, text)
+
+    def warn(self, step_id: str, text: str) -> None:
+        """Report something about a step that doesn't stop the run."""
         if len(self.warnings) < WARNINGS_MAX:
             body = text.encode(errors="replace")
-            self.warnings.append(Record(records.WARNING, place=step.step_id, body=body))
+            self.warnings.append(Record(records.WARNING, place=step_id, body=body))
 
 
 def _used_position(written: Record) -> int:

@@ -165,6 +165,8 @@ class BranchScheduler:
         handles it."""
         self.outcome: Outcome[Any] | None = None
         """The result of the whole run."""
+        self.pause_error: Exception | None = None
+        """An error that ends the replay at the running branch's next wait, before any new step."""
         self.record_number = 0
         """The position in the history of the record that is being applied."""
         self.current_branch: Branch | None = None
@@ -439,6 +441,8 @@ class BranchScheduler:
                 self._suspend(branch, awaited)
             finally:
                 self.current_branch = None
+            if self.pause_error is not None:
+                raise self.pause_error
 
     def _resume_met_condition(self) -> bool:
         """Resume only the first branch whose condition holds, because it may change the others."""

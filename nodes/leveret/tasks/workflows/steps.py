@@ -16,11 +16,14 @@ from typing import Any, Final, cast
 
 from leveret.client import AccessRefused, ClientError, MessageTooLarge, PreconditionFailed
 from leveret.client.tracing import continued
+from leveret.client.typed_values import ValidationError
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.endpoint.batch import OutgoingMessage
+from leveret.tasks.exceptions import UnusableValue
+from leveret.tasks.execution.runner import unstorable_result_error
 from leveret.tasks.execution.step_errors import brief_error_to_dict
 from leveret.tasks.protocol import message
 from leveret.tasks.signature import Signature
@@ -265,7 +268,9 @@ class StepExecutor:
             try:
                 await self.record_outcome(step, TaskMeta("", states.SUCCESS, value))
             except UNSTORABLE_ERRORS as unstorable:
-                await self._record_failure(step, unstorable)
+                await self._record_failure(
+                    step, unstorable_result_error(unstorable, self._writer.run)
+                )
         finally:
             del self._attempts[step]
 
@@ -303,7 +308,7 @@ class StepExecutor:
             )
             await self._writer.write(self._history.with_consumed_ids(record, used))
         except UNSTORABLE_ERRORS as error:
-            await self._record_failure(step, error)
+            await self._record_unsendable(step, error)
 
     # Steps that wait for a timer, a signal, a task or a child workflow
 
@@ -369,9 +374,15 @@ class StepExecutor:
         except Exception as error:
             if isinstance(error, ClientError) and not isinstance(error, _PERMANENT_ERRORS):
                 raise
-            await self._record_failure(step, error)
+            await self._record_unsendable(step, error)
             return False
         return True
+
+    async def _record_unsendable(self, step: Step, error: Exception) -> None:
+        is_bad_input = type(error) is ValidationError  # as if the step had checked its arguments
+        if isinstance(error, UNSTORABLE_ERRORS + _PERMANENT_ERRORS) and not is_bad_input:
+            error = UnusableValue(f"it can't be sent: {error!r}")
+        await self._record_failure(step, error)
 
     async def _send_call(self, step: Step) -> None:
         assert step.call is not None
