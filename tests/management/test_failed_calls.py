@@ -69,6 +69,43 @@ async def test_a_chain_continues_with_new_results_and_a_chord_stays_failed(autoj
     assert ["ann", "bob", "eve", "to ann"] == sorted(mailer.sent)
 
 
+async def test_the_sender_sees_a_second_run_succeed(autojump_clock) -> None:
+    mailer = Mailer()
+    async with managed() as here, worker(mailer.app, here.cluster.url):
+        result = await mailer.mail.send("ann")
+        await trio.sleep(2)
+        assert "FAILURE" == result.state
+        mailer.is_down = False
+        await change_all(here.api, f"{CALLS}/rerun")
+        assert "to ann" == await result
+
+
+async def test_the_calls_of_a_deleted_queue_are_skipped_and_kept(autojump_clock) -> None:
+    mailer = Mailer()
+    async with managed() as here:
+        async with worker(mailer.app, here.cluster.url):
+            await mailer.send("ann")
+        await here.api.call("DELETE", "/api/queues/%2F/celery")
+        batch = (await here.api.call("POST", f"{CALLS}/rerun", {})).fields
+        assert "no longer exists" in batch["skipped"]
+        assert 1 == (await here.api.get(CALLS))["matched"]
+
+
+@pytest.mark.parametrize("args", [None, ["carrot-2"]])
+async def test_a_retry_keeps_arguments_hidden(autojump_clock, args) -> None:
+    app = Mailer().app
+
+    @app.task(bind=True, max_retries=1, shared=False)
+    async def log_in(self, password, pin):
+        raise self.retry(args, countdown=0)
+
+    async with managed() as here, worker(app, here.cluster.url):
+        await log_in.s("carrot", pin="carrot").set(argsrepr="hidden", kwargsrepr="hidden").send()
+        await trio.sleep(3)
+        [call] = (await here.api.get(CALLS, details="5"))["calls"]
+    assert "carrot" not in str(call)
+
+
 async def test_a_task_can_opt_out(autojump_clock) -> None:
     mailer = Mailer(keep_failed=False)
     async with managed() as here, worker(mailer.app, here.cluster.url):

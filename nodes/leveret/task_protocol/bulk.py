@@ -25,6 +25,8 @@ class Selection:
         """Count the matches of each request."""
         self.count = 0
         self.calls: list[dict[str, Any]] = []
+        self.skipped: list[str] = []
+        """The reasons for which `apply` has left items as they are."""
         self._starts: dict[Request, str] = {}
         groups: dict[tuple[str, ...], dict[str, Any]] = {}
         for request in requests:
@@ -49,10 +51,13 @@ class Selection:
         if rate < 1:
             raise ValueError(f"rate must be at least 1 per second, not {rate}")
         done, limit = 0, min(int(rate), BATCH_MAX)
+        self.skipped = []
         for request, start in self._starts.items():
             began_s = time.monotonic()
             for reply in _replies(request, start, action=action, limit=limit):
                 done += reply["changed"]
+                if reply.get("skipped"):
+                    self.skipped.append(reply["skipped"])
                 on_batch(reply["changed"])
                 if done < self.count:
                     time.sleep(max(began_s + reply["changed"] / rate - time.monotonic(), 0))

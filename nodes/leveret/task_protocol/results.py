@@ -44,6 +44,8 @@ class TaskMeta:
     history: list[tuple[str, datetime]] = field(default_factory=list)
     """The states that the task has gone through, each with its time."""
     extended: dict[str, Any] = field(default_factory=dict)
+    attempt: int = field(default=-1, compare=False)
+    """The number of the attempt that this state ends, if a message's header gave it."""
 
     @property
     def is_ready(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from base64 import b64encode
 from collections.abc import Callable
 from contextlib import closing
@@ -59,7 +60,10 @@ class FailedCalls:
         `progress` is called with the size of each batch. After an error, call this method again:
         no call is sent twice.
         """
-        return self._selection.apply("rerun", rate, progress)
+        count = self._selection.apply("rerun", rate, progress)
+        for reason in self._selection.skipped:
+            logging.getLogger("leveret.tasks").warning(reason)
+        return count
 
     def discard(
         self, *, rate: int = DEFAULT_RATE, progress: Callable[[int], object] = lambda _: None

@@ -41,6 +41,8 @@ class BatchResult(msgspec.Struct, kw_only=True):
     changed: int = 0
     start: str = ""
     next: str | None = None
+    skipped: str = ""
+    """Why the items of this request were left as they are, if they were."""
 
 
 class Cursor(NamedTuple):
@@ -91,6 +93,10 @@ def confirm_and_apply(
     bar: Any = click.progressbar(length=selection.count, show_pos=True, file=sys.stderr)
     with bar:
         done = selection.apply(action, rate, bar.update)
+    if selection.skipped:
+        target.fail(
+            " ".join([f"{done} of {selection.count} {noun} were {verb}.", *selection.skipped])
+        )
     if not done:
         target.fail(f"nothing was {verb}, because the {noun} have changed meanwhile")
     reply = {"matched": selection.count, "changed": done}

@@ -107,7 +107,14 @@ async def failed_calls(
     if source is None:
         await find_queue(context, vhost, queue)  # a misspelled name is an error
         return FailureBatch()
-    destination = (await find_queue(context, vhost, queue)).uid if action == "rerun" else None
+    destination = None
+    if action == "rerun":
+        if (target := model.queue(vhost, queue)) is None:  # it must not stop the other queues
+            return FailureBatch(
+                skipped=f"The calls of the queue {queue!r} were skipped, because it no longer "
+                "exists. Declare it again, or discard them."
+            )
+        destination = target.uid
     select = partial(
         call_queue_leader,
         context,

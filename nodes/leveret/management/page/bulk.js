@@ -45,6 +45,7 @@ export function BulkButton({ action, apiPaths, filters, noun, verb, onChange, ..
     if (!own?.selection) throw new Error("Please wait for the count.");
     if (!Number.isInteger(rate) || rate < 1) throw new Error("The rate must be a whole number, and at least 1.");
     const { count, starts } = own.selection;
+    const skipped = [];
     own.isStarted = true;
     for (let [apiPath, cursor] of starts) {
       while (cursor !== null && !own.isStopped) {
@@ -52,13 +53,14 @@ export function BulkButton({ action, apiPaths, filters, noun, verb, onChange, ..
         const batch = await request("POST", `${apiPath}/${action}`, { ...own.selection.filters, cursor, limit: Math.min(rate, BATCH_MAX) });
         starts.set(apiPath, (cursor = batch.next));
         own.done += batch.changed;
+        if (batch.skipped) skipped.push(batch.skipped);
         own.show();
         if (own.done < count) await new Promise((resolve) => setTimeout(resolve, beganMs + (1000 * batch.changed) / rate - Date.now()));
       }
     }
-    if (!own.done) throw new Error(`No ${noun} matches, so nothing was ${verb}.`);
+    if (!own.done) throw new Error(skipped.join(" ") || `No ${noun} matches, so nothing was ${verb}.`);
     onChange?.();
-    return `${pluralize(own.done, `${noun} was`, `${noun}s were`)} ${verb}.`;
+    return `${pluralize(own.done, `${noun} was`, `${noun}s were`)} ${verb}. ${skipped.join(" ")}`.trim();
   };
   return html`<${DialogButton} ...${dialog} submitLabel="Start" action=${run}
     fields=${[{ name: "rate", label: "At most this many per second", type: "number", value: BATCH_MAX, isRequired: true }]}

@@ -35,7 +35,7 @@ from .blocking_transport import BlockingTransport
 from .direct_reply import result_store_wait_s
 from .result_cache import SMALL_RESULT_BYTES_MAX, ResultCache, discarded_error, state_message
 from .result_queue import DELETE_HEADER, ResultQueue, choose_result_queue
-from .result_store import delete_result, start_index, watch_states
+from .result_store import delete_result, finished_attempt_of, start_index, watch_states
 from .result_watcher import ResultWatcher
 from .urls import add_url_parameters, broker_urls, is_shared_with_celery, results_enabled
 
@@ -356,7 +356,8 @@ class Endpoint:
         if DELETE_HEADER in headers:
             self.replies.forget(properties.correlation_id or "")
             return
-        if self.replies.has_final_state(properties.correlation_id or ""):
+        attempt = finished_attempt_of(reply)
+        if self.replies.has_final_state(properties.correlation_id or "", attempt):
             return  # a direct reply usually arrives a second time, once it is stored
         if len(reply.body) > SMALL_RESULT_BYTES_MAX:
             queue = self._consumed_result_queue()
@@ -373,6 +374,7 @@ class Endpoint:
             meta = TaskMeta.from_wire(
                 serialization.decode(properties.content_type, reply.body, accept, types)
             )
+            meta.attempt = attempt
             self.replies.record(meta, headers.get(TIMESTAMP_HEADER))
         except Exception as error:  # noqa: BLE001 - anybody may write into the stream of results
             log.warning("skipped a result, because it cannot be read: %r", error)

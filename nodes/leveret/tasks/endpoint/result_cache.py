@@ -17,6 +17,7 @@ from datetime import datetime
 from typing import Any, Final
 from weakref import WeakValueDictionary, finalize
 
+from leveret.client.blocking.futures import InterruptibleFuture
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id, process_tag
 from leveret.task_protocol.results import (
@@ -155,7 +156,9 @@ class ResultCache:
             if task_id[-12:] == process_tag():
                 self._newest_evicted_id = max(self._newest_evicted_id, task_id)
             token = self._pins.get(task_id)
-            if token is not None and not token.has_large_result:
+            if token is None:
+                self._metas.pop(task_id, None)  # an earlier state is out of date
+            elif not token.has_large_result:
                 token.has_large_result = True
                 finalize(token, self._drop_unpinned, task_id).atexit = False
         return token is not None
@@ -193,7 +196,9 @@ class ResultCache:
         with self._lock:
             old = self._metas.get(meta.task_id)
             if old is not None and (old.is_ready or meta.status == states.PENDING):
-                return
+                if old.status != states.FAILURE or meta.attempt <= old.attempt:
+                    return
+                old.history = old.history[:-1]  # an operator has run the failed call again
             if old is None:
                 meta.history = [(meta.status, now)]
             elif (meta.status, now) in old.history[:-1]:
@@ -245,10 +250,14 @@ class ResultCache:
         with self._lock:
             return task_id in self._evicted_ids and task_id not in self._metas
 
-    def has_final_state(self, task_id: str) -> bool:
-        """Return whether the cache holds a final state for the task."""
+    def has_final_state(self, task_id: str, attempt: int = -1) -> bool:
+        """Return whether the cache holds a final state, which this attempt doesn't replace."""
         cached = self._metas.get(task_id)
-        return cached is not None and cached.is_ready
+        return (
+            cached is not None
+            and cached.is_ready
+            and not (cached.status == states.FAILURE and attempt > cached.attempt)
+        )
 
     def meta(self, task_id: str) -> TaskMeta:
         """Return a task's cached state, or PENDING if there is none."""
@@ -262,7 +271,7 @@ class ResultCache:
 
         listener: called with the cached state and with each later one, in wire format.
         """
-        future: Future[TaskMeta] = Future()
+        future: Future[TaskMeta] = InterruptibleFuture()
         notified: TaskMeta | None = None
         while True:
             with self._lock:

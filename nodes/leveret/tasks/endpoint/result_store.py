@@ -53,12 +53,13 @@ class StoredMessages:
             self.by_key.pop(key, None)
         elif message.body:
             kept = self.by_key.setdefault(key, [])
-            if kept and (attempt := _finished_attempt(message)) >= 0:
+            if kept and (attempt := finished_attempt_of(message)) >= 0:
                 # An operator may have run a failed call again.
                 kept[:] = [
                     one
                     for one in kept
-                    if one.headers.get(STATE_HEADER) != FAILURE or _finished_attempt(one) >= attempt
+                    if one.headers.get(STATE_HEADER) != FAILURE
+                    or finished_attempt_of(one) >= attempt
                 ]
             kept.append(message)
 
@@ -76,7 +77,8 @@ class StoredMessages:
         )
 
 
-def _finished_attempt(message: BaseMessage) -> int:
+def finished_attempt_of(message: BaseMessage) -> int:
+    """Return the number of the attempt that a state ends, or -1."""
     attempt = message.headers.get(FINISHED_ATTEMPT_HEADER)
     return attempt if isinstance(attempt, int) else -1
 

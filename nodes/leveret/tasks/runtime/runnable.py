@@ -19,6 +19,7 @@ from typing import Any, ClassVar, Final, Generic, ParamSpec, Protocol, TypeVar, 
 from leveret.client.type_tags import ValueChanged
 from leveret.client.typed_values import ValidationError
 from leveret.task_protocol import clock
+from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import signals, states
 from leveret.tasks.exceptions import (
     MaxRetriesExceededError,
@@ -384,8 +385,9 @@ class RunnableTask(Generic[P, R, T]):
             if exc is not None:
                 raise exc
             raise self.MaxRetriesExceededError(
-                f"Can't retry {self.name}[{request.id}] args:{request.args} "
-                f"kwargs:{request.kwargs}: the limit of {limit} retries is reached",
+                f"Can't retry {self.name}[{request.id}] args:{request.argsrepr or request.args} "
+                f"kwargs:{request.kwargsrepr or request.kwargs}: "
+                f"the limit of {limit} retries is reached",
                 task_args=request.args,
                 task_kwargs=request.kwargs,
             )
@@ -401,8 +403,10 @@ class RunnableTask(Generic[P, R, T]):
             **{_REQUEST_ATTRIBUTE_BY_OPTION[name]: options[name] for name in changed},
             args=request.args if args is None else tuple(args),
             kwargs=request.kwargs if kwargs is None else dict(kwargs),
-            argsrepr="",
-            kwargsrepr="",
+            argsrepr=options.get("argsrepr")
+            or _repr_for_retry(request.argsrepr, tuple(request.args), args),
+            kwargsrepr=options.get("kwargsrepr")
+            or _repr_for_retry(request.kwargsrepr, dict(request.kwargs), kwargs),
             retries=request.retries + 1,
             eta=due,
             report_state=None,  # the callback can't be sent to another process
@@ -524,6 +528,11 @@ class RunnableTask(Generic[P, R, T]):
         self, status: str, retval: Any, task_id: str, args: Any, kwargs: Any, einfo: Any
     ) -> None:
         """Called when the task has ended, whatever its outcome."""
+
+
+def _repr_for_retry(shown: str, old: object, new: object) -> str:
+    """Keep the caller's text, which may hide a secret, unless it only shows replaced arguments."""
+    return "" if new is not None and shown == truncated_repr(old) else shown
 
 
 def _snapshot(value: object) -> object:
