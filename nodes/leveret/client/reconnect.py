@@ -171,6 +171,10 @@ class ReconnectPolicy:
             return self._server_hostname
         return self._announced_names.get(address) or self._server_hostname
 
+    def skip_backoff(self) -> None:
+        """Reconnect at once after this session, which ends through no fault of the broker."""
+        self._short_session_count = 0
+
     def on_session_ended(self, now_s: float) -> None:
         """Record that a connection was established, and has now ended."""
         self._start_rounds(now_s)

@@ -28,6 +28,7 @@ from leveret.client.results import Queue, declared_name
 
 from .declarations import ChannelDeclarations
 from .deliveries import Deliveries
+from .futures import InterruptibleFuture
 from .message import Message
 from .publisher import Publisher
 
@@ -57,7 +58,7 @@ class Channel(ChannelDeclarations):
             ...     connection.channel().close()
         """
         core, connection = self._core, self._connection
-        with connection._lock:
+        with connection._lock, connection._guard:
             if core.error is not None:
                 return
             closing = core.close()
@@ -66,7 +67,7 @@ class Channel(ChannelDeclarations):
             with suppress(ClientError):
                 connection._wait(closing, CLOSE_TIMEOUT_S)
         finally:
-            with connection._lock:
+            with connection._lock, connection._guard:
                 core.close_locally()
 
     # Publishing
@@ -123,13 +124,14 @@ class Channel(ChannelDeclarations):
         if connection._core.blocked is not None:
             connection._wait_unblocked()
         if self._core.confirms:
-            with connection.together():
-                pending = self._core.publish(
-                    exchange, routing_key, header, data, mandatory=mandatory
+            pending = connection._write_at_once(
+                partial(
+                    self._core.publish, exchange, routing_key, header, data, mandatory=mandatory
                 )
+            )
             try:
                 connection._wait(pending)
-            except (TimedOut, KeyboardInterrupt):
+            except BaseException:
                 pending.is_abandoned = True
                 raise
             return
@@ -140,7 +142,7 @@ class Channel(ChannelDeclarations):
             )
         while True:
             connection._wait_ready()
-            with connection._lock:
+            with connection._lock, connection._guard:
                 commit = self._core.transaction.pending_commit
                 if commit is None:
                     self._core.transaction.check_not_lost()
@@ -205,12 +207,19 @@ class Channel(ChannelDeclarations):
 
         connection = self._connection
         with connection._lock:
-            with connection.together():
-                pending = self._core.publish(
-                    exchange, routing_key, header, data, mandatory=mandatory, declare=declare
+            pending = connection._write_at_once(
+                partial(
+                    self._core.publish,
+                    exchange,
+                    routing_key,
+                    header,
+                    data,
+                    mandatory=mandatory,
+                    declare=declare,
                 )
+            )
             # The future is created after sending, to reduce latency.
-            future: Future[None] = Future()
+            future: Future[None] = InterruptibleFuture()
             pending.notify = on_confirm
 
         def on_future_done(_: Future[None]) -> None:
@@ -291,7 +300,7 @@ class Channel(ChannelDeclarations):
             ...         print(message.body, message.ack())
             b'Hello, hare!' True
         """
-        with self._connection._lock:
+        with self._connection._lock, self._connection._guard:
             core = self._core.consume(
                 declared_name(queue),
                 no_ack=no_ack,
@@ -300,9 +309,10 @@ class Channel(ChannelDeclarations):
                 arguments=consume_arguments(arguments, priority, offset),
                 tag=tag,
             )
-            self._connection._flush()
-        deliveries = Deliveries(self, core, timeout_s)
+            deliveries = Deliveries(self, core, timeout_s)
         try:
+            with self._connection._lock, self._connection._guard:
+                self._connection._flush()
             self._connection._wait(core.started)
         except BaseException:
             deliveries.cancel()  # the consumer may still start
@@ -451,7 +461,7 @@ class Channel(ChannelDeclarations):
         self._ensure_reply_consumer()
         core, connection = self._core, self._connection
         while True:
-            with connection._lock:
+            with connection._lock, connection._guard:
                 request_properties, reply = core.start_request(properties)
             try:
                 self.publish(
@@ -503,7 +513,7 @@ class Channel(ChannelDeclarations):
             if not connection._core.has_direct_reply_to:
                 queue = self.declare_queue(exclusive=True, durable=False, auto_delete=True)
                 reply_to = queue.declared_as
-            with connection._lock:
+            with connection._lock, connection._guard:
                 core.consume_replies(reply_to)
                 connection._flush()
         assert core.reply_consumer is not None

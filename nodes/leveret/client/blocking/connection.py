@@ -169,7 +169,7 @@ class Connection(ConnectionIO):
             ...     print(channel.declare_queue("hello"))
             hello
         """
-        with self._lock:
+        with self._lock, self._guard:
             core = self._core.open_channel(
                 confirms=confirms and not transactional,
                 transactional=transactional,
@@ -194,7 +194,7 @@ class Connection(ConnectionIO):
             >>> with connect(url) as connection:
             ...     connection.update_secret("guest", "nightly rotation")
         """
-        with self._lock:
+        with self._lock, self._guard:
             self._login = replace(self._login, password=secret)
             call = self._core.update_secret(secret, reason)
             self._flush()

@@ -2,48 +2,57 @@
 
 from __future__ import annotations
 
+import struct
 import threading
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from typing import Final, TypeVar
 
 from leveret.amqp import HEARTBEAT
 from leveret.client.base_connection import OUTPUT_BYTES_MAX, BaseConnection
 from leveret.client.core.connection import ConnectionCore, State
 from leveret.client.core.outcome import Outcome
-from leveret.client.errors import Misuse, TimedOut
+from leveret.client.errors import ClientError, ConnectionLost, Misuse, TimedOut
 from leveret.client.reconnect import ReconnectPolicy
 
 from .transport import SocketTransport
 
 FLUSH_DELAY_S: Final = 0.02
 """Maximum time that output, such as acknowledgements, is buffered to form a batch."""
+_ORDINARY_ERRORS: Final = (
+    *(ClientError, StopIteration, TypeError, ValueError),
+    *(AttributeError, OverflowError, struct.error),
+)
+"""What the client itself raises, for example for an argument that can't be encoded."""
 
 T = TypeVar("T")
 
 
-class _WriteBatch:
-    """The context manager that `together` returns, which defers writes to the end of its block.
+class _InterruptGuard:
+    """Drops the socket if a signal handler raises in a block that changes the core or writes.
 
-    It is a class, not a generator, for speed: every publish uses it.
+    Nobody knows then what the broker has got, as after a network failure, so the same recovery
+    applies. Use `with lock, guard`: only a lock that `with` enters itself is always released.
     """
 
-    __slots__ = ("_connection", "_was_batching")
+    __slots__ = ("_connection",)
 
     def __init__(self, connection: ConnectionIO) -> None:
         self._connection = connection
 
     def __enter__(self) -> None:
-        connection = self._connection
-        connection._lock.acquire()
-        self._was_batching, connection._is_batching = connection._is_batching, True
+        pass
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if error is None or isinstance(error, _ORDINARY_ERRORS):
+            return
         connection = self._connection
-        try:
-            connection._is_batching = self._was_batching
-            connection._flush()
-        finally:
-            connection._lock.release()
+        if connection._transport is not None:
+            connection._reconnect_policy.skip_backoff()
+            connection._transport.abort()
+            connection._core.wire.fail_on_protocol_error(
+                f"{type(error).__name__} has interrupted a call"
+            )
 
 
 class ConnectionIO(BaseConnection):
@@ -57,6 +66,7 @@ class ConnectionIO(BaseConnection):
         """Timeout for each blocking call, in seconds."""
         self._lock = threading.RLock()
         core.wire.lock = self._lock
+        self._guard = core.wire.guard = _InterruptGuard(self)
         self._thread: threading.Thread | None = None
         self._transport: SocketTransport | None = None
         self._send_error: OSError | None = None
@@ -66,7 +76,8 @@ class ConnectionIO(BaseConnection):
         """Whether flushing is deferred to the end of a `together` block."""
         self._interruptible_sleep = threading.Event()
 
-    def together(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def together(self) -> Generator[None]:
         """Buffer the messages published in a `with` block, and send them in one write.
 
         This suits a few hundred short messages. The block holds the connection's lock, so use only
@@ -80,7 +91,31 @@ class ConnectionIO(BaseConnection):
             ...     print([done.result(timeout=10) for done in sent])
             [None, None, None]
         """
-        return _WriteBatch(self)
+        with self._lock:
+            was_batching = self._is_batching
+            try:
+                self._is_batching = True
+                yield
+            finally:
+                self._is_batching = was_batching
+                with self._guard:
+                    self._flush()
+
+    def _write_at_once(self, write: Callable[[], T]) -> T:
+        """Call `write` as if in `together`, whose end an interruption can delay."""
+        with self._lock:
+            was_batching = self._is_batching
+            try:
+                self._is_batching = True
+                result = write()
+                self._is_batching = was_batching
+                self._flush()
+            except BaseException as error:
+                self._is_batching = was_batching
+                self._guard.__exit__(None, error, None)
+                self._flush()
+                raise
+            return result
 
     def _holds_lock(self) -> bool:
         """Return whether this thread holds the lock, and so must not wait for other threads."""
@@ -179,7 +214,12 @@ class ConnectionIO(BaseConnection):
             self._thread = threading.Thread(
                 target=self._connect_loop, name="leveret.client", daemon=True
             )
-            self._thread.start()
+            try:
+                self._thread.start()
+            except BaseException:  # it is unknown whether the thread runs
+                self._core.close_with_error(ConnectionLost("connecting was interrupted"))
+                self._thread = None
+                raise
 
     def _connect_loop(self) -> None:
         """Run the background thread. `Connection` implements this."""

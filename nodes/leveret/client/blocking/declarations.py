@@ -70,13 +70,13 @@ class ChannelRequests:
 
     def _call_blocking(self, start_call: Callable[[], MethodCall]) -> object:
         connection = self._connection
-        with connection._lock:
+        with connection._lock, connection._guard:
             call = start_call()
             connection._flush()
         try:
             return connection._wait(call)
         except BaseException:
-            with connection._lock:
+            with connection._lock, connection._guard:
                 self._core.abandon_call(call)
             raise
 

@@ -112,7 +112,7 @@ class Deliveries:
                         len(self._channel._core.settlements.epoch.unsent_acks)
                         >= _ACK_FLUSH_THRESHOLD
                     ):
-                        with self._connection._lock:
+                        with self._connection._lock, self._connection._guard:
                             self._connection._flush()
                     return message  # type: ignore[return-value]  # the core makes this kind
                 if deadline is None:
@@ -136,7 +136,7 @@ class Deliveries:
         ready = self._core.ready
         woken = threading.Lock()
         woken.acquire()
-        with self._connection._lock:
+        with self._connection._lock, self._connection._guard:
             self._connection._flush()
             if ready:
                 return
@@ -150,7 +150,7 @@ class Deliveries:
         if left_s == float("inf"):
             woken.acquire()
         elif not woken.acquire(timeout=max(left_s, 0)):
-            with self._connection._lock:
+            with self._connection._lock, self._connection._guard:
                 if ready:
                     return
                 if woken in self._waiters:
@@ -205,7 +205,7 @@ class Deliveries:
 def _cancel_consumer(channel: ChannelRequests, consumer: ConsumerCore) -> None:
     """Cancel a consumer, and wait for the broker's reply."""
     connection = channel._connection
-    with connection._lock:
+    with connection._lock, connection._guard:
         if consumer.is_finished:
             return
         call = channel._core.consumers.cancel(consumer)

@@ -31,7 +31,7 @@ class Message(BaseMessage):
             >>> def settle(message: Message) -> bool:
             ...     return message.ack()
         """
-        with self._settlements.wire.lock:
+        with self._settlements.wire.lock, self._settlements.wire.guard:
             return self._settle(multiple=True) if multiple else self._ack()
 
     def nack(self, *, multiple: bool = False, requeue: bool = True) -> bool:
@@ -44,7 +44,7 @@ class Message(BaseMessage):
             >>> def postpone(message: Message) -> bool:
             ...     return message.nack()
         """
-        with self._settlements.wire.lock:
+        with self._settlements.wire.lock, self._settlements.wire.guard:
             return self._settle(multiple=multiple, refuse=True, requeue=requeue)
 
     def reject(self, *, requeue: bool = False) -> bool:
@@ -57,7 +57,7 @@ class Message(BaseMessage):
             >>> def discard(message: Message) -> bool:
             ...     return message.reject()
         """
-        with self._settlements.wire.lock:
+        with self._settlements.wire.lock, self._settlements.wire.guard:
             return self._settle(refuse=True, requeue=requeue)
 
     def release(self) -> bool:
@@ -73,5 +73,5 @@ class Message(BaseMessage):
             >>> def leave_to_others(message: Message) -> bool:
             ...     return message.release()
         """
-        with self._settlements.wire.lock:
+        with self._settlements.wire.lock, self._settlements.wire.guard:
             return self._settle(refuse=True, release=True)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Mapping
+from queue import Empty, SimpleQueue
 from typing import Self
 
 from leveret.amqp import Properties
@@ -34,7 +34,7 @@ class Publisher(BasePublisher[ChannelRequests]):
 
     def _set_up(self) -> None:
         self._connection = self._channel._connection
-        self._confirm_semaphore = threading.Semaphore(0)
+        self._wakeups = SimpleQueue[None]()
         self._wake_at_in_flight = -1
         self._confirm_callback = self._on_confirm
 
@@ -80,7 +80,7 @@ class Publisher(BasePublisher[ChannelRequests]):
         if tracing.tracer is not None:
             properties = self._trace_publish(routing_key, properties)
         template = self._header_template if properties is None else header_template(properties)
-        with connection._lock:
+        with connection._lock, connection._guard:
             pending = self._channel._core.publish(
                 self._exchange,
                 self._routing_key if routing_key is None else routing_key,
@@ -113,19 +113,21 @@ class Publisher(BasePublisher[ChannelRequests]):
 
     def _wait_for_confirms(self, in_flight: int) -> None:
         """Flush the output, and wait until at most `in_flight` messages are unconfirmed."""
-        with self._connection._lock:
+        with self._connection._lock, self._connection._guard:
             self._connection._flush()
             if self.in_flight <= in_flight:
                 return
             self._wake_at_in_flight = in_flight
-            # Use a new semaphore, because the old one may have been released after its wait had
+            # Use a new queue, because the old one may have got a wake-up after its wait had
             # timed out.
-            self._confirm_semaphore = threading.Semaphore(0)
+            self._wakeups = SimpleQueue[None]()
         limit_s = self._connection.timeout_s
-        if not self._confirm_semaphore.acquire(
-            timeout=None if limit_s == float("inf") else limit_s
-        ):
-            raise TimedOut(f"{self.in_flight} messages were not confirmed within {limit_s:g} s")
+        try:
+            self._wakeups.get(timeout=None if limit_s == float("inf") else limit_s)
+        except Empty:
+            raise TimedOut(
+                f"{self.in_flight} messages were not confirmed within {limit_s:g} s"
+            ) from None
 
     def _on_confirm(self, pending: Outcome[None]) -> None:
         """Handle the confirm or failure of one message. Called under the lock."""
@@ -137,4 +139,4 @@ class Publisher(BasePublisher[ChannelRequests]):
             self.failed.append((publish.body, pending.error))
         if self.in_flight == self._wake_at_in_flight:
             self._wake_at_in_flight = -1
-            self._confirm_semaphore.release()
+            self._wakeups.put(None)

@@ -82,6 +82,12 @@ class SocketTransport:
         with suppress(BlockingIOError, OSError):
             self._wakeup_writer.send(b"\0")
 
+    def abort(self) -> None:
+        """Make all further reads and writes fail."""
+        with suppress(OSError):
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # TLS's own would turn TLS off
+        self.wake()
+
     def close(self) -> None:
         """Close the sockets. In a forked child, this doesn't affect the parent's connection."""
         self._selector.close()

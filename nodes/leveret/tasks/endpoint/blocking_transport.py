@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
@@ -134,6 +134,8 @@ class BlockingTransport:
             return channel  # an event loop must not wait for the lock
         with self._lock:
             if self._channel is None:
+                if self._connection is not None:  # an earlier call was interrupted here
+                    self._connection.close()
                 self._connection = connect(self._urls, name=self._name, timeout_s=self._timeout_s)
                 self._connection.mark_resent(RESENT_HEADER)
                 self._channel = self._connection.channel()
@@ -263,20 +265,25 @@ class BlockingTransport:
             if receiver.attach_address(batch, connection.recoveries):
                 results.publish_soon(b"", RESULT_STREAM, properties=probe_properties())
         sent: list[tuple[OutgoingMessage, Future[None]]] = []
-        for start in range(0, len(batch.messages), WRITE_MESSAGES_MAX):
-            # Combine several messages into one write. A single message skips this, so that it is
-            # written without delay.
-            with connection.together() if len(batch.messages) > 1 else nullcontext():
-                for outgoing in batch.messages[start : start + WRITE_MESSAGES_MAX]:
-                    confirm = channel.publish_soon(
-                        outgoing.body,
-                        outgoing.routing_key,
-                        exchange=outgoing.exchange,
-                        properties=outgoing.properties,
-                        mandatory=is_mandatory(outgoing),
-                        declare=outgoing.declare,
-                    )
-                    sent.append((outgoing, confirm))
+
+        def write(messages: Sequence[OutgoingMessage]) -> None:
+            for outgoing in messages:
+                confirm = channel.publish_soon(
+                    outgoing.body,
+                    outgoing.routing_key,
+                    exchange=outgoing.exchange,
+                    properties=outgoing.properties,
+                    mandatory=is_mandatory(outgoing),
+                    declare=outgoing.declare,
+                )
+                sent.append((outgoing, confirm))
+
+        if len(batch.messages) == 1:  # it is written before its future is created
+            write(batch.messages)
+        else:
+            for start in range(0, len(batch.messages), WRITE_MESSAGES_MAX):
+                messages = batch.messages[start : start + WRITE_MESSAGES_MAX]
+                connection._write_at_once(partial(write, messages))
         if self._direct_replies is not None and len(sent) == 1:
             self._direct_replies[0].track_confirm(*sent[0])
         return sent
