@@ -25,7 +25,7 @@ from .type_tags import (
     describe,
     fields_of,
 )
-from .typed_values import as_json, convert, is_typed_class, to_plain
+from .typed_values import as_json, convert, to_plain
 
 log = logging.getLogger("leveret.client")
 
@@ -145,8 +145,7 @@ def _changes(sent: Any, received: Any, path: str) -> Iterator[_Change]:
         for index, (old, new) in enumerate(zip(sent, received, strict=False)):
             yield from _changes(old, new, f"{path}[{index}]")
     elif _is_equal(sent, received):
-        if not is_alike and is_typed_class(kind):
-            yield _Change(retyped, keeps_meaning=True)
+        return
     elif _has_masked_secret(sent, received):
         verb = "is" if hasattr(sent, "get_secret_value") else "has"
         yield _Change(
