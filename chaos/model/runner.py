@@ -12,6 +12,7 @@ from chaos.model.run_race import RaceRun
 from chaos.model.run_stream import StreamRun
 from chaos.model.steps import SMALL_STEP, Script
 from chaos.simulation.constants import with_constants
+from chaos.simulation.load import IDLE, Load
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster
 from leveret.transport import TransportConfig
 
@@ -30,6 +31,7 @@ SMALL_STEPS: Final = {
     "order.TAKEN_AHEAD_MAX": 2,
 }
 """With these values, short scripts reach the code for long queues and crowds of consumers."""
+BUSY: Final = Load(slice_end_rate=0.2, slice_wait_s=0.0005, long_write_bytes=2000)
 
 
 def run_script(script: Script, print_trace: Callable[[str], None] | None = None) -> Outcome:
@@ -46,6 +48,7 @@ def run_script(script: Script, print_trace: Callable[[str], None] | None = None)
             nodes=script.nodes,
             snapshot_entries=30,
             transport_config=TransportConfig(),
+            load=BUSY if script.has_small_steps else IDLE,
             print_trace=print_trace,
         )[0]
 

@@ -7,7 +7,7 @@ slower as the run gets longer, so that a long run costs little more than a short
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 from random import Random
 from typing import Final
@@ -33,18 +33,12 @@ DELAY_KINDS: Final = ("long-lag", "long-half-open", "long-pause", "thaw")
 DELAY_SEED_SHARE: Final = 0.3
 DURATION_RANGE_S: Final = (1.5, 60.0)
 HEARTBEATS_PER_FAULT_MAX: Final = 600
-CHANGE_COUNT: Final = 14
+CHANGE_COUNT: Final = 10
 THAW_COUNT: Final = 3
 BACKLOG_QUEUE: Final = "backlog"
 BACKLOG_MESSAGES: Final = 120
 STALE_S: Final = 0.005
 """More than the time that a delivery takes from a node to its client."""
-NO_LEASE_WAITS: Final = {
-    "timing.CLOCK_RATE_RATIO_MAX": 0.0,
-    "apply_tracker.APPLY_TIMEOUT_S": 0.0,
-    "recovery.SILENT_NODE_TIMEOUT_MS": 0,
-}
-"""With these constants, nobody waits for another node's lease to end."""
 
 
 @dataclass(frozen=True)
@@ -115,7 +109,10 @@ class DelayRun:
     async def run(self) -> list[str]:
         """Return the problems that the checks of the history don't cover."""
         if self._scenario.skips_lease_waits:
-            with with_constants(NO_LEASE_WAITS):
+            world = self._world
+            world.transport_config = replace(world.transport_config, waits_for_leases=False)
+            # A holder whose lease runs out would catch up, and so hide most mistakes.
+            with with_constants({"LEASE_S": 2 * DURATION_RANGE_S[1]}):
                 return await self._run_phases()
         problems, events = await self._run_phases(), self._history.events
         return [*problems, *check_stale_deliveries(events, ordered_queues=(), margin_s=STALE_S)]
@@ -167,6 +164,7 @@ class DelayRun:
         node = (world.leader(1) if rng.random() < 0.8 else None) or rng.choice(world.nodes)
         began_s, self._redelivered = trio.current_time(), trio.Event()
         if process := world.pause(node):
+            world.fault_waiters.unpark_all()
             with trio.move_on_after(2 * self._scenario.failover_s):
                 await self._redelivered.wait()
             await trio.sleep(rng.uniform(4, 10) * STALE_S)

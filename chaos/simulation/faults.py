@@ -101,6 +101,7 @@ class Nemesis:
         await trio.sleep(fault.at_s)
         began = trio.current_time()
         self._world.trace(f"fault {fault.kind} {fault.node} {fault.duration_s}")
+        self._world.fault_waiters.unpark_all()
         members = self._world.nodes
         node = NodeId(fault.node)
         if node not in members:

@@ -331,7 +331,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         SourceEdit(
             _ROUTE_VERIFIER_TARGET + "_release", "self._version != self.routers.version", "False"
         ),
-        kinds=DELAY_KINDS,
+        kinds=("long-lag",),
+        needs="skips_lease_waits",
     ),
     "own-catalog-trusted": Mutation(
         "a node counts answers that say that its catalog is outdated",
@@ -340,7 +341,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "if not is_current or engine.applied_index < engine.last_index:",
             "if False:",
         ),
-        kinds=DELAY_KINDS,
+        kinds=("long-lag",),
+        needs="skips_lease_waits",
     ),
     "policy-awaits-slice": Mutation(
         "a queue follows a removed policy until a time slice reaches it",
@@ -358,7 +360,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "self.verifier.reads.is_needed",
             "False",
         ),
-        kinds=DELAY_KINDS,
+        kinds=("long-lag",),
+        needs="skips_lease_waits",
     ),
     "lease-not-awaited": Mutation(
         "a node's messages are redelivered while it still has its lease",
@@ -366,6 +369,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "leveret.transport.timing:lease_wait_s", "lease_s * CLOCK_RATE_RATIO_MAX", "0.0"
         ),
         kinds=("long-half-open", "thaw"),
+        needs="elects_within_lease",
     ),
     "own-clock": Mutation(
         "each node follows its own wall clock",

@@ -108,8 +108,9 @@ class RouteClients:
             async with trio.open_nursery() as changing:
                 numbers = count()
                 while self._clients.is_publishing:
-                    changing.start_soon(self._change_something, next(numbers))
-                    await self._pause()
+                    changing.start_soon(self._change_something, number := next(numbers))
+                    if number >= 3:  # The first ones must be ready for the first fault.
+                        await self._pause()
                 changing.cancel_scope.cancel()
             with trio.move_on_after(self._patience_s) as scope:
                 while any(one.has_unconfirmed for one in self._publishers.values()):  # noqa: ASYNC110
@@ -139,8 +140,14 @@ class RouteClients:
             self._publishers.pop(node, None)
             await self._pause()
 
-    async def _pause(self, factor: float = 1.0) -> None:
-        await trio.sleep(self._rng.uniform(0, 2 * factor * self._pause_s))
+    async def _pause(self) -> None:
+        await trio.sleep(self._rng.uniform(0, 2 * self._pause_s))
+
+    async def _wait_for_fault(self) -> None:
+        """Wait for a while, or until a fault has begun that the nodes have yet to notice."""
+        with trio.move_on_after(self._rng.uniform(1, 6) * self._pause_s):
+            await self._world.fault_waiters.park()
+        await trio.sleep(self._rng.uniform(0, 0.6))
 
     async def _publish(self, exchange: str, key: str, *queues: str) -> None:
         """Publish through all nodes. The messages must end up in `queues`."""
@@ -182,7 +189,7 @@ class RouteClients:
             await self._bind(client, queue, exchange, key)
             bound.append(queue)
             await self._publish(exchange, key, *bound)
-        await self._pause(3)
+        await self._wait_for_fault()
         await self._publish(exchange, key, *bound)
 
     async def _widen_fanout(self, number: int) -> None:
@@ -195,28 +202,33 @@ class RouteClients:
 
     async def _bind_dead_letters(self, number: int) -> None:
         source, target = f"expiring-{number}", f"{DEAD_LETTER_PREFIX}{number}"
-        async with self._declared(
-            source, {"x-message-ttl": 0, "x-dead-letter-exchange": "amq.direct"}
-        ):
+        by_policy = self._rng.random() < 0.3
+        exchange: Table = {} if by_policy else {"x-dead-letter-exchange": "amq.direct"}
+        async with self._declared(source, {"x-message-ttl": 0, **exchange}):
             self._queues.remove(source)
-        await self._pause(3)
+        await self._wait_for_fault()
         async with self._declared(target) as client:
             await self._bind(client, target, "amq.direct", source)
+            if by_policy:
+                await self._set_policy(source, {"dead-letter-exchange": "amq.direct"})
             await self._publish("", source, target)
+
+    async def _set_policy(self, queue: str, rule: Table) -> None:
+        node, text = self._rng.choice(self._world.nodes), json.dumps(rule)
+        await self._world.operate(
+            node, policies.set_policy, name=queue, pattern=f"^{queue}$", definition=text
+        )
 
     async def _remove_policy(self, number: int) -> None:
         world, rng, queue = self._world, self._rng, f"limited-{number}"
-        policy = {"name": queue, "pattern": f"^{queue}$"}
         async with self._declared(queue):
-            rule = json.dumps(rng.choice(DROPPING_POLICIES))
-        await world.operate(rng.choice(world.nodes), policies.set_policy, **policy, definition=rule)
+            await self._set_policy(queue, dict(rng.choice(DROPPING_POLICIES)))
         await self._publish("", queue)
-        await self._pause(3)
-        node = rng.choice(world.nodes)
+        await self._wait_for_fault()
         if rng.random() < 0.7:
-            await world.operate(node, policies.clear_policy, name=queue)
+            await world.operate(rng.choice(world.nodes), policies.clear_policy, name=queue)
         else:
-            await world.operate(node, policies.set_policy, **policy, definition='{"max-length":99}')
+            await self._set_policy(queue, {"max-length": 99})
         await self._publish("", queue, queue)
 
     # The end of a run.

@@ -44,6 +44,7 @@ from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.consensus import NEWEST_FORMAT
 from leveret.transport import NodeId
+from leveret.transport.timing import LEASE_S
 
 RECOVERY_TIMEOUT_S: Final = 10.0
 """The time after the faults within which each queue must confirm a publish on every node."""
@@ -121,6 +122,18 @@ class SimulationPlan:
         """Whether clients that change bindings and policies take part."""
         is_excluded = self.has_written_queue or self.release_installs
         return bool(self.delays) or (not is_excluded and self.seed % 2 == 1)
+
+    @property
+    def skips_lease_waits(self) -> bool:
+        """Whether the nodes go on without waiting for each other's leases."""
+        return self.delays is not None and self.delays.skips_lease_waits
+
+    @property
+    def elects_within_lease(self) -> bool:
+        """Whether elections are so fast that a new leader must wait for the old one's lease."""
+        if self.delays is None or self.delays.skips_lease_waits:
+            return False
+        return self.delays.timings.consensus.election_timeout_max_s < LEASE_S / 4
 
     @property
     def may_lose_written_messages(self) -> bool:
@@ -383,7 +396,7 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
     stream_protocol = StreamProtocolClients(clients)
     stream_keys = StreamKeyClients(clients)
     groups = GroupClients(clients)
-    routes = RouteClients(clients, pause_s=1.0, patience_s=2 * RECOVERY_TIMEOUT_S)
+    routes = RouteClients(clients, pause_s=1.5, patience_s=2 * RECOVERY_TIMEOUT_S)
     queues = QUEUES if stream is None else (*QUEUES, STREAM)
     if stream is not None:
         await stream.set_up()

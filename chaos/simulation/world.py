@@ -185,6 +185,8 @@ class SimulatedCluster:
         self.apply_recorder.true_time_ms = self._true_time_ms
         self._wrong_clocks: set[NodeId] = set()
         self._has_run_old_release = False
+        self.fault_waiters = trio.lowlevel.ParkingLot()
+        """The clients that want to act when the next fault begins."""
         self.failures: list[str] = []
         """A description of each node exit that no injected fault explains."""
         self.logged_exceptions: list[str] = []
@@ -203,7 +205,7 @@ class SimulatedCluster:
         """The source of the nodes' timing settings."""
         self.client_heartbeat_s = 2
         self._snapshot_entries = snapshot_entries
-        self._transport_config = transport_config
+        self.transport_config = transport_config
         self._restart_rng = self.rng("init")
         self.hosts = {
             NodeId(number): SimulatedHost(
@@ -472,7 +474,7 @@ class SimulatedCluster:
             secure_random_bytes=secrets.randbytes,
             in_thread=_run_without_thread,
             tune_gc=lambda: None,
-            transport_config=self._transport_config,
+            transport_config=self.transport_config,
             newest_format=host.newest_format,
             management=self.management,
         )

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import re
+from contextlib import ExitStack
+from unittest.mock import patch
 
 import pytest
 import trio
 
 from chaos.history import Deliver, Depth, History, MessageId, parse_body
 from chaos.simulation.faults import FAULT_KINDS
+from chaos.simulation.load import RandomSlices, generate_load
 from chaos.simulation.scenario import drain_queues, generate_plan
 from chaos.simulation.seed_runner import SeedJob, run_job
 from chaos.simulation.workload import SimulatedClients
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import ContentReceived, spec
+from leveret.broker.connections.poller import SocketPoller
+from leveret.storage import Journal
 from tests.chaos.command import chaos
 
 QUICK_SEEDS = 16
@@ -39,6 +44,22 @@ def test_the_plans_of_the_seeds_draw_every_kind_of_fault() -> None:
     drawn = {fault.kind for seed in range(300) for fault in generate_plan(seed).faults}
 
     assert drawn == set(FAULT_KINDS)
+
+
+def test_a_seed_takes_the_paths_of_a_busy_node() -> None:
+    loads = {seed: generate_load(seed) for seed in range(100)}
+    seed = min(loads, key=lambda one: (loads[one].long_write_bytes, -loads[one].slice_end_rate))
+    paths = (SocketPoller, "_read"), (RandomSlices, "serve_others"), (Journal, "_write_in_thread")
+    with ExitStack() as stack:
+        spies = [
+            stack.enter_context(
+                patch.object(owner, name, autospec=True, side_effect=getattr(owner, name))
+            )
+            for owner, name in paths
+        ]
+        assert not run_job(SeedJob(seed, ("long-lag",))).problems
+
+    assert all(spy.call_count for spy in spies)
 
 
 def test_a_drain_waits_for_what_was_delivered_to_a_client_that_was_switched_off() -> None:
