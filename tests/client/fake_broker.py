@@ -592,9 +592,8 @@ class FakeConnection:
         header, body = event.header, event.body
         properties = Properties.decode(header)
         if properties.reply_to == "amq.rabbitmq.reply-to":
-            changed = Properties(reply_to=f"reply.{id(channel)}",
-                                 correlation_id=properties.correlation_id)  # fmt: skip
-            header = changed.encode(len(body))
+            properties.reply_to = f"reply.{id(channel)}"
+            header = properties.encode(len(body))
         record = encode_record(encode_route(event.exchange, event.routing_key), header, body)
         if event.exchange:
             targets = [

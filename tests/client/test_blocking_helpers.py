@@ -268,7 +268,7 @@ def test_a_body_that_cannot_be_decoded_is_given_up_at_once(
     )
 
 
-def test_without_a_dead_letter_queue_it_is_rejected(
+def test_after_its_last_attempt_a_message_leaves_its_queue(
     connection: Connection, channel: Channel
 ) -> None:
     def handle(value: object, message: Message) -> None:

@@ -24,6 +24,7 @@ from leveret.client import (
     Properties,
     Retry,
     Serializer,
+    TimedOut,
     Unroutable,
 )
 from leveret.client.base_consumer import (
@@ -262,7 +263,7 @@ async def test_a_body_that_cannot_be_decoded_is_given_up_at_once(
     )
 
 
-async def test_without_a_dead_letter_queue_it_is_rejected(autojump_clock: MockClock) -> None:
+async def test_on_an_unknown_broker_it_is_kept_and_rejected(autojump_clock: MockClock) -> None:
     cluster = FakeCluster()
 
     async def handle(value: object, message: Message) -> None:
@@ -275,6 +276,7 @@ async def test_without_a_dead_letter_queue_it_is_rejected(autojump_clock: MockCl
             await consumer(connection, handle, retry=Retry(attempts=1)).run()
 
     assert cluster.bodies["q"] == []
+    assert cluster.bodies["celery.failed-calls.q"] == [b"x"]
     assert cluster.methods.count("basic.reject") == 1
 
 
@@ -389,3 +391,52 @@ async def test_a_missing_queue_is_said_as_it_is(autojump_clock: MockClock) -> No
     async with fake_connect(FakeCluster()) as connection:
         with pytest.raises(NotFound):
             await consumer(connection, handle).run()
+
+
+@pytest.mark.parametrize(
+    ("content_type", "body"),
+    [
+        ("application/json; charset=utf-8", '["é"]'.encode()),
+        ('Application/JSON ;Charset="ISO-8859-1"', '["é"]'.encode("latin-1")),
+        ("application/cloudevents+json", '["é"]'.encode()),
+        ("text/json", '["é"]'.encode()),
+        ("application/x-msgpack", MSGPACK.encode(["é"])),
+    ],
+)
+async def test_content_types_are_read_as_people_write_them(
+    autojump_clock: MockClock, content_type: str, body: bytes
+) -> None:
+    async with fake_connect(FakeCluster()) as connection, connection.channel() as channel:
+        await channel.declare_queue("q")
+        await channel.publish(body, "q", properties=Properties(content_type=content_type))
+        message = await get(channel, "q")
+
+    assert (message.decode(), message.decode(set[str]), message.decode(bytes)) == (
+        ["é"],
+        {"é"},
+        body,
+    )
+
+
+async def test_requests_have_headers_and_time_outs(autojump_clock: MockClock) -> None:
+    async with fake_connect(FakeCluster()) as connection, connection.channel() as channel:
+        await channel.declare_queue("q")
+        with pytest.raises(TimedOut):
+            await channel.call(b"", "q", headers={"tenant": 7}, timeout_s=1)
+
+        assert [one.headers async for one in channel.consume("q", timeout_s=1)] == [{"tenant": 7}]
+
+
+async def test_a_call_that_has_timed_out_is_not_repeated(autojump_clock: MockClock) -> None:
+    cluster = FakeCluster("one")
+    async with fake_connect(cluster, timeout_s=5) as connection, connection.channel() as channel:
+        await channel.declare_queue("q")
+        cluster.stop("one")
+        with pytest.raises(TimedOut):
+            await channel.publish(b"early", "q")
+        with pytest.raises(TimedOut):
+            await channel.delete_queue("q")
+        cluster.start("one")
+        await channel.publish(b"late", "q")
+
+    assert cluster.bodies["q"] == [b"late"]

@@ -2,26 +2,28 @@
 
 from __future__ import annotations
 
-import pytest
+import trio
 
+from leveret import testing
 from leveret.client import connect
-from tests.client.brokers import Target
 
 
-async def test_a_released_message_keeps_its_place_and_counts_for_nothing(
-    target: Target, name: str
-) -> None:
-    if target.kind == "rabbitmq":
-        pytest.skip("it requeues instead")
-    async with connect(target.url) as connection, connection.channel() as channel:
+async def test_a_released_message_keeps_its_place_and_counts_for_nothing(autojump_clock) -> None:
+    async with testing.cluster(3) as cluster:
+        await trio.sleep(10)  # until the nodes have agreed on the format
+        await release_at_each_node(cluster.urls, "q")
+
+
+async def release_at_each_node(urls: list[str], name: str) -> None:
+    async with connect(urls) as connection, connection.channel() as channel:
         await channel.declare_queue(
             name, arguments={"x-queue-type": "quorum", "x-delivery-limit": 1}
         )
         for body in b"1", b"2", b"3":
             await channel.publish(body, name)
-    for member in target.members:  # at the queue's leader, and elsewhere
+    for url in urls:  # at the queue's leader, and elsewhere
         async with (
-            connect(f"amqp://127.0.0.1:{member.ports[0]}") as connection,
+            connect(url) as connection,
             connection.channel() as channel,
             channel.consume(name, prefetch=2) as deliveries,
         ):

@@ -22,7 +22,7 @@ from leveret import testing
 from leveret.client import Channel, connect, sockets
 from leveret.node.configuration.sections import ConsensusSection
 from leveret.tasks import App
-from leveret.tasks.worker.executor import REDELIVERY_GRACE_S
+from leveret.tasks.worker.leases import REDELIVERY_GRACE_S
 from leveret.testing.disk import MemoryDisk
 from leveret.testing.tasks import worker
 from tests.links.harness import site

@@ -1,30 +1,31 @@
-"""The retry logic, headers and counters that the async and blocking consumers share.
+"""What the async and blocking consumers share: options, counters, and the choice of an outcome.
 
-A failed message stays unacknowledged with its consumer during the retry delay. Then a copy with a
-higher attempt count is published to the end of the queue, and after the confirm, the original is
-acknowledged. So delays need no broker support, a crash loses nothing, and other messages aren't
-blocked. After the last attempt, the message goes to the consumer's dead-letter queue, or else is
-rejected.
+`outcomes` describes the outcomes. The subclasses only run handlers, and wait.
 """
 
 from __future__ import annotations
 
 import inspect
 import logging
+import traceback
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from .restoring import restore
-from .serializers import DEFAULT_SERIALIZERS, JSON, RAW
-from .type_tags import TYPES_HEADER, read_header
-from .typed_values import ValidationError, annotations_of, classes_in, converter, is_typed
+from leveret.amqp import Properties
+
+from . import outcomes
+from .decoding import Decoder, Undecodable
+from .errors import ClientError, NotFound
+from .outcomes import AnyChannel, completed
+from .serializers import DEFAULT_SERIALIZERS
+from .typed_values import annotations_of
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
-    from leveret.amqp import Properties
     from leveret.amqp.fields import Table
 
     from .core.message import BaseMessage
@@ -43,8 +44,9 @@ ORIGIN_QUEUE_HEADER: Final = "x-leveret-queue"
 """The header that names the queue that a dead-lettered message came from."""
 EXCHANGE_HEADER: Final = "x-leveret-exchange"
 ROUTING_KEY_HEADER: Final = "x-leveret-routing-key"
-"""The header with the original routing key of a republished message."""
+"""The header with the original routing key of a failed message."""
 _ERROR_LENGTH_MAX: Final = 1_000
+_UNKEPT_DELAY_MIN_S: Final = 1.0
 
 
 @dataclass(frozen=True)
@@ -75,8 +77,11 @@ class Retry:
             >>> 0.8 <= Retry(delay_s=1, jitter=0.2).delay(1, Random(1)) <= 1
             True
         """
-        delay_without_jitter = min(self.delay_s * self.factor ** (failures - 1), self.delay_max_s)
-        return delay_without_jitter * (1 - self.jitter * rng.random())
+        try:
+            delay_s = min(self.delay_s * self.factor ** (failures - 1), self.delay_max_s)
+        except OverflowError:
+            delay_s = self.delay_max_s
+        return delay_s * (1 - self.jitter * rng.random())
 
 
 @dataclass(frozen=True)
@@ -93,33 +98,12 @@ class ConsumerStatistics:
     failed: int
     """The number of handler calls that raised an exception."""
     retried: int
-    """The number of messages that were republished for another attempt."""
+    """The number of messages that were handled again after a failure."""
     dead: int
-    """The number of messages that were dead-lettered or rejected after their last attempt."""
+    """The number of messages that were kept, dead-lettered or dropped after their last attempt."""
     running: int
     held: int
     """The number of failed messages that are waiting for their next attempt."""
-
-
-class Undecodable(ValueError):
-    """A body doesn't match its content type or its handler, so retrying wouldn't help."""
-
-
-def decode_body(
-    message: BaseMessage, serializers: Mapping[str, Serializer], fallback: Serializer = RAW
-) -> object:
-    """Decode a body according to its content type, or with `fallback` if the type is unknown.
-
-    Raises:
-        Undecodable: the body is malformed.
-    """
-    serializer = serializers.get(message.properties.content_type or "", fallback)
-    try:
-        return serializer.decode(message.body)
-    except (TypeError, ValueError, RecursionError) as error:
-        raise Undecodable(
-            f"the body cannot be decoded with the content type {serializer.content_type}: {error}"
-        ) from error
 
 
 def _value_annotation(handler: Callable[..., object]) -> object:
@@ -139,43 +123,27 @@ def log_failure(queue: str, failures: int, error: Exception) -> None:
     log.warning(text, queue, failures, type(error).__name__, error, extra=fields, exc_info=stack)
 
 
-def log_unsettled(queue: str, error: Exception) -> None:
-    """Log that a message couldn't be acknowledged or rejected, so it will be redelivered."""
-    fields = {"queue": queue, "error": str(error)}
-    log.warning(
-        "a message from the queue %(queue)r was not acknowledged, so it will be delivered again. "
-        "Reason: %(error)s",
-        fields,
-        extra=fields,
-    )
-
-
 def failure_count(message: BaseMessage) -> int:
     """Return the number of earlier failed attempts to handle a message."""
     failures = message.headers.get(ATTEMPTS_HEADER, 0)
     return failures if isinstance(failures, int) else 0
 
 
-def retry_properties(message: BaseMessage, failures: int) -> Properties:
-    """Return the properties for republishing a message for another attempt."""
-    return _with_headers(message, {ATTEMPTS_HEADER: failures})
+def _may_be_from_stream(message: BaseMessage) -> bool:
+    """Return whether a message must not be rejected, and may never be delivered again."""
+    return message.offset is not None
 
 
-def dead_letter_properties(
-    message: BaseMessage, failures: int, error: Exception, queue: str
-) -> Properties:
-    """Return the properties for dead-lettering a message from `queue` because of `error`."""
-    text = f"{type(error).__name__}: {error}"[:_ERROR_LENGTH_MAX]
-    return _with_headers(
-        message, {ATTEMPTS_HEADER: failures, ERROR_HEADER: text, ORIGIN_QUEUE_HEADER: queue}
-    )
+def is_superseded(message: BaseMessage) -> bool:
+    """Return whether the broker has taken a message back, and will deliver it again."""
+    return message.is_stale and not _may_be_from_stream(message)
 
 
 def _with_headers(message: BaseMessage, extra_headers: Table) -> Properties:
     """Copy a message's properties, adding `extra_headers` and its original destination."""
-    properties = message.properties.copy()
+    properties = Properties.read(message.header).copy()
     origin: Table = {EXCHANGE_HEADER: message.exchange, ROUTING_KEY_HEADER: message.routing_key}
-    properties.headers = {**origin, **message.headers, **extra_headers}
+    properties.headers = {**origin, **(properties.headers or {}), **extra_headers}
     return properties
 
 
@@ -192,6 +160,7 @@ class BaseConsumer(Generic[C, H]):
         held_max: int = 100,
         retry: Retry | None = None,
         dead_letter: str = "",
+        keep_failed: bool = True,
         serializers: Sequence[Serializer] = DEFAULT_SERIALIZERS,
         strict: bool = False,
         drain_s: float = 30.0,
@@ -202,7 +171,9 @@ class BaseConsumer(Generic[C, H]):
         - `concurrency`: how many handlers run at a time.
         - `held_max`: how many failed messages may wait for a retry at a time.
         - `retry`: see `Retry`.
-        - `dead_letter`: the queue for messages whose last attempt failed; "" rejects them.
+        - `dead_letter`: the queue for messages whose last attempt failed. Without it, they go to
+          the queue's dead-letter exchange, or else are kept as failed calls.
+        - `keep_failed`: set it to False to drop the messages that would be kept as failed calls.
         - `serializers`: chosen by each message's content type. With an unknown type, the handler
           gets the bytes. A body that can't be decoded isn't retried.
         - `strict`: also enforce an annotation of plain data, such as `dict[str, int]`. Without it,
@@ -219,36 +190,106 @@ class BaseConsumer(Generic[C, H]):
         self._held_max = held_max
         self._retry = retry or Retry()
         self._dead_letter_queue = dead_letter
-        self._serializers = {one.content_type: one for one in serializers}
+        self._keeps_failed = keep_failed
         self._drain_timeout_s = drain_s
         self._rng = rng or Random()  # noqa: S311 - for the jitter
         self._received = self._succeeded = self._failed = self._retried = self._dead_lettered = 0
-        self._awaiting_retry_count = 0
+        self._awaiting_retry_count = self._running_count = 0
+        self._lock: AbstractContextManager[object] = nullcontext()
+        """Guards the counters and the settling of messages, if handlers run in threads."""
+        self._is_stopping = False
         self._set_up()
-        annotation = _value_annotation(handler)
-        is_checked = annotation not in (object, Any) and (strict or is_typed(annotation))
-        self._annotation = annotation
-        self._convert = converter(annotation) if is_checked else None
-        # Many publishers send JSON without a content type.
-        self._fallback = JSON if is_checked and bytes not in classes_in(annotation) else RAW
+        self._decode = Decoder(_value_annotation(handler), serializers, strict=strict).decode
 
-    def _decode(self, message: BaseMessage) -> object:
-        """Return the value for the handler.
+    def _statistics(self) -> ConsumerStatistics:
+        with self._lock:
+            return ConsumerStatistics(
+                received=self._received,
+                succeeded=self._succeeded,
+                failed=self._failed,
+                retried=self._retried,
+                dead=self._dead_lettered,
+                running=self._running_count,
+                held=self._awaiting_retry_count,
+            )
 
-        Raises:
-            Undecodable: the body is malformed, or doesn't fit the handler's annotation.
-            Exception: a serializer or a model's validator has failed.
-        """
-        value = decode_body(message, self._serializers, self._fallback)
-        if self._convert is None:
-            return value
-        try:
-            if TYPES_HEADER not in message.headers:
-                return self._convert(value)
-            tag = read_header(message.headers[TYPES_HEADER], message.body)
-            return restore(value, tag, self._annotation)
-        except ValidationError as error:
-            raise Undecodable(f"the body doesn't fit the handler's annotation: {error}") from error
+    async def _ensure_dead_letter_queue(self, channel: AnyChannel) -> None:
+        """Declare the dead-letter queue if it is missing. An existing one keeps its arguments."""
+        if self._dead_letter_queue:
+            try:
+                await completed(channel.declare_queue(self._dead_letter_queue, passive=True))
+            except NotFound:
+                await completed(channel.declare_queue(self._dead_letter_queue))
+
+    def _on_success(self, message: BaseMessage) -> None:
+        with self._lock:
+            self._succeeded += 1
+            if not message.is_settled:
+                message._ack()
+
+    def _release(self, message: BaseMessage) -> None:
+        """Give back a message that is waiting for its first or its next attempt."""
+        with self._lock:
+            # Otherwise it returns when the channel closes.
+            if not message.is_settled and not _may_be_from_stream(message):
+                message._settle(refuse=True, release=True)
+
+    async def _on_failure(
+        self, channel: AnyChannel, message: BaseMessage, error: Exception
+    ) -> float | None:
+        """Return the delay before a failed message's next attempt, or None if it needs none."""
+        with self._lock:
+            self._failed += 1
+        failures = failure_count(message) + 1
+        log_failure(self._queue, failures, error)
+        if message.is_settled or is_superseded(message):
+            return None
+        delay_s = self._retry.delay(failures, self._rng)
+        if isinstance(error, Undecodable) or failures >= self._retry.attempts:
+            try:
+                await self._fail_for_good(channel, message, failures, error)
+            except (ClientError, TypeError, ValueError) as refusal:
+                log.warning(
+                    "a failed message from the queue %r can't be kept, so it stays there and is "
+                    "tried again. Fix the reason, or set keep_failed=False to reject it: %s",
+                    self._queue,
+                    refusal,
+                )
+                delay_s = max(delay_s, _UNKEPT_DELAY_MIN_S)
+            else:
+                return None
+        message._properties = _with_headers(message, {ATTEMPTS_HEADER: failures})
+        return delay_s
+
+    async def _fail_for_good(
+        self, channel: AnyChannel, message: BaseMessage, failures: int, error: Exception
+    ) -> None:
+        connection, queue, body = self._connection, self._queue, message.body
+        text = f"{type(error).__name__}: {outcomes.error_text(error)}"[:_ERROR_LENGTH_MAX]
+        headers: Table = {ERROR_HEADER: text, ORIGIN_QUEUE_HEADER: queue}
+        rejects: bool | None = False
+        if self._dead_letter_queue:
+            properties = _with_headers(message, {**headers, ATTEMPTS_HEADER: failures})
+            await outcomes.store_copy(connection, self._dead_letter_queue, body, properties)
+        else:
+            rejects = await outcomes.is_dead_lettered(channel, queue, message)
+            if self._keeps_failed and (not rejects or message.is_stale):
+                failure = outcomes.describe_failure(
+                    getattr(self._handler, "__qualname__", type(self._handler).__name__),
+                    error,
+                    "".join(traceback.format_exception(error)),
+                    retries=failures - 1,
+                    exchange=message.exchange,
+                    routing_key=message.routing_key,
+                )
+                properties = _with_headers(message, {**headers, ATTEMPTS_HEADER: 0})
+                await outcomes.keep_failed(connection, queue, body, properties, failure)
+            # In doubt, a dead-letter exchange gets the message, too.
+            if rejects is None or not (rejects or self._keeps_failed):
+                rejects = not _may_be_from_stream(message)
+        with self._lock:
+            self._dead_lettered += 1
+            message._settle(refuse=bool(rejects), requeue=False)
 
     def _set_up(self) -> None:
         """Initialize the state that is specific to the async or the blocking subclass."""

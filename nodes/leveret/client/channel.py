@@ -26,7 +26,7 @@ from .core.requests import REPLY_QUEUE, reply_destination
 from .core.window import PendingPublish
 from .declarations import ChannelDeclarations
 from .deliveries import Deliveries
-from .errors import ClientError, Misuse, ReplyLost, copy_error
+from .errors import ClientError, Misuse, ReplyLost, TimedOut, copy_error
 from .message import Message
 from .payloads import Payload, encode_payload
 from .publisher import Publisher
@@ -63,7 +63,7 @@ class Channel(ChannelDeclarations):
     async def __aenter__(self) -> Self:
         core = self._open_nowait()
         try:
-            await self._loop.wait_for(core.opened)
+            await self._connection._limit(self._loop.wait_for(core.opened))
         except BaseException:
             await self.close()
             raise
@@ -176,7 +176,9 @@ class Channel(ChannelDeclarations):
             pending = self._core.publish(
                 exchange, routing_key, template.encode(len(body)), body, mandatory=mandatory
             )
-            await self._loop.wait_for(pending, partial(self._abandon, pending))
+            await self._connection._limit(
+                self._loop.wait_for(pending, partial(self._abandon, pending))
+            )
             return
         if mandatory:
             raise Misuse(
@@ -358,6 +360,7 @@ class Channel(ChannelDeclarations):
         offset: str | int | datetime | None = None,
         arguments: Mapping[str, Value] | None = None,
         tag: str = "",
+        timeout_s: float = float("inf"),
     ) -> Deliveries:
         """Return the messages of a queue, for `async for`. The consumer starts with the loop.
 
@@ -371,6 +374,7 @@ class Channel(ChannelDeclarations):
         - `offset`: where to start in a stream: "first", "last", "next", a number, a time, or an age
           such as "1h". After a reconnect, the consumer continues after the last message that you
           took.
+        - `timeout_s`: end the loop after this many seconds without a message.
 
         Raises:
             NotFound: the queue doesn't exist. The loop raises this error and the following ones.
@@ -399,6 +403,7 @@ class Channel(ChannelDeclarations):
             exclusive=exclusive,
             arguments=consume_arguments(arguments, priority, offset),
             tag=tag,
+            timeout_s=timeout_s,
         )
 
     async def get(self, queue: str | Queue, *, no_ack: bool = False) -> Message | None:
@@ -568,15 +573,18 @@ class Channel(ChannelDeclarations):
         *,
         exchange: str = "",
         properties: Properties | None = None,
+        headers: Mapping[str, Value] | None = None,
         resend: bool = False,
+        timeout_s: float | None = None,
     ) -> Message:
-        """Send a request, and wait for its reply. Put a timeout around the call to limit the wait.
+        """Send a request, and wait for its reply, up to `timeout_s` or the connection's timeout.
 
         Replies use direct reply-to if the broker has it, and a private queue otherwise. With
         `resend`, the request is sent again if the connection breaks, so it may be served twice.
 
         Raises:
             Unroutable: no queue gets the request.
+            TimedOut: no reply arrived in time.
             ReplyLost: the connection broke before the reply, and `resend` is off.
 
         Examples:
@@ -594,7 +602,21 @@ class Channel(ChannelDeclarations):
             >>> trio.run(main)
             b'42'
         """
-        data, properties = encode_payload(body, properties or Properties())
+        data, properties = encode_payload(body, properties or Properties(), headers)
+        timeout_s = self._connection.timeout_s if timeout_s is None else timeout_s
+        with self._loop.cancel_scope(self._loop.now() + timeout_s):
+            return await self._send_and_wait(data, routing_key, exchange, properties, resend=resend)
+        raise TimedOut(f"no reply within {timeout_s:g} s. The request may still be served")
+
+    async def _send_and_wait(
+        self,
+        data: bytes,
+        routing_key: str,
+        exchange: str,
+        properties: Properties | None,
+        *,
+        resend: bool,
+    ) -> Message:
         await self._ensure_reply_consumer()
         core = self._core
         while True:
@@ -619,7 +641,12 @@ class Channel(ChannelDeclarations):
                 core.requests.discard(request_properties)
 
     async def reply(
-        self, request: Message, body: Payload, *, properties: Properties | None = None
+        self,
+        request: Message,
+        body: Payload,
+        *,
+        properties: Properties | None = None,
+        headers: Mapping[str, Value] | None = None,
     ) -> None:
         """Answer a request that has the property `reply_to`, such as one from `call`.
 
@@ -642,7 +669,7 @@ class Channel(ChannelDeclarations):
             b'abab' 7
         """
         reply_to, reply_properties = reply_destination(request, properties)
-        await self.publish(body, reply_to, properties=reply_properties)
+        await self.publish(body, reply_to, properties=reply_properties, headers=headers)
 
     async def _ensure_reply_consumer(self) -> None:
         """Start the consumer for replies, unless it is already running."""
@@ -654,4 +681,4 @@ class Channel(ChannelDeclarations):
                 reply_to = queue.declared_as
             core.consume_replies(reply_to)
         assert core.reply_consumer is not None
-        await self._loop.wait_for(core.reply_consumer.started)
+        await self._connection._limit(self._loop.wait_for(core.reply_consumer.started))

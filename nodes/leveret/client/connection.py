@@ -18,6 +18,7 @@ from leveret.amqp import HEARTBEAT
 
 from . import sockets
 from .address import Address, ConnectionTarget, parse_url
+from .base_connection import CLOSE_TIMEOUT_S
 from .channel import Channel
 from .connection_io import ConnectionIO
 from .core.connection import ConnectionCore, State, closed_by_program_error
@@ -47,6 +48,7 @@ def connect(
     robust: bool = True,
     tls: ssl.SSLContext | None = None,
     name: str = "",
+    timeout_s: float = float("inf"),
     give_up_after_s: float = float("inf"),
     rng: Random | None = None,
     dial: Callable[[Address, ssl.SSLContext | None, str | None], Awaitable[Stream]] = sockets.dial,
@@ -58,6 +60,7 @@ def connect(
       connection breaks, all calls raise `ConnectionLost`.
     - `tls`: the context for `amqps`. By default, the system's certificate authorities are trusted.
     - `name`: the connection name that the broker shows.
+    - `timeout_s`: how long a call waits for the broker before it raises `TimedOut`.
     - `give_up_after_s`: close a robust connection after this long without a broker.
     - `rng`: for tests, the source of the back-off's jitter.
     - `dial`: for tests, the function that opens a transport.
@@ -75,13 +78,15 @@ def connect(
         ...         await channel.publish(b"Hello, hare!", "hello")
         >>> trio.run(main)
     """
-    return Connection(
+    connection = Connection(
         parse_url(url, tls=tls, name=name),
         is_robust=robust,
         give_up_after_s=give_up_after_s,
         rng=rng or Random(),  # noqa: S311 - for back-off
         dial=dial,
     )
+    connection.timeout_s = timeout_s
+    return connection
 
 
 class Connection(ConnectionIO):
@@ -111,6 +116,8 @@ class Connection(ConnectionIO):
         self._set_target(target)
         self._dial = dial
         self._background: BackgroundTask | None = None
+        self._consumers: dict[Outcome[None], tuple[Callable[[], None], float]] = {}
+        """For the end of each running `Consumer`, its `stop` and its time to drain."""
 
     async def __aenter__(self) -> Self:
         if self._background is not None:
@@ -129,10 +136,21 @@ class Connection(ConnectionIO):
     async def __aexit__(self, *_: object) -> None:
         assert self._background is not None
         try:
-            await self.close()
+            try:
+                await self._drain_consumers()
+            finally:
+                await self.close()
         finally:
             self._background_scope.cancel()
             await self._background.join()
+
+    async def _drain_consumers(self) -> None:
+        """Let running handlers finish. `asyncio.gather` may have left their consumers behind."""
+        consumers = self._consumers.copy()
+        for stop, _ in consumers.values():
+            stop()
+        for ended, (_, drain_s) in consumers.items():
+            await self._loop.wait_shielded(ended, drain_s + CLOSE_TIMEOUT_S)
 
     async def close(self) -> None:
         """Close the connection for good.

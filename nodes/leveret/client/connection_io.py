@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import threading  # noqa: TID251 - tasks run in threads, and tell their results by this client
+from collections.abc import Awaitable
 from contextlib import suppress
-from typing import Any, Final
+from math import inf
+from typing import Any, Final, TypeVar
 
 from .base_connection import CLOSE_TIMEOUT_S, OUTPUT_BYTES_MAX, BaseConnection
 from .core.channel import ChannelCore
 from .core.connection import ConnectionCore, State
 from .core.outcome import Outcome
-from .errors import ClientError
+from .errors import ClientError, TimedOut
 from .loops import CancelScope, Loop
 from .reconnect import ReconnectPolicy
 from .sockets import Stream
+
+T = TypeVar("T")
 
 CLOSE_TIMEOUT_MIN_S: Final = 0.25
 """Replaces `CLOSE_TIMEOUT_S` if the broker has already left a request unanswered for that long."""
@@ -24,6 +28,8 @@ class ConnectionIO(BaseConnection):
 
     _loop: Loop
     """The event loop in which the connection was opened."""
+    timeout_s = inf
+    """How long a call waits for the broker before it raises `TimedOut`."""
 
     def __init__(self, core: ConnectionCore, reconnect_policy: ReconnectPolicy) -> None:
         super().__init__(core, reconnect_policy)
@@ -44,6 +50,15 @@ class ConnectionIO(BaseConnection):
         self._loop = loop
         self._writer_wakeup = loop.parking_spot()
         self._reader_wakeup = loop.parking_spot()
+
+    def _limit(self, wait: Awaitable[T]) -> Awaitable[T]:
+        """Apply `timeout_s` to a wait. Without a timeout, this saves the cost of a scope."""
+        return wait if self.timeout_s == inf else self._wait_with_timeout(wait)
+
+    async def _wait_with_timeout(self, wait: Awaitable[T]) -> T:
+        with self._loop.cancel_scope(self._loop.now() + self.timeout_s):
+            return await wait
+        raise TimedOut(f"the broker did not answer within {self.timeout_s:g} s")
 
     def _expect_reply(self) -> float:
         """Note that a request is unanswered. Return for how long the broker has been silent."""
@@ -115,7 +130,7 @@ class ConnectionIO(BaseConnection):
         """
         while self._core.state is not State.READY:
             self._core.check_open()
-            await self._loop.wait_for(self._core.ready)
+            await self._limit(self._loop.wait_for(self._core.ready))
 
     async def _wait_unblocked(self) -> None:
         """Wait until the broker stops blocking publishers."""
@@ -123,7 +138,7 @@ class ConnectionIO(BaseConnection):
             # All tasks share one outcome, so that those that give up leave nothing behind.
             if not self._core.unblock_waiters:
                 self._core.unblock_waiters.append(Outcome())
-            await self._loop.wait_for(self._core.unblock_waiters[0])
+            await self._limit(self._loop.wait_for(self._core.unblock_waiters[0]))
 
     async def _wait_drained(self) -> None:
         """Wait for the output to be written, if it exceeds `OUTPUT_BYTES_MAX`."""
@@ -131,7 +146,7 @@ class ConnectionIO(BaseConnection):
             await self._loop.checkpoint_if_cancelled()
             return
         self._drained = self._drained or Outcome()
-        await self._loop.wait_for(self._drained)
+        await self._limit(self._loop.wait_for(self._drained))
 
     def _resume_reading(self) -> None:
         """Wake the reader, which was paused because a consumer's buffer was full."""

@@ -6,24 +6,18 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any
 
 from . import tracing
-from .base_consumer import (
-    BaseConsumer,
-    ConsumerStatistics,
-    Undecodable,
-    dead_letter_properties,
-    failure_count,
-    log_failure,
-    log_unsettled,
-    retry_properties,
-)
+from .base_consumer import BaseConsumer, ConsumerStatistics, is_superseded
 from .callbacks import USE_BLOCKING_ADVICE, check_callable, check_handler_result
 from .channel import Channel
 from .connection import Connection
-from .errors import ClientError, Misuse, NotFound
-from .loops import Nursery, Semaphore
+from .connection_io import CLOSE_TIMEOUT_MIN_S
+from .core.outcome import Outcome
+from .errors import ClientError, Misuse
+from .loops import CancelScope, Nursery, Semaphore
 from .message import Message
 
 Handler = Callable[[Any, Message], Awaitable[object]]
@@ -56,10 +50,10 @@ class Consumer(BaseConsumer[Connection, Handler]):
     def _set_up(self) -> None:
         check_callable(self._handler, "the handler")
         self._misuse_error: Misuse | None = None
-        self._running_count = 0
+        self._consume_scope: CancelScope | None = None
 
     async def run(self) -> None:
-        """Handle messages until this call is cancelled.
+        """Handle messages until `stop`, or until this call is cancelled.
 
         Then waiting messages return to the queue, and running handlers get `drain_s` to finish.
         After that, they are cancelled, and their messages return too.
@@ -80,45 +74,69 @@ class Consumer(BaseConsumer[Connection, Handler]):
             >>> trio.run(main)
             404
         """
-        failure: ClientError | None = None
-        async with self._connection.channel() as channel:
-            loop = channel._loop
-            self._stopping = loop.event()
-            self._misuse_error, self._consume_scope = None, loop.cancel_scope()
-            await self._ensure_dead_letter_queue(channel)
-            async with loop.open_shielded_nursery() as handler_nursery:
-                try:
-                    with self._consume_scope:
-                        await self._consume(channel, handler_nursery)
-                except ClientError as error:
-                    # It is raised later, so that it isn't wrapped in an exception group.
-                    failure = error
-                finally:
-                    self._stopping.set()
-                    handler_nursery.cancel_scope.deadline = loop.now() + self._drain_timeout_s
-        if failure := failure or self._misuse_error:
+        ended: Outcome[None] = Outcome()
+        self._connection._consumers[ended] = self.stop, self._drain_timeout_s
+        try:
+            async with self._connection.channel() as channel:
+                failure = await self._consume_and_drain(channel)
+        finally:
+            self._is_stopping, self._consume_scope = False, None
+            del self._connection._consumers[ended]
+            ended.succeed(None)
+        if failure is not None:
             raise failure
 
-    async def _ensure_dead_letter_queue(self, channel: Channel) -> None:
-        """Declare the dead-letter queue if it doesn't exist.
+    def stop(self) -> None:
+        """Make `run` return. Any task, thread or signal handler may call this, even before `run`.
 
-        An existing queue keeps its arguments.
+        Examples:
+            >>> def stop_on_sigterm(consumer: Consumer) -> None:
+            ...     import signal
+            ...     signal.signal(signal.SIGTERM, lambda *_: consumer.stop())
         """
-        if self._dead_letter_queue:
+        self._is_stopping = True
+        if (scope := self._consume_scope) is not None:
+            with suppress(RuntimeError):  # the loop has ended
+                self._connection._loop.call_soon_threadsafe(scope.cancel)
+
+    async def _consume_and_drain(self, channel: Channel) -> ClientError | None:
+        """Return the error instead of raising it, so that no exception group wraps it."""
+        loop, failure = channel._loop, None
+        self._cancelled, self._misuse_error = loop.event(), None
+        async with loop.open_shielded_nursery() as handler_nursery:
             try:
-                await channel.declare_queue(self._dead_letter_queue, passive=True)
-            except NotFound:
-                await channel.declare_queue(self._dead_letter_queue)
+                with loop.cancel_scope() as self._consume_scope:
+                    if not self._is_stopping:
+                        await self._ensure_dead_letter_queue(channel)
+                        await self._consume(channel, handler_nursery)
+            except ClientError as error:
+                failure = error
+            finally:
+                self._is_stopping = True
+                self._cancelled.set()
+                handler_nursery.cancel_scope.deadline = loop.now() + self._drain_timeout_s
+        return failure or self._misuse_error
 
     async def _consume(self, channel: Channel, handler_nursery: Nursery) -> None:
-        prefetch = self._concurrency + self._held_max
         slots = channel._loop.semaphore(self._concurrency)
-        async with channel.consume(self._queue, prefetch=prefetch) as deliveries:
-            async for message in deliveries:
-                self._received += 1
-                await slots.acquire()
-                self._running_count += 1
-                handler_nursery.start_soon(self._handle_message, channel, message, slots)
+        deliveries = channel.consume(self._queue, prefetch=self._concurrency + self._held_max)
+        unstarted = None
+        try:
+            async with deliveries:
+                async for message in deliveries:
+                    unstarted = message
+                    await slots.acquire()
+                    handler_nursery.start_soon(self._handle_message, channel, unstarted, slots)
+                    unstarted = None
+        finally:
+            if unstarted is not None:
+                self._release(unstarted)
+            # On asyncio, a cancelled block hasn't waited for the reply that releases the buffer.
+            if (core := deliveries._consumer) is not None and core.cancel_call is not None:
+                for buffered in core.ready:
+                    self._release(buffered)
+                with suppress(ClientError):
+                    await channel._loop.wait_shielded(core.cancel_call, CLOSE_TIMEOUT_MIN_S)
 
     def statistics(self) -> ConsumerStatistics:
         """Return how many messages were handled, and with which outcome.
@@ -132,48 +150,56 @@ class Consumer(BaseConsumer[Connection, Handler]):
             >>> trio.run(main)
             0
         """
-        return ConsumerStatistics(
-            received=self._received,
-            succeeded=self._succeeded,
-            failed=self._failed,
-            retried=self._retried,
-            dead=self._dead_lettered,
-            running=self._running_count,
-            held=self._awaiting_retry_count,
-        )
+        return self._statistics()
 
     async def _handle_message(self, channel: Channel, message: Message, slots: Semaphore) -> None:
-        """Call the handler for one message, then acknowledge, retry or dead-letter the message."""
-        try:
-            if self._misuse_error is not None:
+        """Call the handler until the message has an outcome. The caller has acquired a slot."""
+        loop, is_retry = channel._loop, False
+        while not self._is_stopping:
+            try:
+                delay_s = await self._attempt(channel, message, is_retry=is_retry)
+            finally:
+                slots.release()
+            if delay_s is None:
                 return
+            self._awaiting_retry_count += 1
+            try:
+                with loop.cancel_scope(loop.now() + delay_s):
+                    await self._cancelled.wait()
+                if not self._is_stopping:
+                    await slots.acquire()
+            except loop.cancelled_error:
+                self._release(message)
+                raise
+            finally:
+                self._awaiting_retry_count -= 1
+            is_retry = True
+        slots.release()  # No handler starts any more, so this only wakes the next message.
+        try:
+            await self._cancelled.wait()  # or else the message would come back to this consumer
+        finally:
+            self._release(message)
+
+    async def _attempt(self, channel: Channel, message: Message, *, is_retry: bool) -> float | None:
+        """Call the handler once. Return the delay before the next attempt, if one is needed."""
+        if is_superseded(message):
+            return None
+        self._received += 1
+        self._retried += is_retry
+        self._running_count += 1
+        try:
             error = await self._call_handler(message)
         except Misuse as misuse:
             # Retrying wouldn't help. The message returns to its queue when the channel closes.
             self._misuse_error = misuse
-            self._consume_scope.cancel()
-            return
+            self.stop()
+            return None
         finally:
             self._running_count -= 1
-            slots.release()
-        try:
-            if error is None:
-                self._succeeded += 1
-                if not message.is_settled:
-                    await message.ack()
-                return
-            self._failed += 1
-            failures = failure_count(message) + 1
-            log_failure(self._queue, failures, error)
-            if message.is_settled:
-                return
-            if isinstance(error, Undecodable) or failures >= self._retry.attempts:
-                await self._dead_letter_or_reject(channel, message, failures, error)
-            else:
-                await self._retry_later(channel, message, failures)
-        except ClientError as failed:
-            # The message stays unacknowledged, so the broker redelivers it.
-            log_unsettled(self._queue, failed)
+        if error is not None:
+            return await self._on_failure(channel, message, error)
+        self._on_success(message)
+        return None
 
     async def _call_handler(self, message: Message) -> Exception | None:
         """Run the handler, and return its exception or None.
@@ -201,31 +227,3 @@ class Consumer(BaseConsumer[Connection, Handler]):
         if result is not None:
             check_handler_result(result, "Add the missing await")
         return None
-
-    async def _retry_later(self, channel: Channel, message: Message, failures: int) -> None:
-        self._awaiting_retry_count += 1
-        loop = channel._loop
-        with loop.cancel_scope(loop.now() + self._retry.delay(failures, self._rng)):
-            await self._stopping.wait()
-        self._awaiting_retry_count -= 1
-        if self._stopping.is_set():
-            await message.nack()
-            return
-        await channel.publish(
-            message.body, self._queue, properties=retry_properties(message, failures)
-        )
-        await message.ack()
-        self._retried += 1
-
-    async def _dead_letter_or_reject(
-        self, channel: Channel, message: Message, failures: int, error: Exception
-    ) -> None:
-        self._dead_lettered += 1
-        if not self._dead_letter_queue:
-            await message.reject()
-            return
-        properties = dead_letter_properties(message, failures, error, self._queue)
-        await channel.publish(
-            message.body, self._dead_letter_queue, properties=properties, mandatory=True
-        )
-        await message.ack()

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, TypeVar
 from leveret.amqp import spec
 from leveret.amqp.fields import Long, Value
 
-from .errors import Misuse
+from .errors import Misuse, TimedOut
 from .results import Queue, declared_name
 from .super_streams import SuperStream
 
@@ -57,8 +57,8 @@ class ChannelRequests:
     async def _run_call(self, start_call: Callable[[], MethodCall]) -> object:
         call = start_call()
         try:
-            return await self._loop.wait_for(call)
-        except self._loop.cancelled_error:
+            return await self._connection._limit(self._loop.wait_for(call))
+        except (self._loop.cancelled_error, TimedOut):
             self._core.abandon_call(call)
             raise
 

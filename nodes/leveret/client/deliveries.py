@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from typing import Final, Self
 
 from leveret.amqp.fields import Table
@@ -47,6 +48,7 @@ class Deliveries:
         exclusive: bool,
         arguments: Table,
         tag: str,
+        timeout_s: float = inf,
     ) -> None:
         self._channel = channel
         self._loop = channel._loop
@@ -56,6 +58,7 @@ class Deliveries:
         self._exclusive = exclusive
         self._arguments = arguments
         self._tag = tag
+        self._timeout_s = timeout_s
         self._consumer: ConsumerCore | None = None
         self._message_wakeup = self._loop.parking_spot()
         self._is_in_with_block = False
@@ -118,7 +121,7 @@ class Deliveries:
         )
         consumer.is_resumable = is_resumable
         try:
-            await self._loop.wait_for(consumer.started)
+            await self._channel._connection._limit(self._loop.wait_for(consumer.started))
         except BaseException:
             self._cancel_nowait()
             raise
@@ -151,7 +154,13 @@ class Deliveries:
                         "each task its own consumer"
                     )
                 consumer.notify = self._message_wakeup.wake
-                await self._message_wakeup.wait()
+                if self._timeout_s == inf:
+                    await self._message_wakeup.wait()
+                    continue
+                with self._loop.cancel_scope(self._loop.now() + self._timeout_s) as scope:
+                    await self._message_wakeup.wait()
+                if scope.cancelled_caught and not ready:
+                    raise StopAsyncIteration
         except self._loop.cancelled_error:
             if not self._is_in_with_block:
                 # Without `async with`, this is the only sign that the loop has ended.

@@ -190,7 +190,7 @@ class ConsumerCancelled(ClientError):
 
 
 class TimedOut(ClientError, TimeoutError):
-    """A call of the blocking client took too long. It may still take effect."""
+    """A call took longer than its `timeout_s`. It may still take effect."""
 
 
 class AlreadySettled(Misuse):

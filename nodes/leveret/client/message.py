@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from .core.message import BaseMessage
+from .decoding import DecodableMessage
 
 
-class Message(BaseMessage):
+class Message(DecodableMessage):
     """A delivered message. Settle it once, with `ack`, `nack`, `reject` or `release`.
 
     These methods return False if the message's connection was lost. The broker then delivers the

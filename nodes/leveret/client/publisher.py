@@ -112,7 +112,7 @@ class Publisher(BasePublisher[ChannelRequests]):
             await self._connection._wait_unblocked()
         await self._loop.checkpoint_if_cancelled()
         while self.in_flight >= self._window:
-            await self._waiting_senders.park()
+            await self._connection._limit(self._waiting_senders.park())
 
     async def flush(self) -> None:
         """Wait until every message is confirmed.
@@ -133,7 +133,7 @@ class Publisher(BasePublisher[ChannelRequests]):
             0
         """
         while self.in_flight:
-            await self._waiting_flushers.park()
+            await self._connection._limit(self._waiting_flushers.park())
         if len(self.failed) > self._reported_failure_count:
             self._raise_new_failures()
         await self._loop.checkpoint_if_cancelled()

@@ -18,3 +18,5 @@ FAILED_QUEUE_ARGUMENTS: Final[dict[str, str | int]] = {
 FAILURE_HEADER: Final = "x-failure-argsrepr"
 """The header that describes the failure, as a JSON object. An error may quote arguments, and the
 end of this name makes nodes of all versions leave the value out of their traces."""
+DEAD_LETTER_QUERY: Final = "amq.leveret.dead-letter"
+"""The pseudo-queue that a consumer declares to ask what rejecting a delivery would do."""

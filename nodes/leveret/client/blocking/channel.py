@@ -430,6 +430,7 @@ class Channel(ChannelDeclarations):
         *,
         exchange: str = "",
         properties: Properties | None = None,
+        headers: Mapping[str, Value] | None = None,
         resend: bool = False,
         timeout_s: float | None = None,
     ) -> Message:
@@ -457,7 +458,7 @@ class Channel(ChannelDeclarations):
             ...     server.join()
             b'42'
         """
-        data, properties = encode_payload(body, properties or Properties())
+        data, properties = encode_payload(body, properties or Properties(), headers)
         self._ensure_reply_consumer()
         core, connection = self._core, self._connection
         while True:
@@ -483,7 +484,12 @@ class Channel(ChannelDeclarations):
                 core.requests.discard(request_properties)
 
     def reply(
-        self, request: Message, body: Payload, *, properties: Properties | None = None
+        self,
+        request: Message,
+        body: Payload,
+        *,
+        properties: Properties | None = None,
+        headers: Mapping[str, Value] | None = None,
     ) -> None:
         """Answer a request that has the property `reply_to`, such as one from `call`.
 
@@ -503,7 +509,7 @@ class Channel(ChannelDeclarations):
             b'abab'
         """
         reply_to, reply_properties = reply_destination(request, properties)
-        self.publish(body, reply_to, properties=reply_properties)
+        self.publish(body, reply_to, properties=reply_properties, headers=headers)
 
     def _ensure_reply_consumer(self) -> None:
         """Start the consumer for replies, unless it is already running."""

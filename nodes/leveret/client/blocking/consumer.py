@@ -1,9 +1,8 @@
 """`Consumer`, which passes decoded messages to a handler, retries failures, and stops cleanly.
 
 `leveret.client.base_consumer` defines what happens to a failed message. `run` starts handler
-threads, and one thread that holds failed messages until their retry. The caller's thread waits for
-the end and cleans up. The threads communicate only through queues, so `stop` is safe anywhere, even
-in a signal handler.
+threads, and its own thread holds failed messages until their retry. The threads communicate through
+queues, so `stop` is safe anywhere, even in a signal handler.
 """
 
 from __future__ import annotations
@@ -12,31 +11,23 @@ import heapq
 import itertools
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple, TypeVar
 
 from leveret.client import tracing
-from leveret.client.base_consumer import (
-    BaseConsumer,
-    ConsumerStatistics,
-    Undecodable,
-    dead_letter_properties,
-    failure_count,
-    log_failure,
-    log_unsettled,
-    retry_properties,
-)
+from leveret.client.base_consumer import BaseConsumer, ConsumerStatistics, is_superseded
 from leveret.client.callbacks import USE_ASYNC_ADVICE, check_handler_result, check_sync
-from leveret.client.errors import ClientError, NotFound
+from leveret.client.outcomes import run_blocking
 
 from .channel import Channel
 from .connection import Connection
-from .deliveries import Deliveries
 from .message import Message
 
 Handler = Callable[[Any, Message], object]
-
+_Job = tuple[Message, bool]
+"""A message for a handler thread, and whether this is a retry."""
 
 T = TypeVar("T")
 
@@ -63,10 +54,8 @@ class Consumer(BaseConsumer[Connection, Handler]):
 
     def _set_up(self) -> None:
         check_sync(self._handler, "the handler", USE_ASYNC_ADVICE)
-        self._stop_reasons: SimpleQueue[BaseException | None] = SimpleQueue()
-        """The queue on which `run` waits: it gets the exception to raise, or None from `stop`."""
-        self._counter_lock = threading.Lock()
-        self._running_handlers = 0
+        self._events: SimpleQueue[_PendingRetry | BaseException | None] = SimpleQueue()
+        """What `run` waits for: a failed message, the exception to raise, or None from `stop`."""
 
     def run(self) -> None:
         """Handle messages until `stop`, or until an exception such as `KeyboardInterrupt`.
@@ -89,26 +78,36 @@ class Consumer(BaseConsumer[Connection, Handler]):
             404
         """
         with self._connection.channel() as channel:
-            self._ensure_dead_letter_queue(channel)
-            retries: SimpleQueue[_PendingRetry | None] = SimpleQueue()
-            prefetch = self._concurrency + self._held_max
-            deliveries = channel.consume(self._queue, prefetch=prefetch)
+            self._lock = self._connection._lock  # only now, because a fork replaces it
+            run_blocking(self._ensure_dead_letter_queue(channel))
+            jobs: SimpleQueue[_Job | None] = SimpleQueue()
+            retries: list[_PendingRetry] = []
+            cancelled = threading.Event()
+            deliveries = channel.consume(self._queue, prefetch=self._concurrency + self._held_max)
             handlers = [
-                _start_thread("handler", self._handler_loop, channel, deliveries, retries)
+                _start_thread("handler", self._handler_loop, channel, jobs, cancelled)
                 for _ in range(self._concurrency)
             ]
-            retry_thread = _start_thread("holder", self._retry_loop, channel, retries)
-            failure: BaseException | None = None
             try:
-                failure = _get_with_timeout(self._stop_reasons, float("inf"))
+                deliveries.hand_to(
+                    lambda message: jobs.put((message, False)),
+                    lambda: None if cancelled.is_set() else self._events.put(deliveries.error),
+                )
+                failure = self._schedule_retries(retries, jobs)
             finally:
+                self._is_stopping = True
                 deadline = time.monotonic() + self._drain_timeout_s
                 deliveries.cancel()
+                cancelled.set()
+                for message, _ in filter(None, _take_all(jobs)):
+                    self._release(message)
+                self._release_retries(retries)
+                for _handler in handlers:
+                    jobs.put(None)
                 _join_all(handlers, deadline)
-                retries.put(None)
-                _join_all([retry_thread], deadline)
-                while not self._stop_reasons.empty():
-                    self._stop_reasons.get()  # only the first reason is raised
+                late_events = _take_all(self._events)  # only the first error is raised
+                self._release_retries(late_events)
+                self._is_stopping, self._awaiting_retry_count = False, 0
         if failure is not None:
             raise failure
 
@@ -122,7 +121,8 @@ class Consumer(BaseConsumer[Connection, Handler]):
             ...     consumer.stop()
             ...     consumer.run()
         """
-        self._stop_reasons.put(None)
+        self._is_stopping = True
+        self._events.put(None)
 
     def statistics(self) -> ConsumerStatistics:
         """Return how many messages were handled, and with which outcome.
@@ -132,47 +132,63 @@ class Consumer(BaseConsumer[Connection, Handler]):
             ...     print(Consumer(connection, "orders.threads", print).statistics().running)
             0
         """
-        with self._counter_lock:
-            return ConsumerStatistics(
-                received=self._received,
-                succeeded=self._succeeded,
-                failed=self._failed,
-                retried=self._retried,
-                dead=self._dead_lettered,
-                running=self._running_handlers,
-                held=self._awaiting_retry_count,
-            )
+        return self._statistics()
 
-    def _ensure_dead_letter_queue(self, channel: Channel) -> None:
-        """Declare the dead-letter queue if it doesn't exist.
+    def _schedule_retries(
+        self, retries: list[_PendingRetry], jobs: SimpleQueue[_Job | None]
+    ) -> BaseException | None:
+        """Pass failed messages to the handlers when they are due. Return the reason to stop."""
+        while True:
+            while retries and retries[0].due_at_s <= time.monotonic():
+                jobs.put((heapq.heappop(retries).message, True))
+            self._awaiting_retry_count = len(retries)
+            due_s = retries[0].due_at_s - time.monotonic() if retries else float("inf")
+            with suppress(Empty):
+                event = _get_with_timeout(self._events, due_s)
+                if not isinstance(event, _PendingRetry):
+                    return event
+                heapq.heappush(retries, event)
 
-        An existing queue keeps its arguments.
-        """
-        if self._dead_letter_queue:
-            try:
-                channel.declare_queue(self._dead_letter_queue, passive=True)
-            except NotFound:
-                channel.declare_queue(self._dead_letter_queue)
+    def _release_retries(self, events: Iterable[object]) -> None:
+        for event in events:
+            if isinstance(event, _PendingRetry):
+                self._release(event.message)
 
     # Handler threads
 
     def _handler_loop(
-        self, channel: Channel, deliveries: Deliveries, retries: SimpleQueue[_PendingRetry | None]
+        self, channel: Channel, jobs: SimpleQueue[_Job | None], cancelled: threading.Event
     ) -> None:
         """Handle messages one at a time, until the consumer ends."""
         try:
-            for message in deliveries:
-                with self._counter_lock:
-                    self._received += 1
-                    self._running_handlers += 1
-                try:
-                    error = self._call_handler(message)
-                finally:
-                    with self._counter_lock:
-                        self._running_handlers -= 1
-                self._settle(channel, message, error, retries)
+            while job := jobs.get():
+                message, is_retry = job
+                if self._is_stopping:
+                    cancelled.wait()  # or else the message would come back to this consumer
+                    self._release(message)
+                elif not is_superseded(message):
+                    self._attempt(channel, message, is_retry=is_retry)
+                if jobs.empty():  # The broker may be waiting for the acknowledgements.
+                    with self._lock:
+                        self._connection._flush()
         except BaseException as error:  # noqa: BLE001 - it is raised by `run`
-            self._stop_reasons.put(error)
+            self._events.put(error)
+
+    def _attempt(self, channel: Channel, message: Message, *, is_retry: bool) -> None:
+        with self._lock:
+            self._received += 1
+            self._retried += is_retry
+            self._running_count += 1
+        try:
+            error = self._call_handler(message)
+        finally:
+            with self._lock:
+                self._running_count -= 1
+        if error is None:
+            self._on_success(message)
+        elif (delay_s := run_blocking(self._on_failure(channel, message, error))) is not None:
+            due_at_s = time.monotonic() + delay_s
+            self._events.put(_PendingRetry(due_at_s, next(_retry_tiebreakers), message))
 
     def _call_handler(self, message: Message) -> Exception | None:
         """Run the handler, and return its exception or None."""
@@ -186,94 +202,6 @@ class Consumer(BaseConsumer[Connection, Handler]):
             check_handler_result(result, USE_ASYNC_ADVICE)
         return None
 
-    def _settle(
-        self,
-        channel: Channel,
-        message: Message,
-        error: Exception | None,
-        retries: SimpleQueue[_PendingRetry | None],
-    ) -> None:
-        try:
-            if error is None:
-                with self._counter_lock:
-                    self._succeeded += 1
-                if not message.is_settled:
-                    message.ack()
-                return
-            with self._counter_lock:
-                self._failed += 1
-            failures = failure_count(message) + 1
-            log_failure(self._queue, failures, error)
-            if message.is_settled:
-                return
-            if isinstance(error, Undecodable) or failures >= self._retry.attempts:
-                self._dead_letter_or_reject(channel, message, failures, error)
-                return
-            with self._counter_lock:
-                self._awaiting_retry_count += 1
-                delay_s = self._retry.delay(failures, self._rng)
-            retries.put(
-                _PendingRetry(
-                    time.monotonic() + delay_s, next(_retry_tiebreakers), message, failures
-                )
-            )
-        except ClientError as failed:
-            self._log_unsettled(failed)
-
-    def _dead_letter_or_reject(
-        self, channel: Channel, message: Message, failures: int, error: Exception
-    ) -> None:
-        with self._counter_lock:
-            self._dead_lettered += 1
-        if not self._dead_letter_queue:
-            message.reject()
-            return
-        properties = dead_letter_properties(message, failures, error, self._queue)
-        channel.publish(
-            message.body, self._dead_letter_queue, properties=properties, mandatory=True
-        )
-        message.ack()
-
-    # The retry thread
-
-    def _retry_loop(self, channel: Channel, retries: SimpleQueue[_PendingRetry | None]) -> None:
-        """Republish each failed message when its retry is due. On stop, requeue all that remain."""
-        waiting: list[_PendingRetry] = []
-        while True:
-            due_s = waiting[0].due_at_s - time.monotonic() if waiting else float("inf")
-            try:
-                arrived = _get_with_timeout(retries, due_s)
-            except Empty:
-                self._retry_or_requeue(heapq.heappop(waiting), channel)
-                continue
-            if arrived is None:
-                break
-            heapq.heappush(waiting, arrived)
-        for one in waiting:
-            self._retry_or_requeue(one, None)
-
-    def _retry_or_requeue(self, retry: _PendingRetry, channel: Channel | None) -> None:
-        """Republish a message for its retry. If `channel` is None, requeue it instead."""
-        message = retry.message
-        with self._counter_lock:
-            self._awaiting_retry_count -= 1
-        try:
-            if channel is None:
-                message.nack()
-                return
-            properties = retry_properties(message, retry.failures)
-            channel.publish(message.body, self._queue, properties=properties)
-            message.ack()
-        except ClientError as failed:
-            self._log_unsettled(failed)
-        else:
-            with self._counter_lock:
-                self._retried += 1
-
-    def _log_unsettled(self, error: ClientError) -> None:
-        # The message stays unacknowledged, so the broker redelivers it.
-        log_unsettled(self._queue, error)
-
 
 class _PendingRetry(NamedTuple):
     """A failed message, and the time of its next attempt."""
@@ -281,7 +209,6 @@ class _PendingRetry(NamedTuple):
     due_at_s: float
     tiebreaker: int
     message: Message
-    failures: int
 
 
 _retry_tiebreakers = itertools.count()
@@ -294,6 +221,12 @@ def _get_with_timeout(source: SimpleQueue[T], timeout_s: float) -> T:
         Empty: no item arrived in time.
     """
     return source.get(timeout=None if timeout_s == float("inf") else max(timeout_s, 0))
+
+
+def _take_all(source: SimpleQueue[T]) -> Iterator[T]:
+    with suppress(Empty):
+        while True:
+            yield source.get_nowait()
 
 
 def _start_thread(role: str, target: Callable[..., None], *arguments: object) -> threading.Thread:

@@ -282,7 +282,7 @@ class AsyncioLoop:
             raise
         return outcome.result()
 
-    async def wait_shielded(self, outcome: Outcome[None], timeout_s: float) -> None:
+    async def wait_shielded(self, outcome: Outcome[T], timeout_s: float) -> None:
         if outcome.is_done:
             return
         future = self._loop.create_future()

@@ -142,7 +142,7 @@ class Loop(Protocol):
             ClientError: the outcome failed.
         """
 
-    async def wait_shielded(self, outcome: Outcome[None], timeout_s: float) -> None:
+    async def wait_shielded(self, outcome: Outcome[T], timeout_s: float) -> None:
         """Wait up to `timeout_s` for `outcome`, even if the caller is cancelled."""
 
     def cancel_scope(self, deadline: float = ...) -> CancelScope: ...

@@ -118,7 +118,7 @@ class TrioLoop:
         await trio.lowlevel.wait_task_rescheduled(abort)
         return outcome.result()
 
-    async def wait_shielded(self, outcome: Outcome[None], timeout_s: float) -> None:
+    async def wait_shielded(self, outcome: Outcome[T], timeout_s: float) -> None:
         with self.cleanup_scope(timeout_s):
             await self.wait_for(outcome)
 

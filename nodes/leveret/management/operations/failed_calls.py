@@ -11,6 +11,7 @@ import trio
 
 from leveret.actors import paced
 from leveret.broker.queues.actions.search import SearchStep
+from leveret.broker.stream_arguments import is_stream
 from leveret.node.configuration.units import SECONDS
 from leveret.task_protocol.bulk import BATCH_MAX, Selection
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
@@ -113,6 +114,11 @@ async def failed_calls(
             return FailureBatch(
                 skipped=f"The calls of the queue {queue!r} were skipped, because it no longer "
                 "exists. Declare it again, or discard them."
+            )
+        if is_stream(target):
+            return FailureBatch(
+                skipped=f"The messages of the stream {queue!r} were skipped, because all its "
+                f"readers would get them again. Consume the queue {source.name!r} instead."
             )
         destination = target.uid
     select = partial(

@@ -22,6 +22,7 @@ from leveret.broker.channels.transaction import AckOutcome
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.direct_reply_to import REPLY_QUEUE
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
+from leveret.task_protocol.failures import DEAD_LETTER_QUERY
 
 from . import confirmed_acks, direct_reply_to
 
@@ -243,6 +244,9 @@ class Amqp091Channel(Channel):
     async def _declare_queue(self, method: spec.QueueDeclare) -> Method | None:
         if method.queue == confirmed_acks.ACK_QUEUE:
             return await confirmed_acks.confirm_acks(self, method)
+        if method.queue == DEAD_LETTER_QUERY:
+            answer = self._predict_reject(method)
+            return spec.QueueDeclareOk(queue=method.queue, message_count=answer, consumer_count=0)
         if method.queue.startswith(REPLY_QUEUE):
             return await direct_reply_to.declare(self, method)
         for _ in range(DECLARE_ATTEMPTS_MAX):
@@ -271,6 +275,18 @@ class Amqp091Channel(Channel):
                 break
             # The queue was deleted meanwhile, usually because its node was lost. Create it again.
         raise no_queue_error(self, queue.name)
+
+    def _predict_reject(self, query: spec.QueueDeclare) -> int:
+        """Return 1 if rejecting a delivery would dead-letter it, 0 if not, and 2 if it may."""
+        tag, directory = query.arguments.get("x-delivery-tag"), self.services.directory
+        unacked = self.ack_handler.unacked.get(tag) if isinstance(tag, int) else None
+        queue = None if unacked is None else self.services.catalog.model.queue_by_uid(unacked.uid)
+        features = None if queue is None else directory.queue_features(queue)
+        if features is None or (exchange := features.dead_letter_exchange) is None:
+            return 0
+        if (key := features.dead_letter_routing_key) is None:
+            key = str(query.arguments.get("x-routing-key"))[:255]
+        return 1 if directory.route(features.vhost, exchange, key) else 2
 
     async def _delete_queue(self, method: spec.QueueDelete) -> Method:
         count = await queues.handle_queue_delete(

@@ -48,6 +48,7 @@ CAPABILITIES: Final[dict[str, Value]] = {
     "publisher_renumbering": True,
     "confirmed_acks": True,
     "release": True,
+    "dead_letter_query": True,
     QUICK_HEARTBEATS: True,
 }
 

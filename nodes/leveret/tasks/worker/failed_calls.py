@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 from copy import copy
 from typing import TYPE_CHECKING, Any, Final
@@ -10,15 +9,13 @@ from zlib import crc32
 
 import trio
 
-from leveret.client import ChannelClosed, ClientError, Properties, Unroutable
+from leveret.client import ChannelClosed, ClientError, Properties
+from leveret.client.outcomes import describe_failure, keep_failed
 from leveret.task_protocol import clock
 from leveret.task_protocol.failures import (
-    FAILED_QUEUE_ARGUMENTS,
-    FAILED_QUEUE_PREFIX,
     FAILURE_HEADER,
 )
 from leveret.task_protocol.ids import new_id
-from leveret.tasks.calls.message_groups import GROUP_FIRST_HEADER
 from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol import message
 
@@ -34,13 +31,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("leveret.tasks.worker")
 
 CHANNELS_MAX: Final = 32
-MESSAGE_LENGTH_MAX: Final = 500
-TRACEBACK_LENGTH_MAX: Final = 3_000
 _OBSOLETE_HEADERS: Final = frozenset(
     {
-        *("eta", "expires", "x-delay", "x-delivery-count", "CC", "BCC", GROUP_FIRST_HEADER),
+        *("eta", "expires"),
         *(message.RESENT_HEADER, message.DIRECT_REPLY_HEADER, message.POSTPONED_HEADER),
-        *(message.FENCING_TOKEN_HEADER, message.UNKNOWN_SINCE_HEADER),
+        message.UNKNOWN_SINCE_HEADER,
     }
 )
 
@@ -65,7 +60,7 @@ class FailedCallKeeper:
         # A workflow's history has its steps, and other brokers have no tools for kept calls.
         if not is_wanted or is_step(request) or self._connection.guarantee != "exactly once":
             return
-        queue = FAILED_QUEUE_PREFIX + request.delivery_info["queue"]
+        queue = request.delivery_info["queue"]
         try:
             if delivery is not None and "task" in delivery.headers:
                 properties, body = delivery.properties, delivery.body
@@ -93,37 +88,21 @@ class FailedCallKeeper:
         name = attempt_key(request) if is_generated_id(request.id) else new_id()
         previous = str(original.headers and original.headers.get(FAILURE_HEADER))
         publisher = f"failed/{name}/{crc32(body, crc32(previous.encode(errors='replace')))}", 1
-        properties = _for_rerun(original, request, outcome)
-        try:
-            await self._publish(publisher, queue, properties, body)
-        except Unroutable:
-            async with self._connection.channel() as channel:
-                await channel.declare_queue(queue, arguments=FAILED_QUEUE_ARGUMENTS)
-            await self._publish(publisher, queue, properties, body)
-
-    async def _publish(
-        self, publisher: tuple[str, int], queue: str, properties: Properties, body: bytes
-    ) -> None:
-        async with self._connection.channel(publisher=publisher) as channel:
-            await channel.publish(body, queue, properties=properties, mandatory=True)
+        route = request.delivery_info
+        failure = describe_failure(
+            request.task,
+            outcome.value,
+            outcome.traceback or "",
+            worker=request.hostname or "",
+            retries=request.retries,
+            **{name: route.get(name) or "" for name in ("exchange", "routing_key")},
+        )
+        properties = _for_rerun(original, request)
+        await keep_failed(self._connection, queue, body, properties, failure, publisher=publisher)
 
 
-def _for_rerun(original: Properties, request: Request, outcome: TaskOutcome) -> Properties:
+def _for_rerun(original: Properties, request: Request) -> Properties:
     """Return the properties with which a call starts afresh."""
-    try:
-        text = str(outcome.value)
-    except Exception:  # noqa: BLE001 - an exception's `__str__` is the user's code
-        text = ""
-    failure = {
-        "at_ms": int(clock.now().timestamp() * 1000),
-        "task": request.task[:MESSAGE_LENGTH_MAX],
-        "error": type(outcome.value).__name__,
-        "message": text[:MESSAGE_LENGTH_MAX],
-        "traceback": (outcome.traceback or "")[-TRACEBACK_LENGTH_MAX:],
-        "worker": request.hostname or "",
-        "retries": request.retries,
-        **{name: request.delivery_info.get(name) or "" for name in ("exchange", "routing_key")},
-    }
     headers: dict[str, Any] = {
         **{
             key: one
@@ -133,9 +112,7 @@ def _for_rerun(original: Properties, request: Request, outcome: TaskOutcome) -> 
         "retries": 0,
         # As its own replacement, the call isn't taken for a duplicate of the attempt that failed.
         "replaced_task_nesting": request.replaced_task_nesting + 1,
-        FAILURE_HEADER: json.dumps(failure, ensure_ascii=False).encode(errors="replace").decode(),
     }
     properties = copy(original)
-    properties.headers, properties.delivery_mode = headers, 2
-    properties.expiration = properties.user_id = None
+    properties.headers = headers
     return properties

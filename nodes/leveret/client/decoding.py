@@ -1,0 +1,117 @@
+"""Turns the body of a delivered message into a value of the type that a program asks for."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, TypeVar, overload
+
+from .core.message import BaseMessage
+from .restoring import restore
+from .serializers import DEFAULT_SERIALIZERS, JSON, MSGPACK, RAW, Serializer
+from .type_tags import TYPES_HEADER, read_header
+from .typed_values import ValidationError, classes_in, converter, is_typed
+
+T = TypeVar("T")
+
+
+class Undecodable(ValueError):
+    """A body doesn't match its content type or its handler, so retrying wouldn't help."""
+
+
+class Decoder:
+    """Decodes bodies for one annotation. Plain data is checked only if `strict` is set."""
+
+    def __init__(
+        self,
+        annotation: object,
+        serializers: Sequence[Serializer] = DEFAULT_SERIALIZERS,
+        *,
+        strict: bool = True,
+    ) -> None:
+        is_checked = annotation not in (object, Any) and (strict or is_typed(annotation))
+        self._annotation = annotation
+        self._convert = converter(annotation) if is_checked else None
+        self._by_content_type = {one.content_type: one for one in serializers}
+        self._by_media_type = {_media_type(one.content_type): one for one in serializers}
+        # Many publishers send JSON without a content type.
+        self._fallback = JSON if is_checked and bytes not in classes_in(annotation) else RAW
+
+    def decode(self, message: BaseMessage) -> object:
+        """Return a message's value.
+
+        Raises:
+            Undecodable: the body is malformed, or doesn't fit the annotation.
+            Exception: a serializer or a model's validator has failed.
+        """
+        content_type, body = message.properties.content_type or "", message.body
+        serializer = self._by_content_type.get(content_type) or self._closest(content_type)
+        try:
+            if serializer is JSON and ";" in content_type:
+                body = _to_utf8(body, content_type)
+            value = serializer.decode(body)
+        except (TypeError, ValueError, RecursionError) as error:
+            raise Undecodable(
+                f"the body cannot be decoded with the content type {serializer.content_type}: "
+                f"{error}"
+            ) from error
+        if self._convert is None:
+            return value
+        try:
+            if TYPES_HEADER not in message.headers:
+                return self._convert(value)
+            tag = read_header(message.headers[TYPES_HEADER], message.body)
+            return restore(value, tag, self._annotation)
+        except ValidationError as error:
+            raise Undecodable(f"the body doesn't fit the handler's annotation: {error}") from error
+
+    def _closest(self, content_type: str) -> Serializer:
+        """Return the serializer for another spelling of a content type, or the fallback."""
+        if not content_type or self._annotation is bytes:
+            return self._fallback
+        media_type = _media_type(content_type)
+        if media_type not in self._by_media_type:
+            if media_type.endswith(("/json", "/x-json", "+json")):
+                media_type = JSON.content_type
+            elif media_type.endswith("msgpack"):
+                media_type = MSGPACK.content_type
+        return self._by_media_type.get(media_type, self._fallback)
+
+
+class DecodableMessage(BaseMessage):
+    """The base class of both `Message` classes."""
+
+    __slots__ = ()
+
+    @overload
+    def decode(self, annotation: type[T]) -> T: ...
+
+    @overload
+    def decode(self, annotation: object = ...) -> Any: ...  # noqa: ANN401
+
+    def decode(self, annotation: object = object) -> object:
+        """Return the body as a handler with this annotation would get it from a `Consumer`.
+
+        Raises:
+            ValueError: the body is malformed, or doesn't fit the annotation.
+
+        Examples:
+            >>> def prices_in(reply: Message) -> dict[str, int]:
+            ...     return reply.decode(dict[str, int])
+        """
+        return Decoder(annotation).decode(self)
+
+
+def _media_type(content_type: str) -> str:
+    return content_type.partition(";")[0].strip().lower()
+
+
+def _to_utf8(body: bytes, content_type: str) -> bytes:
+    """Convert JSON from its declared charset, unless it is valid UTF-8, as it should be."""
+    try:
+        body.decode()
+    except UnicodeDecodeError:
+        charset = content_type.lower().partition("charset=")[2].partition(";")[0].strip('" ')
+        with suppress(LookupError):
+            return body.decode(charset).encode()
+    return body

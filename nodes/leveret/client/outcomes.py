@@ -1,0 +1,159 @@
+"""The four ways in which a delivery ends, for both `Consumer` classes and the task worker.
+
+- Done: `Message.ack`.
+- Released, because nobody has started it: `Message.release`.
+- Try again later: it stays unacknowledged, so no other queue or stream reader notices, and its
+  ordered group waits.
+- Failed for good: it is dead-lettered, or else `keep_failed` stores it with its error.
+
+The coroutines here take an async or a blocking connection. With a blocking one they never suspend,
+so `run_blocking` runs them without an event loop.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncGenerator, Awaitable, Coroutine
+from contextlib import AbstractContextManager, asynccontextmanager
+from typing import Any, Final, TypeAlias, TypeVar, cast
+
+from leveret.amqp import Properties
+from leveret.task_protocol import clock
+from leveret.task_protocol.failures import (
+    DEAD_LETTER_QUERY,
+    FAILED_QUEUE_ARGUMENTS,
+    FAILED_QUEUE_PREFIX,
+    FAILURE_HEADER,
+)
+
+from .core.message import STREAM_OFFSET, BaseMessage
+from .errors import Unroutable
+
+T = TypeVar("T")
+AnyConnection: TypeAlias = Any
+AnyChannel: TypeAlias = Any
+
+TEXT_LENGTH_MAX: Final = 500
+TRACEBACK_LENGTH_MAX: Final = 3_000
+_DELIVERY_HEADERS: Final = frozenset(
+    {"CC", "BCC", "x-delay", "x-delivery-count", "x-group-first", "x-fencing-token", STREAM_OFFSET}
+)
+"""The headers that would route or delay a copy, or that describe only one delivery."""
+
+
+async def completed(result: Awaitable[T] | T) -> T:
+    """Return the result of a call of the async or the blocking client."""
+    return await result if isinstance(result, Awaitable) else result
+
+
+def run_blocking(coroutine: Coroutine[object, None, T]) -> T:
+    """Run a coroutine that calls only the blocking client."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return cast("T", end.value)
+    raise AssertionError("the blocking client never suspends")
+
+
+def error_text(error: object) -> str:
+    """Return an exception's message, in a form that a header can hold."""
+    try:
+        return str(error).encode(errors="replace").decode()
+    except Exception:  # noqa: BLE001 - an exception's `__str__` is the user's code
+        return ""
+
+
+def describe_failure(task: str, error: object, traceback: str, **details: object) -> str:
+    """Return what operators see of a failure. `task` names the code that has failed."""
+    failure = {
+        "at_ms": int(clock.now().timestamp() * 1000),
+        "task": task[:TEXT_LENGTH_MAX],
+        "error": type(error).__name__,
+        "message": error_text(error)[:TEXT_LENGTH_MAX],
+        "traceback": traceback[-TRACEBACK_LENGTH_MAX:],
+        **details,
+    }
+    return json.dumps(failure, ensure_ascii=False).encode(errors="replace").decode()
+
+
+async def keep_failed(
+    connection: AnyConnection,
+    queue: str,
+    body: bytes,
+    properties: Properties,
+    failure: str,
+    *,
+    publisher: tuple[str, int] | None = None,
+) -> None:
+    """Store a message of `queue` among its failed calls. Settle the original only afterwards.
+
+    failure: from `describe_failure`.
+    publisher: a name and a number, by which the broker drops a second copy.
+
+    Raises:
+        ClientError: the message may not have been stored.
+    """
+    properties = properties.copy()
+    properties.headers = {**(properties.headers or {}), FAILURE_HEADER: failure}
+    await store_copy(connection, FAILED_QUEUE_PREFIX + queue, body, properties, publisher=publisher)
+
+
+async def store_copy(
+    connection: AnyConnection,
+    queue: str,
+    body: bytes,
+    original: Properties,
+    *,
+    publisher: tuple[str, int] | None = None,
+) -> None:
+    """Publish a lasting copy of a message to `queue` only, which is declared if it is missing."""
+    properties, headers = original.copy(), original.headers or {}
+    properties.headers = {key: one for key, one in headers.items() if key not in _DELIVERY_HEADERS}
+    properties.delivery_mode = 2
+    properties.expiration = properties.user_id = None
+
+    async def publish() -> None:
+        async with _own_channel(connection, publisher) as channel:
+            await completed(channel.publish(body, queue, properties=properties, mandatory=True))
+
+    try:
+        await publish()
+    except Unroutable:
+        # Only Leveret warns before these limits drop a message.
+        is_leveret = _has_capability(connection, "publisher_deduplication")
+        limits = (
+            FAILED_QUEUE_ARGUMENTS if is_leveret and queue.startswith(FAILED_QUEUE_PREFIX) else {}
+        )
+        async with _own_channel(connection) as channel:
+            await completed(channel.declare_queue(queue, arguments=limits))
+        await publish()
+
+
+async def is_dead_lettered(channel: AnyChannel, queue: str, message: BaseMessage) -> bool | None:
+    """Return whether rejecting a message would dead-letter it, or None if that is uncertain."""
+    connection = channel._connection
+    if not _has_capability(connection, "dead_letter_query"):
+        declared = connection._core.topology.queue_declaration(queue)
+        return True if declared and "x-dead-letter-exchange" in declared.arguments else None
+    query = {"x-delivery-tag": message.delivery_tag, "x-routing-key": message.routing_key}
+    reply = await completed(channel.declare_queue(DEAD_LETTER_QUERY, passive=True, arguments=query))
+    return {0: False, 1: True}.get(reply.message_count)
+
+
+def _has_capability(connection: AnyConnection, name: str) -> bool:
+    capabilities = connection.server_properties.get("capabilities")
+    return isinstance(capabilities, dict) and capabilities.get(name) is True
+
+
+@asynccontextmanager
+async def _own_channel(
+    connection: AnyConnection, publisher: tuple[str, int] | None = None
+) -> AsyncGenerator[AnyChannel]:
+    """Open a channel, because a refusal on the consumer's channel would requeue its messages."""
+    channel = connection.channel(publisher=publisher)
+    if isinstance(channel, AbstractContextManager):
+        with channel:
+            yield channel
+    else:
+        async with channel:
+            yield channel

@@ -1,0 +1,292 @@
+"""The four outcomes of a delivery, for each kind of queue and each kind of consumer."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+from base64 import b64encode
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+
+import pytest
+import trio
+
+from leveret import client
+from leveret.client import Properties, Retry, blocking
+from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
+from leveret.tasks import App, FailedCalls
+from leveret.tasks.kombu import Queue
+from leveret.testing.tasks import worker
+from tests.client import loops
+from tests.support import nodes
+from tests.support.waiting import WITHIN_S, wait_until
+
+RETRY = Retry(attempts=3, delay_s=0.02)
+QUEUES = {
+    "plain": {},
+    "ordered": {"x-group-limit": 1},
+    "limited": {"x-queue-type": "quorum", "x-delivery-limit": 1},
+    "priority": {"x-max-priority": 5},
+    "stream": {"x-queue-type": "stream"},
+}
+CONSUMERS = "trio", "asyncio", "threads"
+CELLS = [(runner, kind) for runner in (*CONSUMERS, "worker") for kind in QUEUES]
+CELLS.remove(("worker", "stream"))  # A stream refuses a worker's channel-wide prefetch limit.
+table = pytest.mark.parametrize(("runner", "kind"), CELLS)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    listen = f"127.0.0.1:{nodes.free_port()}"
+    node = nodes.node(tmp_path_factory.mktemp("node"), settings=[f"management.listen={listen}"])
+    node.http_url = f"http://guest:guest@{listen}"
+    node.start()
+    yield node
+    node.kill()
+
+
+class Service:
+    """Handles the letters in one queue. `failures` says how often "a" fails."""
+
+    def __init__(self, url, channel, queue):
+        self.url, self.channel, self.queue = url, channel, queue
+        self.started, self.done, self.failures = [], [], 0
+        self.may_finish, self.must_stop = threading.Event(), threading.Event()
+        self.may_finish.set()
+        self.task = None
+
+    def work(self, letter, _=None):
+        self.started.append(letter)
+        assert self.may_finish.wait(WITHIN_S)
+        if letter == "a" and self.started.count("a") <= self.failures:
+            raise ConnectionError("the database is away")
+        self.done.append(letter)
+
+    @contextmanager
+    def running(self, runner, kind="plain", **options):
+        self.kind, self.options = kind, {"concurrency": 1, "retry": RETRY, **options}
+        if kind is not None:
+            self.channel.declare_queue(self.queue, arguments=QUEUES[kind])
+        run = {
+            "trio": lambda: trio.run(self._run_async),
+            "asyncio": lambda: asyncio.run(self._run_async()),
+            "threads": self._run_threads,
+            "worker": self._run_worker,
+        }[runner]
+        with ThreadPoolExecutor() as pool:
+            ended = pool.submit(run)
+            try:
+                wait_until(lambda: ended.done() or self.counts().consumer_count)
+                yield
+            finally:
+                self.stop()
+                ended.result(WITHIN_S)
+
+    async def _run_async(self):
+        async def handle(letter, _):
+            await loops.run_in_thread(lambda: self.work(letter))
+
+        async with client.connect(self.url) as connection:
+            self.consumer = client.Consumer(connection, self.queue, handle, **self.options)
+            await self.consumer.run()
+
+    def _run_threads(self):
+        with blocking.connect(self.url) as connection:
+            self.consumer = blocking.Consumer(connection, self.queue, self.work, **self.options)
+            self.consumer.run()
+
+    def _run_worker(self):
+        app = App(self.queue, set_as_current=False)
+        app.conf.task_queues = [Queue(self.queue, queue_arguments=QUEUES[self.kind])]
+        app.conf.task_default_queue = self.queue
+        order = {"ordered_by": "key"} if self.kind == "ordered" else {}
+
+        @app.task(
+            name="work",
+            shared=False,
+            autoretry_for=(ConnectionError,),
+            max_retries=2,
+            default_retry_delay=0.02,
+            **order,
+        )
+        def work(letter, key):
+            self.work(letter)
+
+        self.task = work
+        with worker(app, self.url, concurrency=1):
+            self.must_stop.wait()
+
+    def stop(self):
+        (self.must_stop.set if self.task else self.consumer.stop)()
+
+    def send(self, letters, **headers):
+        if self.kind == "ordered":
+            headers["x-message-group"] = "key"
+        properties = Properties(content_type="application/json", headers=headers)
+        for letter in letters:
+            if self.task:
+                self.task.delay(letter, "key")
+            else:
+                self.channel.publish(json.dumps(letter).encode(), self.queue, properties=properties)
+
+    def counts(self, prefix=""):
+        return self.channel.declare_queue(prefix + self.queue, passive=True)
+
+    def assert_nothing_is_left(self):
+        """A stream still has each of the three letters once."""
+        assert self.counts().message_count == (3 if self.kind == "stream" else 0)
+
+
+@pytest.fixture
+def service(node, name):
+    with blocking.connect(node.urls[0]) as connection:
+        yield Service(node.urls[0], connection.channel(), name)
+
+
+@table
+def test_done(service, runner, kind):
+    with service.running(runner, kind):
+        service.send("abc")
+        wait_until(lambda: len(service.done) == 3)
+
+    assert sorted(service.started) == list("abc")
+    service.assert_nothing_is_left()
+
+
+@table
+def test_released(service, runner, kind):
+    service.may_finish.clear()
+    with service.running(runner, kind):
+        service.send("abc")
+        wait_until(lambda: service.started)
+        service.stop()
+        wait_until(lambda: not service.counts().consumer_count)
+        service.may_finish.set()
+
+    assert service.started == service.done == ["a"]
+    with service.channel.consume(
+        service.queue, offset=1 if kind == "stream" else None, timeout_s=WITHIN_S
+    ) as rest:
+        for letter in b'"b"', b'"c"':
+            message = next(rest)
+            assert letter in message.body
+            assert not message.redelivered
+            assert not message.headers.get("x-delivery-count")
+            message.ack()
+
+
+@table
+def test_try_again_later(service, runner, kind):
+    service.failures = 2
+    with service.running(runner, kind):
+        service.send("abc")
+        wait_until(lambda: len(service.done) == 3)
+
+    assert (service.started if kind == "ordered" else sorted(service.started)) == list("aaabc")
+    service.assert_nothing_is_left()
+
+
+@table
+def test_failed_for_good(node, service, runner, kind):
+    def failed():
+        return FailedCalls(node.http_url, queue=service.queue, error="ConnectionError")
+
+    service.failures = 3
+    with service.running(runner, kind):
+        service.send("abc")
+        wait_until(lambda: len(service.done) == 2 and failed().count)
+        assert sorted(service.started) == list("aaabc")
+        if kind == "stream":
+            assert failed().rerun() == 0
+        else:
+            service.failures = 5  # It gets all its attempts again.
+            assert failed().rerun() == 1
+            wait_until(lambda: "a" in service.done)
+
+    assert failed().count == (kind == "stream")
+    service.assert_nothing_is_left()
+
+
+@pytest.mark.parametrize("runner", CONSUMERS)
+@pytest.mark.parametrize(
+    ("set_up", "dead", "kept"),
+    [
+        ("none", 0, 1),
+        ("exchange", 1, 0),
+        ("broken exchange", 0, 1),
+        ("named", 1, 0),
+        ("drop", 0, 0),
+    ],
+)
+def test_where_a_failed_message_goes(target, name, runner, set_up, dead, kept):
+    if (target.kind, set_up) == ("rabbitmq", "exchange"):
+        kept = 1  # It doesn't reveal the exchange.
+    options = {"named": {"dead_letter": "dead" + name}, "drop": {"keep_failed": False}}
+    key = ("dead" if set_up == "exchange" else "missing") + name
+    exchange = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": key}
+    with blocking.connect(target.url) as connection, connection.channel() as channel:
+        channel.declare_queue(name, arguments=exchange if "exchange" in set_up else {})
+        expected = {"cc": 1, "dead": dead, FAILED_QUEUE_PREFIX: kept}
+        for prefix in expected:
+            channel.declare_queue(prefix + name)
+        service = Service(target.url, channel, name)
+        service.failures = 3
+        with service.running(runner, None, **options.get(set_up, {})):
+            service.send("a", CC=["cc" + name])
+            wait_until(lambda: service.consumer.statistics().dead)
+
+        wait_until(lambda: {one: service.counts(one).message_count for one in expected} == expected)
+        service.assert_nothing_is_left()
+
+
+@pytest.fixture(scope="module")
+def reader_url(node):
+    headers = {
+        "Authorization": b"Basic " + b64encode(b"guest:guest"),
+        "Content-Type": "application/json",
+    }
+    for path, fields in (
+        ("users", {"password": "only-reading", "tags": ""}),
+        ("permissions/%2F", {"configure": "", "write": "", "read": ".*"}),
+    ):
+        with closing(HTTPConnection(node.http_url.rpartition("@")[2])) as http:
+            http.request("PUT", f"/api/{path}/reader", json.dumps(fields), headers)
+            assert http.getresponse().status == 201
+    return node.urls[0].replace("guest:guest", "reader:only-reading")
+
+
+@pytest.mark.parametrize("runner", CONSUMERS)
+def test_a_user_who_may_only_read_loses_nothing(service, reader_url, runner):
+    service.url, service.failures = reader_url, 3
+    with service.running(runner, "limited"):
+        service.send("abc")
+        wait_until(lambda: len(service.done) == 3)
+
+    assert sorted(service.started) == list("aaaabc")
+    service.assert_nothing_is_left()
+
+
+def test_consumers_drain_under_gather(service):
+    async def main():
+        async def handle(value, message):
+            serving.cancel()
+            await left_gather.wait()
+            await asyncio.sleep(0.2)
+
+        left_gather = asyncio.Event()
+        async with client.connect(service.url) as connection:
+            both = [client.Consumer(connection, one, handle, concurrency=1) for one in queues]
+            serving = asyncio.gather(*(one.run() for one in both))
+            with pytest.raises(asyncio.CancelledError):
+                await serving
+            left_gather.set()
+
+    queues = [service.channel.declare_queue(one + service.queue).name for one in ("idle", "")]
+    for body in b"a", b"b", b"c":
+        service.channel.publish(body, service.queue)
+    asyncio.run(main())
+
+    rest = iter(lambda: service.channel.get(service.queue, no_ack=True), None)
+    assert [(one.body, one.redelivered) for one in rest] == [(b"b", False), (b"c", False)]
