@@ -14,7 +14,7 @@ prefork" runs the same program after `install_as_celery()`. The last lines compa
 two contenders get their tasks from a Leveret node, and store their results in it or in Redis.
 
 With --mixed, three workers get 1,200 tasks instead, of which 18 sleep for a second or for --mixed
-SECONDS. The result is the time until the last result.
+SECONDS. They are spread so that each worker gets as many ("even"), or at random ("uneven").
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def silent():
 """
 
 CALLER = """
-import json, sys, time, warnings
+import json, random, sys, time, warnings
 warnings.simplefilter("ignore")
 from bench_app import app, chord, group, noop, silent, sleep
 
@@ -112,9 +112,15 @@ def workers(count):
     many(600)
     time.sleep(0.5)  # they adapt to short tasks
 
-def mixed(long_ms):
-    is_long = [n >= 300 and n % 150 < 3 for n in range(1200)]
-    group(sleep.s(one * long_ms / 1000) for one in is_long).apply_async().get(timeout=600)
+def mixed(long_ms, positions):
+    calls = group(sleep.s(long_ms / 1000 * (n in positions)) for n in range(1200))
+    calls.apply_async().get(timeout=600)
+
+def even(long_ms):
+    mixed(long_ms, [n for n in range(300, 1200) if n % 150 < 3])
+
+def uneven(long_ms, rng=random.Random(0)):
+    mixed(long_ms, rng.sample(range(300, 1200), 18))
 
 one(20)
 many(200)
@@ -274,13 +280,14 @@ def compare_mixed(
         broker, store = brokers[kind], brokers.get(backend, Broker(backend, 0))
         if broker is None or store is None:
             continue
-        times = []
         with running(side, folder, broker.url, store.url, 3) as (caller, worker, _):
-            for _ in range(rounds):
-                measure(caller, worker, broker.pid, "workers", 3)
-                times.append(long_ms / measure(caller, worker, broker.pid, "mixed", long_ms).rate)
-        median_s = statistics.median(times)
-        print(f"mixed   {name:24}{median_s:6.1f} s, {median_s / ideal_s:.2f} of the ideal time")
+            for what in "even", "uneven":
+                times = []
+                for _ in range(rounds):
+                    measure(caller, worker, broker.pid, "workers", 3)
+                    times.append(long_ms / measure(caller, worker, broker.pid, what, long_ms).rate)
+                time_s = statistics.median(times)
+                print(f"{what:8}{name:24}{time_s:6.1f} s, {time_s / ideal_s:.2f} of the ideal time")
 
 
 def main() -> None:
