@@ -36,6 +36,8 @@ SLOT_CHECK_INTERVAL_S: Final = 0.2
 """How often a worker measures its progress while tasks wait for a slot."""
 BACKLOG_MAX_S: Final = 2.0
 """A worker has stalled if its waiting tasks would take longer than this."""
+STALL_MAX_S: Final = 5.0
+"""After this long, a stalled worker gives back its surplus even if the others are busy, too."""
 
 
 class LoopProbe:
@@ -96,23 +98,29 @@ async def watch_slots(
     prefetch: AdaptivePrefetch,
     lower_prefetch: Callable[[], Awaitable[None]],
 ) -> None:
-    """Give back the attempts that would wait long for a slot, until cancelled."""
-    stalled_s = 0.0
+    """Give back the attempts that would wait long for a slot, until cancelled.
+
+    Moving tasks only helps if another worker has room. So they go back in batches, which grow as
+    long as others take them.
+    """
+    stalled_s, batch_size = 0.0, prefetch.concurrency
     while True:
         await attempts.wait_for_any()
         waiting = [one for one in attempts if Resource.SLOT in one.waits_for]
-        interval_s = min(max(stalled_s, SLOT_CHECK_INTERVAL_S), CHECK_INTERVAL_S)
+        interval_s = SLOT_CHECK_INTERVAL_S if stalled_s < STALL_MAX_S else CHECK_INTERVAL_S
         await trio.sleep(interval_s)
         left_count = len([one for one in waiting if Resource.SLOT in one.waits_for])
         started_count = len(waiting) - left_count
         waiting.clear()  # An idle worker must not keep their arguments in memory.
         if left_count * interval_s <= started_count * BACKLOG_MAX_S:
-            stalled_s = 0.0
+            stalled_s, batch_size = 0.0, prefetch.concurrency
             continue
         stalled_s += interval_s
         prefetch.record_stall(interval_s / max(started_count, 1))
         await lower_prefetch()  # first, or the broker would deliver the same tasks again
-        await _give_back(connection, _surplus(attempts, prefetch), Resource.SLOT)
+        limit = batch_size if stalled_s < STALL_MAX_S else None
+        count = await _give_back(connection, _surplus(attempts, prefetch), Resource.SLOT, limit)
+        batch_size = max(4 * count, prefetch.concurrency)
 
 
 def _surplus(attempts: Iterable[Attempt], prefetch: AdaptivePrefetch) -> list[Attempt]:
@@ -130,8 +138,15 @@ def _surplus(attempts: Iterable[Attempt], prefetch: AdaptivePrefetch) -> list[At
     ]
 
 
-async def _give_back(connection: Connection, attempts: list[Attempt], resource: Resource) -> None:
-    """Withdraw the attempts that wait for `resource`, if their queues have other consumers."""
+async def _give_back(
+    connection: Connection, attempts: list[Attempt], resource: Resource, limit: int | None = None
+) -> int:
+    """Withdraw the attempts that wait for `resource`, if their queues have other consumers.
+
+    limit: withdraw only this many of each queue, and only if it is empty.
+    Return the number of attempts.
+    """
+    count = 0
     by_queue: dict[str, list[Attempt]] = {}
     for attempt in attempts:
         if resource in attempt.waits_for:
@@ -143,6 +158,8 @@ async def _give_back(connection: Connection, attempts: list[Attempt], resource: 
         except ClientError as error:
             log.info("could not count the consumers of queue %s: %s", queue, error)
             continue
-        if declared.consumer_count > 1:
-            for attempt in waiting:
+        if declared.consumer_count > 1 and (limit is None or not declared.message_count):
+            for attempt in waiting[:limit]:
                 attempt.withdraw(resource)
+                count += 1
+    return count
