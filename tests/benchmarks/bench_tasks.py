@@ -13,7 +13,7 @@ prefork" runs the same program after `install_as_celery()`. The last lines compa
 "chords" calls one chord of three tasks at a time, and its figures are for a whole chord. The last
 two contenders get their tasks from a Leveret node, and store their results in it or in Redis.
 
-With --mixed, three workers get 1,200 tasks instead, of which 18 sleep for a second or for --mixed
+With --mixed, three workers get 1,200 tasks instead, of which 18 sleep for 4 s or for --mixed
 SECONDS. They are spread so that each worker gets as many ("even"), or at random ("uneven").
 """
 
@@ -295,7 +295,7 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=2000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", choices=CONTENDERS, action="append")
-    parser.add_argument("--mixed", type=float, nargs="?", const=1.0, metavar="SECONDS")
+    parser.add_argument("--mixed", type=float, nargs="?", const=4.0, metavar="SECONDS")
     options = parser.parse_args()
     runs = [("many", options.count), ("without", options.count)]
     runs += [("one", options.count // 10)] * TURNS + [("chords", options.count // 20)]
