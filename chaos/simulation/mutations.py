@@ -368,6 +368,9 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         SourceEdit(
             "leveret.transport.timing:lease_wait_s", "lease_s * CLOCK_RATE_RATIO_MAX", "0.0"
         ),
+        SourceEdit(
+            _QUEUES_PACKAGE + "recovery:LeaderRecovery.tick", ">= SILENT_NODE_TIMEOUT_MS", ">= 0"
+        ),
         kinds=("long-half-open", "thaw"),
         needs="elects_within_lease",
     ),
