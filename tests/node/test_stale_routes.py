@@ -14,6 +14,7 @@ from chaos.simulation.client import ChannelClosed, ConnectionLost
 from chaos.simulation.world import SMALL_TRANSPORT_CONFIG, SimulatedCluster, run_simulated_cluster
 from leveret.amqp import Ack, ContentReceived, MethodReceived, spec
 from leveret.consensus.replicas.replicas import LOG_CHANNEL_PREFIX
+from leveret.management.operations.policies import set_policy
 from leveret.transport import NodeId
 from leveret.transport.relay import RELAY_CHANNEL
 from tests.support.node.freezing import PatientClient, client_of, freeze, play
@@ -187,3 +188,29 @@ def test_a_change_that_waits_for_a_held_message_ends_without_a_majority() -> Non
             await client.call(spec.QueueDeclare(queue="new"), spec.QueueDeclareOk, within_s=40)
 
     play(main)
+
+
+def test_a_leader_that_is_behind_drops_nothing_that_a_new_policy_dead_letters() -> None:
+    async def main(world: SimulatedCluster) -> int:
+        await start(world)
+        healthy = world.leader(0)
+        client = await client_of(world, healthy)
+        names = [f"expiring{number}" for number in range(4)]
+        declare = partial(spec.QueueDeclare, durable=True)
+        await call_all(client, [declare(queue=n, arguments={"x-message-ttl": 0}) for n in names])
+        await call_all(
+            client, [declare(queue="dead"), spec.QueueBind(queue="dead", exchange="amq.fanout")]
+        )
+        await trio.sleep(1)
+        heal = FAULTS["behind"](world, world.leader(1))
+        rule = '{"dead-letter-exchange": "amq.fanout"}'
+        await world.operate(healthy, set_policy, name="p", pattern="^expiring", definition=rule)
+        for name in names:
+            await client.publish("", name, b"")
+        await trio.sleep(0.3)
+        heal()
+        await trio.sleep(3)
+        return (await client.call(declare(queue="dead"), spec.QueueDeclareOk)).message_count
+
+    config = replace(SMALL_TRANSPORT_CONFIG, waits_for_leases=False)
+    assert run_simulated_cluster(1, main, transport_config=config)[0] == 4

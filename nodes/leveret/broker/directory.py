@@ -641,6 +641,8 @@ class ActorDirectory:
             return True
         return self.verifier.reads.is_needed and (
             features.has_lossy_policy
+            # A policy may have added a dead-letter exchange.
+            or (exchange is None and not features.stream and uid not in self.system_queues)
             or (exchange is not None and self.exchange(features.vhost, exchange) is None)
             or self._catalog_lease.is_expired()
         )
