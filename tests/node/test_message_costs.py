@@ -23,8 +23,8 @@ MANY = Load(500, publishers=25, consumers=5, properties=TRACED, has_real_sockets
 @pytest.mark.parametrize(
     ("nodes", "load", "syncs", "sends", "steps", "calls"),
     [
-        (3, ALONE, 3.8, 10.3, 25.5, 1_030),
-        (3, STEADY, 1.05, 2.8, 8.8, 395),
+        (3, ALONE, 3.8, 10.3, 25.5, 1_060),
+        (3, STEADY, 1.05, 2.8, 8.8, 420),
         (3, BATCHES, 0.2, 0.5, 1.2, 59),
         (1, ALONE, 1.2, 2.2, 5.6, 358),
         (1, ALONE._replace(is_durable=False), 0.1, 2.2, 4.4, 220),

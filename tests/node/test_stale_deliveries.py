@@ -228,7 +228,7 @@ def test_a_pause_in_which_nothing_was_taken_away_costs_no_connection_and_repeats
 def test_fencing_tokens_rise_through_requeues_new_leaders_slow_clocks_and_a_new_queue() -> None:
     async def main(world: SimulatedCluster) -> None:
         for node in world.nodes:
-            world.hosts[node].clock_offset_ms = -60_000 * node
+            world.hosts[node].clock_offset_ms = -60_000 * (node - 2)
         nodes, tokens = await start(world), []
 
         async def receive_once(node: NodeId) -> None:

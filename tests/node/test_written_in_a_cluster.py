@@ -10,6 +10,7 @@ from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait
 from leveret.amqp import Ack, ContentReceived, spec
 from leveret.consensus import NEWEST_FORMAT
 from leveret.consensus.raft import speculative_apply
+from leveret.consensus.replicas.replicas import LOG_CHANNEL_PREFIX
 from leveret.transport import NodeId
 from tests.support.node.replication import (
     SHARD,
@@ -70,8 +71,8 @@ def is_confirmed_by_the_leader_alone() -> bool:
     async def main(world: SimulatedCluster) -> bool:
         leader, *others = await start(world)
         client = await connected(world, leader)
-        for other in others:
-            cut(world, leader, other)
+        for other in others:  # They still vouch for the catalog.
+            world.replicas(other)._peers._handlers[f"{LOG_CHANNEL_PREFIX} {SHARD}"] = lambda *_: 0
         return await is_confirmed(client, "written", b"x", 1)
 
     return run_simulated_cluster(1, main)[0]
