@@ -72,7 +72,7 @@ MISTAKES = {
         "leveret.broker.exchange:ExchangeActor.receive", "verifier.is_behind", "False"
     ),
     "one of two": SourceEdit(f"{VERIFIER}._reroute", "stored_in=uids", "stored_in=()"),
-    "length": SourceEdit(
+    "retention": SourceEdit(
         "leveret.broker.directory:ActorDirectory.may_be_outdated",
         "features.has_lossy_policy",
         "False",
