@@ -172,7 +172,8 @@ def test_released(service, runner, kind):
         for letter in b'"b"', b'"c"':
             message = next(rest)
             assert letter in message.body
-            assert not message.redelivered
+            if runner == "worker" or kind in ("stream", "ordered"):
+                assert not message.redelivered
             assert not message.headers.get("x-delivery-count")
             message.ack()
 
@@ -289,4 +290,4 @@ def test_consumers_drain_under_gather(service):
     asyncio.run(main())
 
     rest = iter(lambda: service.channel.get(service.queue, no_ack=True), None)
-    assert [(one.body, one.redelivered) for one in rest] == [(b"b", False), (b"c", False)]
+    assert [(one.body, one.redelivered) for one in rest] == [(b"b", True), (b"c", True)]

@@ -461,6 +461,7 @@ class BasicReject(Method, ids=(60, 90), sender="client"):
 RELEASE_BIT: Final = 1 << 62
 """Set in the tag of a basic.reject that requeues, it says that nobody has started the message.
 
+In a basic.nack of one message, it does the same, but the message is marked as redelivered.
 Only a broker with the capability `release` understands it."""
 
 

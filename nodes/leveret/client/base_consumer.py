@@ -232,7 +232,7 @@ class BaseConsumer(Generic[C, H]):
         with self._lock:
             # Otherwise it returns when the channel closes.
             if not message.is_settled and not _may_be_from_stream(message):
-                message._settle(refuse=True, release=True)
+                message._settle(refuse=True, release="marked")
 
     async def _on_failure(
         self, channel: AnyChannel, message: BaseMessage, error: Exception

@@ -72,4 +72,4 @@ class Message(DecodableMessage):
             >>> async def leave_to_others(message: Message) -> bool:
             ...     return await message.release()
         """
-        return self._settle(refuse=True, release=True)
+        return self._settle(refuse=True, release="unmarked")

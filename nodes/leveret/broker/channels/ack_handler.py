@@ -219,7 +219,7 @@ class AckHandler:
 
     def _check_outcome(self, outcome: AckOutcome, messages: Iterable[UnackedMessage]) -> None:
         """Raise an error for a nack or reject on a stream, which can't requeue or dead-letter."""
-        if outcome not in ("ack", "release"):
+        if outcome in ("reject", "requeue"):
             self._raise_if_from_stream("basic.nack and basic.reject", messages)
 
     def _raise_if_from_stream(self, operation: str, messages: Iterable[UnackedMessage]) -> None:
@@ -261,8 +261,9 @@ class AckHandler:
                 send_to_queue(
                     self._connection, uid, Requeue(consumer.number, sequences, delivered=True)
                 )
-            elif outcome == "release":
-                send_to_queue(self._connection, uid, Release(consumer.number, sequences))
+            elif outcome != "reject":
+                release = Release(consumer.number, sequences, outcome == "marked release")
+                send_to_queue(self._connection, uid, release)
             else:
                 self._counters.settled += len(sequences)
                 send_to_queue(self._connection, uid, Reject(consumer.number, sequences))

@@ -407,7 +407,7 @@ class LeaderProxy:
         """Give back messages that a client hasn't started, and those that would overtake them."""
         is_known = is_leader or self._context.cluster_format() >= protocol.RELEASE_FORMAT
         kind = protocol.Release if is_known else protocol.Requeue
-        self._send_to_leader(kind(message.consumer, message.sequences, delivered=False))
+        self._send_to_leader(kind(message.consumer, message.sequences, message.delivered))
         self.return_buffered(message.consumer)
         self.deliver_buffered(message.consumer, message.sequences)
 

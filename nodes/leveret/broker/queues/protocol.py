@@ -84,7 +84,8 @@ RELEASE_FORMAT: Final = 8
 class Release(Requeue, frozen=True, tag="unstarted"):
     """A `Requeue` of messages that the client saw but didn't start.
 
-    They aren't flagged as redelivered, even if they reach their next consumer out of order.
+    They use up no delivery limit. Only `delivered` flags them as redelivered, even if they reach
+    their next consumer out of order.
     """
 
     delivered: bool = False

@@ -74,4 +74,4 @@ class Message(DecodableMessage):
             ...     return message.release()
         """
         with self._settlements.wire.lock, self._settlements.wire.guard:
-            return self._settle(refuse=True, release=True)
+            return self._settle(refuse=True, release="unmarked")

@@ -303,7 +303,7 @@ class ChannelConsumers:
         """Release a consumer's buffered messages, which the program has never seen."""
         for message in consumer.ready:
             if not message.is_settled and not message.is_stale:
-                message._settle(refuse=not consumer.reads_stream, release=True)
+                message._settle(refuse=not consumer.reads_stream, release="marked")
 
     def requeue_late_delivery(self, delivery: Delivery) -> None:
         """Requeue a message that RabbitMQ delivered after its consumer was cancelled."""

@@ -8,7 +8,7 @@ from leveret.amqp import Delivery, Properties
 from leveret.amqp.fields import Table
 from leveret.client.errors import AlreadySettled
 
-from .settlements import DeliveryEpoch, Settlements
+from .settlements import DeliveryEpoch, Release, Settlements
 
 STREAM_OFFSET: Final = "x-stream-offset"
 """The consumer argument that says where to start in a stream.
@@ -96,7 +96,7 @@ class BaseMessage(Delivery):
         multiple: bool = False,
         refuse: bool = False,
         requeue: bool = True,
-        release: bool = False,
+        release: Release | None = None,
     ) -> bool:
         """Acknowledge or reject without batching.
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from functools import partial
 from struct import Struct
-from typing import Final
+from typing import Final, Literal
 
 from leveret.amqp import Method, spec
 
@@ -21,6 +21,11 @@ _pack_ack: Final = Struct(">BHIIQBB").pack
 _ACK_SIZE: Final = 13
 _ACK_ID: Final = 60 << 16 | 80
 _FRAME_END: Final = 0xCE
+
+Release = Literal["marked", "unmarked"]
+"""Whether a released message is marked as redelivered.
+
+An unmarked one may arrive out of order, so only the program can ask for that."""
 
 
 class DeliveryEpoch:
@@ -158,7 +163,13 @@ class Settlements:
             self.epoch.write_acks(self.wire.output)
 
     def settle(
-        self, tag: int, *, multiple: bool, refuse: bool, requeue: bool, release: bool = False
+        self,
+        tag: int,
+        *,
+        multiple: bool,
+        refuse: bool,
+        requeue: bool,
+        release: Release | None = None,
     ) -> None:
         """Settle a delivery with its own frame, after flushing the earlier acks."""
         transaction = self._transaction
@@ -180,7 +191,8 @@ class Settlements:
             return
         method: Method
         if release and self.wire.broker_releases:
-            method = spec.BasicReject(delivery_tag=tag | spec.RELEASE_BIT)
+            kind = spec.BasicNack if release == "marked" else spec.BasicReject
+            method = kind(delivery_tag=tag | spec.RELEASE_BIT, requeue=True)
         elif not refuse:
             method = spec.BasicAck(delivery_tag=tag, multiple=multiple)
         elif multiple or release:  # RabbitMQ 4.3 counts a reject as a failure, but not a nack.

@@ -105,10 +105,13 @@ class Amqp091Channel(Channel):
                 permissions = self.connection.permissions
                 with suppress(PermissionPending):  # The complete message is checked again.
                     permissions.authorize_publish(method.exchange, method.routing_key)
-            case spec.BasicReject(requeue=True) if (
+            case spec.BasicReject(requeue=True) | spec.BasicNack(requeue=True, multiple=False) if (
                 tag := method.delivery_tag - spec.RELEASE_BIT
             ) in self.ack_handler.unacked:
-                self.ack_handler.settle([(tag, False)], "release")
+                is_marked = isinstance(method, spec.BasicNack)
+                self.ack_handler.settle(
+                    [(tag, False)], "marked release" if is_marked else "release"
+                )
             case spec.BasicNack() | spec.BasicReject():
                 multiple = isinstance(method, spec.BasicNack) and method.multiple
                 outcome: AckOutcome = "requeue" if method.requeue else "reject"

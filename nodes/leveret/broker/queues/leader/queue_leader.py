@@ -572,7 +572,7 @@ class QueueLeader(Leader):
                     self._read_ahead.recall_before_requeue(consumer)
                     self._deliverer.call_after_recall(partial(self._requeue_deferred, consumer))
                 elif consumer is not None and isinstance(message, protocol.Release):
-                    release = partial(self.messages.release, consumer)
+                    release = partial(self.messages.release, consumer, marks=message.delivered)
                     self.incremental_work.run(release, message.sequences)
                 elif consumer is not None:
                     requeue = partial(self._requeue, consumer, delivered=message.delivered)

@@ -579,9 +579,9 @@ class MessageTracker:
         if consumer.newest_delivered in unseen:
             consumer.newest_delivered = min(unseen) - 1
 
-    def release(self, consumer: Consumer, sequences: Sequence[int]) -> None:
-        """Requeue messages that nobody has started. Their redelivered flags stay as they were."""
-        self.requeue(consumer, sequences, delivered=False)
+    def release(self, consumer: Consumer, sequences: Sequence[int], *, marks: bool) -> None:
+        """Requeue messages that nobody has started. Only `marks` flags them as redelivered."""
+        self.requeue(consumer, sequences, delivered=marks)
         self.ready.returned_undelivered.difference_update(sequences)
 
     def restore_to_ready(self, sequences: Iterable[int], *, delivered: bool) -> None:
