@@ -18,6 +18,7 @@ from leveret.node.members.cluster_clock import SLEW_MAX_MS
 from leveret.server.environment import Environment
 from leveret.testing import broker, cluster
 from leveret.testing import node as node_under_test
+from leveret.transport import Peers
 from tests.support.http_api import Managed, managed
 
 DAY_MS = 86_400_000
@@ -230,6 +231,19 @@ async def test_a_single_node_leaves_a_corrected_error_behind(
         await here.cluster.restart(1)
 
         assert [b"lives"] * len(QUEUES) == await take_all(here.cluster.url)
+
+
+@pytest.mark.parametrize("error_ms", [DAY_MS, -DAY_MS])
+async def test_the_first_upgraded_node_follows_its_corrected_clock(
+    error_ms, machines, autojump_clock, monkeypatch
+) -> None:
+    monkeypatch.setattr(Peers, "newest_format", lambda _, node: 8 if node == 1 else 7)
+    machines.ahead_ms[1] = error_ms
+    async with managed(3) as here:
+        machines.ahead_ms[1] = 0
+        await trio.sleep(6)
+
+        assert 0 == round((here.parts[1].clock.now_ms() - here.parts[2].clock.now_ms()) / 1000)
 
 
 async def test_a_small_correction_is_followed_gently(machines, autojump_clock) -> None:

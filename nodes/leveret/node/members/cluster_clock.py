@@ -123,6 +123,9 @@ class ClusterClock:
                 return
             self._set(first_time)
         members = self._members()
+        older_count = sum(0 < self._peers.newest_format(node) < FIRST_FORMAT for node in members)
+        if older_count and 2 * older_count >= len(members):
+            members = [self._me.node]  # No majority can answer, so an error would stay.
         samples, quorum = self._samples_of(members), len(members) // 2 + 1
         if len(samples) < quorum:
             return
