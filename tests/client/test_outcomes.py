@@ -242,6 +242,70 @@ def test_where_a_failed_message_goes(target, name, runner, set_up, dead, kept):
         service.assert_nothing_is_left()
 
 
+@pytest.mark.parametrize("runner", CONSUMERS)
+def test_failing_messages_make_room_for_good_ones(service, runner):
+    service.failures = 10**9
+    service.channel.declare_queue("cc" + service.queue)
+    with service.running(runner, held_max=2, retry=Retry(10**9, 0.02, factor=1)):
+        service.send("a" * 9 + "b", CC=["cc" + service.queue])
+        wait_until(lambda: service.done)
+
+    wait_until(lambda: service.counts().message_count == 9)
+    assert service.counts("cc").message_count == 10
+
+
+def test_a_retry_pushes_nothing_out_of_a_full_queue(service):
+    service.channel.declare_queue(service.queue, arguments={"x-max-length": 2})
+    service.failures = 2
+    service.may_finish.clear()
+    with service.running("threads", None, held_max=0):
+        service.send("a")
+        wait_until(lambda: service.started)
+        service.send("bc")
+        service.may_finish.set()
+        wait_until(lambda: len(service.done) == 3)
+
+    assert service.started == list("aaabc")
+
+
+@pytest.mark.parametrize(("arguments", "deliveries"), [({}, 1), ({"x-consumer-timeout": 10**6}, 3)])
+def test_each_attempt_gets_the_whole_consumer_timeout(service, arguments, deliveries):
+    def fail(_, message):
+        tags.append(message.delivery_tag)
+        raise ConnectionError
+
+    tags, service.work = [], fail
+    service.channel.declare_queue(service.queue, arguments=arguments)
+    with service.running("threads", None):
+        service.send("a", **{"x-leveret-attempts": -9})
+        wait_until(lambda: service.consumer.statistics().dead)
+
+    assert (len(tags), len(set(tags))) == (3, deliveries)
+
+
+def test_a_declared_dead_letter_exchange_may_be_missing(target, name):
+    def fail(value, message):
+        consumer.stop()
+        raise ConnectionError
+
+    with blocking.connect(target.url) as connection, connection.channel() as channel:
+        channel.declare_queue(name, arguments={"x-dead-letter-exchange": "missing"})
+        channel.publish(b"a", name)
+        consumer = blocking.Consumer(connection, name, fail, retry=Retry(attempts=1))
+        consumer.run()
+
+        assert channel.get(FAILED_QUEUE_PREFIX + name, no_ack=True).body == b"a"
+
+
+def test_a_message_without_room_for_its_error_stays(service):
+    service.failures = 3
+    with service.running("threads"):
+        service.send("ab", padding="x" * 130_700)
+        wait_until(lambda: len(service.done) == 2)
+
+    assert sorted(service.started) == list("aaaab")
+
+
 @pytest.fixture(scope="module")
 def reader_url(node):
     headers = {

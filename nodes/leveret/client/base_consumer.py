@@ -18,7 +18,7 @@ from leveret.amqp import Properties
 
 from . import outcomes
 from .decoding import Decoder, Undecodable
-from .errors import ClientError, NotFound
+from .errors import AccessRefused, ClientError, NotFound
 from .outcomes import AnyChannel, completed
 from .serializers import DEFAULT_SERIALIZERS
 from .typed_values import annotations_of
@@ -43,10 +43,12 @@ ERROR_HEADER: Final = "x-leveret-error"
 ORIGIN_QUEUE_HEADER: Final = "x-leveret-queue"
 """The header that names the queue that a dead-lettered message came from."""
 EXCHANGE_HEADER: Final = "x-leveret-exchange"
-ROUTING_KEY_HEADER: Final = "x-leveret-routing-key"
+ROUTING_KEY_HEADER: Final = outcomes.ROUTING_KEY_HEADER
 """The header with the original routing key of a failed message."""
 _ERROR_LENGTH_MAX: Final = 1_000
 _UNKEPT_DELAY_MIN_S: Final = 1.0
+_HOLD_MAX_S: Final = 60.0
+"""Longer series of retries could reach a consumer timeout that the broker doesn't reveal."""
 
 
 @dataclass(frozen=True)
@@ -126,7 +128,7 @@ def log_failure(queue: str, failures: int, error: Exception) -> None:
 def failure_count(message: BaseMessage) -> int:
     """Return the number of earlier failed attempts to handle a message."""
     failures = message.headers.get(ATTEMPTS_HEADER, 0)
-    return failures if isinstance(failures, int) else 0
+    return failures if isinstance(failures, int) and 0 <= failures < 1 << 31 else 0
 
 
 def _may_be_from_stream(message: BaseMessage) -> bool:
@@ -198,6 +200,9 @@ class BaseConsumer(Generic[C, H]):
         self._lock: AbstractContextManager[object] = nullcontext()
         """Guards the counters and the settling of messages, if handlers run in threads."""
         self._is_stopping = False
+        self._may_publish = True
+        self._crowded_until = 0
+        """Up to this count of retries, the failed messages are holding up new ones."""
         self._set_up()
         self._decode = Decoder(_value_annotation(handler), serializers, strict=strict).decode
 
@@ -233,6 +238,32 @@ class BaseConsumer(Generic[C, H]):
             # Otherwise it returns when the channel closes.
             if not message.is_settled and not _may_be_from_stream(message):
                 message._settle(refuse=True, release="marked")
+
+    def _set_held(self, count: int) -> None:
+        self._awaiting_retry_count = count
+        if count >= self._held_max:
+            self._crowded_until = self._retried + count
+
+    async def _retry_through_queue(self, channel: AnyChannel, message: BaseMessage) -> bool:
+        """Move a due retry to the end of its queue, if holding it does harm. Return whether so."""
+        failures = failure_count(message)
+        if not self._may_publish or message.is_settled:
+            return False
+        is_needed = (
+            self._retried < self._crowded_until
+            or message.redelivered  # Only a copy takes its count of attempts through a restart.
+            or failures * self._retry.delay(failures + 1, self._rng) > _HOLD_MAX_S
+        )
+        try:
+            if not await outcomes.move_to_back(channel, self._queue, message, is_needed=is_needed):
+                return False
+        except (ClientError, TypeError, ValueError) as refusal:
+            self._may_publish = not isinstance(refusal, AccessRefused)
+            return False
+        with self._lock:
+            self._retried += 1
+            message._settle()
+        return True
 
     async def _on_failure(
         self, channel: AnyChannel, message: BaseMessage, error: Exception

@@ -162,7 +162,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
                 slots.release()
             if delay_s is None:
                 return
-            self._awaiting_retry_count += 1
+            self._set_held(self._awaiting_retry_count + 1)
             try:
                 with loop.cancel_scope(loop.now() + delay_s):
                     await self._cancelled.wait()
@@ -182,7 +182,9 @@ class Consumer(BaseConsumer[Connection, Handler]):
 
     async def _attempt(self, channel: Channel, message: Message, *, is_retry: bool) -> float | None:
         """Call the handler once. Return the delay before the next attempt, if one is needed."""
-        if is_superseded(message):
+        if (is_retry and await self._retry_through_queue(channel, message)) or is_superseded(
+            message
+        ):
             return None
         self._received += 1
         self._retried += is_retry

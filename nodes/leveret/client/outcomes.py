@@ -3,7 +3,7 @@
 - Done: `Message.ack`.
 - Released, because nobody has started it: `Message.release`.
 - Try again later: it stays unacknowledged, so no other queue or stream reader notices, and its
-  ordered group waits.
+  ordered group waits. Where holding it any longer does harm, `move_to_back` replaces it.
 - Failed for good: it is dead-lettered, or else `keep_failed` stores it with its error.
 
 The coroutines here take an async or a blocking connection. With a blocking one they never suspend,
@@ -20,19 +20,22 @@ from typing import Any, Final, TypeAlias, TypeVar, cast
 from leveret.amqp import Properties
 from leveret.task_protocol import clock
 from leveret.task_protocol.failures import (
+    COPY_IS_SAFE,
     DEAD_LETTER_QUERY,
     FAILED_QUEUE_ARGUMENTS,
     FAILED_QUEUE_PREFIX,
     FAILURE_HEADER,
+    HAS_CONSUMER_TIMEOUT,
 )
 
 from .core.message import STREAM_OFFSET, BaseMessage
-from .errors import Unroutable
+from .errors import ChannelClosed, NotFound, Unroutable
 
 T = TypeVar("T")
 AnyConnection: TypeAlias = Any
 AnyChannel: TypeAlias = Any
 
+ROUTING_KEY_HEADER: Final = "x-leveret-routing-key"
 TEXT_LENGTH_MAX: Final = 500
 TRACEBACK_LENGTH_MAX: Final = 3_000
 _DELIVERY_HEADERS: Final = frozenset(
@@ -107,14 +110,12 @@ async def store_copy(
     publisher: tuple[str, int] | None = None,
 ) -> None:
     """Publish a lasting copy of a message to `queue` only, which is declared if it is missing."""
-    properties, headers = original.copy(), original.headers or {}
-    properties.headers = {key: one for key, one in headers.items() if key not in _DELIVERY_HEADERS}
+    properties = original.copy()
     properties.delivery_mode = 2
     properties.expiration = properties.user_id = None
 
     async def publish() -> None:
-        async with _own_channel(connection, publisher) as channel:
-            await completed(channel.publish(body, queue, properties=properties, mandatory=True))
+        await _publish_copy(connection, queue, body, properties, publisher)
 
     try:
         await publish()
@@ -131,13 +132,70 @@ async def store_copy(
 
 async def is_dead_lettered(channel: AnyChannel, queue: str, message: BaseMessage) -> bool | None:
     """Return whether rejecting a message would dead-letter it, or None if that is uncertain."""
-    connection = channel._connection
-    if not _has_capability(connection, "dead_letter_query"):
-        declared = connection._core.topology.queue_declaration(queue)
-        return True if declared and "x-dead-letter-exchange" in declared.arguments else None
+    if answer := await _ask_about(channel, message):
+        return {0: False, 1: True}.get(answer[0])
+    declared = channel._connection._core.topology.queue_declaration(queue)
+    arguments = declared.arguments if declared else {}
+    exchange = arguments.get("x-dead-letter-exchange")
+    has_moved = message.headers.get(ROUTING_KEY_HEADER, message.routing_key) != message.routing_key
+    if exchange is None or (has_moved and "x-dead-letter-routing-key" not in arguments):
+        return None
+    if exchange:
+        try:
+            async with _own_channel(channel._connection) as own:
+                await completed(own.declare_exchange(exchange, passive=True))
+        except ChannelClosed as refusal:
+            return None if isinstance(refusal, NotFound) else True
+    return True
+
+
+async def move_to_back(
+    channel: AnyChannel, queue: str, message: BaseMessage, *, is_needed: bool
+) -> bool:
+    """Copy a message to the end of its queue, if that is needed and loses nothing.
+
+    A consumer timeout always makes it needed. If this returns True, acknowledge the original.
+    """
+    if message.offset is not None or "x-fencing-token" in message.headers:  # in order
+        return False
+    connection, properties = channel._connection, message.properties
+    _, flags = await _ask_about(channel, message) or (0, 0)
+    if not (is_needed or flags & HAS_CONSUMER_TIMEOUT) or properties.expiration is not None:
+        return False
+    if not flags & COPY_IS_SAFE:
+        # The copy must find the queue empty, so that it neither waits nor pushes anything out.
+        async with _own_channel(connection) as own:
+            if (await completed(own.declare_queue(queue, passive=True))).message_count:
+                return False
+    if message.is_stale:
+        return False
+    await _publish_copy(connection, queue, message.body, properties)
+    return True
+
+
+async def _ask_about(channel: AnyChannel, message: BaseMessage) -> tuple[int, int] | None:
+    """Return the two counts that answer `DEAD_LETTER_QUERY`, or None if the broker lacks it."""
+    if not _has_capability(channel._connection, "dead_letter_query"):
+        return None
     query = {"x-delivery-tag": message.delivery_tag, "x-routing-key": message.routing_key}
     reply = await completed(channel.declare_queue(DEAD_LETTER_QUERY, passive=True, arguments=query))
-    return {0: False, 1: True}.get(reply.message_count)
+    return reply.message_count, reply.consumer_count
+
+
+async def _publish_copy(
+    connection: AnyConnection,
+    queue: str,
+    body: bytes,
+    original: Properties,
+    publisher: tuple[str, int] | None = None,
+) -> None:
+    properties, headers = original.copy(), original.headers or {}
+    properties.headers = {key: one for key, one in headers.items() if key not in _DELIVERY_HEADERS}
+    # The broker would close the connection, and again after each reconnect.
+    if len(properties.encode(len(body))) > connection._core.wire.payload_max:
+        raise ValueError("its headers and its error don't fit into a frame. Raise frame_max")
+    async with _own_channel(connection, publisher) as channel:
+        await completed(channel.publish(body, queue, properties=properties, mandatory=True))
 
 
 def _has_capability(connection: AnyConnection, name: str) -> bool:

@@ -20,3 +20,8 @@ FAILURE_HEADER: Final = "x-failure-argsrepr"
 end of this name makes nodes of all versions leave the value out of their traces."""
 DEAD_LETTER_QUERY: Final = "amq.leveret.dead-letter"
 """The pseudo-queue that a consumer declares to ask what rejecting a delivery would do."""
+COPY_IS_SAFE: Final = 1
+"""A flag in the answer's consumer count: a copy at the end of the queue can't expire, push out
+another message, or be dead-lettered to another place."""
+HAS_CONSUMER_TIMEOUT: Final = 2
+"""A flag in the answer's consumer count: the queue takes back a message that is held too long."""

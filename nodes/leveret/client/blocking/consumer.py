@@ -141,7 +141,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
         while True:
             while retries and retries[0].due_at_s <= time.monotonic():
                 jobs.put((heapq.heappop(retries).message, True))
-            self._awaiting_retry_count = len(retries)
+            self._set_held(len(retries))
             due_s = retries[0].due_at_s - time.monotonic() if retries else float("inf")
             with suppress(Empty):
                 event = _get_with_timeout(self._events, due_s)
@@ -166,7 +166,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
                 if self._is_stopping:
                     cancelled.wait()  # or else the message would come back to this consumer
                     self._release(message)
-                elif not is_superseded(message):
+                else:
                     self._attempt(channel, message, is_retry=is_retry)
                 if jobs.empty():  # The broker may be waiting for the acknowledgements.
                     with self._lock:
@@ -175,6 +175,9 @@ class Consumer(BaseConsumer[Connection, Handler]):
             self._events.put(error)
 
     def _attempt(self, channel: Channel, message: Message, *, is_retry: bool) -> None:
+        has_moved = is_retry and run_blocking(self._retry_through_queue(channel, message))
+        if has_moved or is_superseded(message):
+            return
         with self._lock:
             self._received += 1
             self._retried += is_retry

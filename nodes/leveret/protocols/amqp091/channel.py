@@ -22,7 +22,7 @@ from leveret.broker.channels.transaction import AckOutcome
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.direct_reply_to import REPLY_QUEUE
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
-from leveret.task_protocol.failures import DEAD_LETTER_QUERY
+from leveret.task_protocol.failures import COPY_IS_SAFE, DEAD_LETTER_QUERY, HAS_CONSUMER_TIMEOUT
 
 from . import confirmed_acks, direct_reply_to
 
@@ -248,8 +248,8 @@ class Amqp091Channel(Channel):
         if method.queue == confirmed_acks.ACK_QUEUE:
             return await confirmed_acks.confirm_acks(self, method)
         if method.queue == DEAD_LETTER_QUERY:
-            answer = self._predict_reject(method)
-            return spec.QueueDeclareOk(queue=method.queue, message_count=answer, consumer_count=0)
+            fate, flags = self._describe_delivery(method)
+            return spec.QueueDeclareOk(queue=method.queue, message_count=fate, consumer_count=flags)
         if method.queue.startswith(REPLY_QUEUE):
             return await direct_reply_to.declare(self, method)
         for _ in range(DECLARE_ATTEMPTS_MAX):
@@ -279,17 +279,25 @@ class Amqp091Channel(Channel):
             # The queue was deleted meanwhile, usually because its node was lost. Create it again.
         raise no_queue_error(self, queue.name)
 
-    def _predict_reject(self, query: spec.QueueDeclare) -> int:
-        """Return 1 if rejecting a delivery would dead-letter it, 0 if not, and 2 if it may."""
+    def _describe_delivery(self, query: spec.QueueDeclare) -> tuple[int, int]:
+        """Return whether a reject would dead-letter (0 no, 1 yes, 2 maybe), and the flags."""
         tag, directory = query.arguments.get("x-delivery-tag"), self.services.directory
         unacked = self.ack_handler.unacked.get(tag) if isinstance(tag, int) else None
         queue = None if unacked is None else self.services.catalog.model.queue_by_uid(unacked.uid)
         features = None if queue is None else directory.queue_features(queue)
-        if features is None or (exchange := features.dead_letter_exchange) is None:
-            return 0
+        if features is None:
+            return 0, 0
+        limits = features.message_ttl_ms, features.max_length, features.max_length_bytes
+        flags = COPY_IS_SAFE if limits == (None, None, None) else 0
+        if features.consumer_timeout_ms or self.services.consumer_timeout_ms:
+            flags |= HAS_CONSUMER_TIMEOUT
+        if (exchange := features.dead_letter_exchange) is None:
+            return 0, flags
         if (key := features.dead_letter_routing_key) is None:
             key = str(query.arguments.get("x-routing-key"))[:255]
-        return 1 if directory.route(features.vhost, exchange, key) else 2
+            if key != features.name:
+                flags &= ~COPY_IS_SAFE
+        return 1 if directory.route(features.vhost, exchange, key) else 2, flags
 
     async def _delete_queue(self, method: spec.QueueDelete) -> Method:
         count = await queues.handle_queue_delete(
