@@ -536,6 +536,22 @@ async def test_blocked_publishers_wait(autojump_clock: MockClock) -> None:
     assert cluster.bodies["q"] == [b"goes"]
 
 
+async def test_blocked_publishers_keep_their_order(autojump_clock: MockClock) -> None:
+    cluster, bodies = FakeCluster(), [b"%d" % number for number in range(40)]
+    async with fake_connect(cluster) as connection, connection.channel() as channel:
+        await channel.declare_queue("q")
+        for start in range(0, len(bodies), 4):
+            cluster.block("low on disk")
+            await loops.wait_all_tasks_blocked()
+            async with loops.open_nursery() as nursery:
+                for body in bodies[start : start + 4]:
+                    nursery.start_soon(channel.publish, body, "q")
+                    await loops.wait_all_tasks_blocked()
+                cluster.block(None)
+
+    assert cluster.bodies["q"] == bodies
+
+
 async def test_a_node_that_is_cut_off_from_its_cluster_is_left(
     autojump_clock: MockClock,
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading  # noqa: TID251 - tasks run in threads, and tell their results by this client
+from collections import OrderedDict
 from collections.abc import Awaitable
 from contextlib import suppress
 from math import inf
@@ -39,6 +40,8 @@ class ConnectionIO(BaseConnection):
         """When the client began to wait for a reply, if nothing has arrived since then."""
         self._unfinished_closes: dict[Outcome[Any], float] = {}
         """The replies to closes that cancelled tasks didn't wait for, each with its deadline."""
+        self._blocked_publishers: OrderedDict[Outcome[None], None] = OrderedDict()
+        """The turns of the tasks that the broker has blocked, oldest first."""
         self._stream: Stream | None = None
         self._send_lock = threading.Lock()
         """Held while writing to the stream, by the event loop or by a thread in `_send_now`."""
@@ -133,12 +136,26 @@ class ConnectionIO(BaseConnection):
             await self._limit(self._loop.wait_for(self._core.ready))
 
     async def _wait_unblocked(self) -> None:
-        """Wait until the broker stops blocking publishers."""
+        """Wait until the broker stops blocking publishers. They go on in the order of arrival."""
+        turn: Outcome[None] = Outcome()
+        self._blocked_publishers[turn] = None
+        try:
+            await self._limit(self._wait_for_turn(turn))
+        finally:
+            del self._blocked_publishers[turn]
+            first = next(iter(self._blocked_publishers), None)
+            if first is not None and not first.is_done:
+                first.succeed(None)
+
+    async def _wait_for_turn(self, turn: Outcome[None]) -> None:
+        if len(self._blocked_publishers) > 1:
+            await self._loop.wait_for(turn)
         while self._core.blocked is not None:
+            self._core.check_open()
             # All tasks share one outcome, so that those that give up leave nothing behind.
             if not self._core.unblock_waiters:
                 self._core.unblock_waiters.append(Outcome())
-            await self._limit(self._loop.wait_for(self._core.unblock_waiters[0]))
+            await self._loop.wait_for(self._core.unblock_waiters[0])
 
     async def _wait_drained(self) -> None:
         """Wait for the output to be written, if it exceeds `OUTPUT_BYTES_MAX`."""
