@@ -36,6 +36,7 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
     (protocol.CountWaiting(1), ("waiting", 1)),
     (protocol.CountMatches(1, 4), ("matches", 1, 4)),
     (protocol.Annotate(4, [5], b"t", -1), ("annotate", 4, (5,), b"t", -1)),
+    (protocol.RequeueWithReceipt(4, [5], True), ("requeue with receipt", 4, (5,), True)),
     (protocol.EnableReadAhead(4), ("ahead", 4)),
     (
         protocol.StreamFilterValues(4, ["a", "b"], matches_unfiltered=True),
@@ -82,6 +83,7 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
     (Reply(1, protocol.ActiveConsumerChanged(9)), ("reply", 1, "active", 9)),
     (Reply(1, protocol.AckTimedOut([5])), ("reply", 1, "timeout", (5,))),
     (Reply(1, protocol.ReturnReadAheadMessages()), ("reply", 1, "recall")),
+    (Reply(1, protocol.RequeueReceipt([5])), ("reply", 1, "requeue receipt", (5,))),
 ]
 
 

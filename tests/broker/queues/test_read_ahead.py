@@ -11,6 +11,7 @@ from trio.testing import MockClock
 
 from leveret.amqp import spec
 from leveret.amqp.events import ContentReceived, Event, MethodReceived
+from leveret.broker.queues import protocol
 from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.leader.read_ahead import ReadAheadBuffer
 from leveret.catalog.commands import DeclareQueue
@@ -246,3 +247,34 @@ async def test_a_recall_ends_if_the_client_requeues_the_extra_messages_too(
         list(reader.hears())
 
         assert held[:PREFETCH] == reader.held[:PREFETCH]
+
+
+async def test_a_recall_that_crosses_a_requeue_frees_no_slot(autojump_clock, monkeypatch) -> None:
+    monkeypatch.setattr(protocol, "REQUEUE_RECEIPT_FORMAT", 1)
+    async with lab() as node:
+        await node.change(DeclareQueue("/", "q", True, False, False, b"", 1, 1, 0))
+        client = await node.connect()
+        client.says(1, spec.BasicQos(prefetch_count=1))
+        client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
+        await client.hears()
+        actor = node.queue_actor("q")
+        proxy, (consumer,) = actor._proxy, actor._leader.dispatcher.consumers.values()
+        consumer.reads_ahead = True  # as if it were on another node
+        proxy.read_ahead_buffers[consumer.key[1]] = ReadAheadBuffer(1, ())
+        client.publishes("q", count=1)
+        await client.hears()
+
+        on_its_way = []
+        with monkeypatch.context() as slow_link:
+            slow_link.setattr(proxy, "_send_to_leader", on_its_way.append)
+            client.says(1, spec.BasicReject(delivery_tag=1))
+            await client.hears()
+        proxy.on_reply(consumer.attachment, protocol.ReturnReadAheadMessages())
+        actor._leader._may_read_ahead, consumer.read_ahead_limit = True, 1
+        client.publishes("q", count=1)
+        assert [] == tags(await client.hears())
+        assert 2 == len(consumer.held_messages)
+
+        proxy._send_to_leader(*on_its_way)
+        client.publishes("q", count=1)
+        assert [True] == [event.method.redelivered for event in await client.hears()]

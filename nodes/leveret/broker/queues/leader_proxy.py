@@ -335,6 +335,8 @@ class LeaderProxy:
                 if buffer := self.read_ahead_buffers.get(consumer.number):
                     buffer.on_settled(buffer.requeued)
                     buffer.requeued.clear()
+                    if isinstance(notice, protocol.RequeueReceipt):
+                        buffer.on_settled(notice.sequences)
 
     def _consumer_by_attachment(self, attachment: int) -> LocalConsumer | None:
         """Return the consumer whose latest attach request has the ID `attachment`, if any."""
@@ -395,7 +397,13 @@ class LeaderProxy:
     def requeue(self, consumer_number: int, sequences: Sequence[int], *, delivered: bool) -> None:
         """Give a consumer's messages back to the leader."""
         buffer, kind = self.read_ahead_buffers.get(consumer_number), protocol.Requeue
-        if delivered and buffer and self._context.cluster_format() >= REQUEUE_IN_ORDER_FORMAT:
+        if (
+            delivered
+            and buffer
+            and self._context.cluster_format() >= protocol.REQUEUE_RECEIPT_FORMAT
+        ):
+            kind = protocol.RequeueWithReceipt
+        elif delivered and buffer and self._context.cluster_format() >= REQUEUE_IN_ORDER_FORMAT:
             buffer.requeued += sequences
             kind = protocol.RequeueInOrder
         for part in split_for_peer_message(sequences):

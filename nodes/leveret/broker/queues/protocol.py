@@ -78,6 +78,11 @@ class RequeueInOrder(Requeue, frozen=True, tag="requeue in order"):
     """
 
 
+class RequeueWithReceipt(RequeueInOrder, frozen=True, tag="requeue with receipt"):
+    """A `RequeueInOrder` that the leader answers with `RequeueReceipt`."""
+
+
+REQUEUE_RECEIPT_FORMAT: Final = 8
 RELEASE_FORMAT: Final = 8
 
 
@@ -308,6 +313,7 @@ ToLeader = (
     | FromChannel
     | ReleaseSettled
     | RequeueInOrder
+    | RequeueWithReceipt
     | Release
     | ClaimHeld
     | EnableReadAhead
@@ -414,8 +420,17 @@ class ReturnReadAheadMessages(_WireMessage, frozen=True, tag="recall"):
     """Asks a node to return the messages buffered beyond a consumer's prefetch limit."""
 
 
+class RequeueReceipt(ReturnReadAheadMessages, frozen=True, tag="requeue receipt"):
+    """A recall that also frees the prefetch slots of these requeued messages.
+
+    No other recall may free them, because more read-ahead messages can follow it.
+    """
+
+    sequences: Sequence[int]
+
+
 LeaderReply = Done | StreamAttached | InExclusiveUse | GetEmpty | GetOk | QueueCounts | Purged
-ConsumerNotice = ActiveConsumerChanged | AckTimedOut | ReturnReadAheadMessages
+ConsumerNotice = ActiveConsumerChanged | AckTimedOut | ReturnReadAheadMessages | RequeueReceipt
 """The messages about a consumer that the leader sends without being asked.
 
 They are wrapped in a `Reply` that carries the ID of the consumer's attach request."""

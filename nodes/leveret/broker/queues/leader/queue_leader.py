@@ -569,7 +569,7 @@ class QueueLeader(Leader):
                 consumer = self.dispatcher.consumers.get((node, message.consumer))
                 if consumer is not None and isinstance(message, protocol.RequeueInOrder):
                     consumer.deferred_requeues += message.sequences
-                    self._read_ahead.recall_before_requeue(consumer)
+                    self._read_ahead.recall_before_requeue(consumer, message)
                     self._deliverer.call_after_recall(partial(self._requeue_deferred, consumer))
                 elif consumer is not None and isinstance(message, protocol.Release):
                     release = partial(self.messages.release, consumer, marks=message.delivered)

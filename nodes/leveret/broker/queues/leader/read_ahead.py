@@ -104,19 +104,21 @@ class ReadAhead:
                 )
         return self.is_recalling
 
-    def recall_before_requeue(self, consumer: Consumer) -> None:
+    def recall_before_requeue(self, consumer: Consumer, requeue: protocol.RequeueInOrder) -> None:
         """Answer `RequeueInOrder`, whether or not the consumer's node has extra messages."""
         consumer.read_ahead_limit = 0
         if consumer.read_ahead_count:
             self._recalled_consumer = consumer
         notice = protocol.ReturnReadAheadMessages()
+        if isinstance(requeue, protocol.RequeueWithReceipt):
+            notice = protocol.RequeueReceipt(requeue.sequences)
         self._sender.send_reply(consumer.key[0], consumer.attachment, notice)
 
     @property
     def is_recalling(self) -> bool:
         """Whether the leader is waiting for read-ahead messages to be returned."""
-        # If a recall crosses a requeue, the node frees the slots early, and passes the extra
-        # messages on to its client. If the client requeues these too, none is left to return.
+        # In format 7, a recall that crosses a requeue frees the slots early, and the client gets
+        # the extra messages. If the client requeues these too, none is left to return.
         if (reader := self._recalled_consumer) is not None and (
             not reader.read_ahead_count
             or len(reader.deferred_requeues) >= len(reader.held_messages)
@@ -134,7 +136,7 @@ class ReadAheadBuffer:
         self._unacked_sequences = set(held)
         self._buffered: deque[Deliver] = deque()
         self.requeued: list[int] = []
-        """The requeued messages that keep their slots until the leader's recall has arrived."""
+        """In format 7, the requeued messages that keep their slots until a recall arrives."""
 
     def add(self, message: Deliver) -> None:
         """Buffer a delivery from the leader."""
