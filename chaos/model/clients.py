@@ -251,6 +251,9 @@ class AmqpClient(Client):
     def encode_answer(self, tag: int, outcome: str, *, multiple: bool = False) -> bytes:
         if outcome == "ack":
             return self.encode(spec.BasicAck(delivery_tag=tag, multiple=multiple))
+        if outcome.endswith("release"):
+            kind = spec.BasicReject if outcome == "release" else spec.BasicNack
+            return self.encode(kind(delivery_tag=tag | spec.RELEASE_BIT, requeue=True))
         requeue = outcome == "requeue"
         return self.encode(spec.BasicNack(delivery_tag=tag, multiple=multiple, requeue=requeue))
 

@@ -218,6 +218,8 @@ class _Generator:
             which = rng.choice((None, 0, rng.randrange(20)))
             in_transaction = rng.choice(self._protocols) == "transaction"
             name, outcome = rng.choice([*names, "get"]), rng.choice(outcomes)
+            if outcome == "requeue" and self._seed % 2:
+                outcome = rng.choice(("requeue", "release", "release", "marked_release"))
             return Settle(name, outcome, which, in_transaction, then_get=rng.random() < 0.3)
 
         def policy() -> Step:

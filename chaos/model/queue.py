@@ -46,6 +46,8 @@ class Entry:
     is_delayed: bool = False
     return_count: int = 0
     has_outlived_leader: bool = False
+    was_seen_before: bool = False
+    """Whether its latest delivery had to be flagged as redelivered."""
 
 
 @dataclass(eq=False)
@@ -363,6 +365,7 @@ class QueueModel:
         entry, delivery = allowed[next_id], self._seen.deliveries[consumer.name].popleft()
         self._check_delivery(entry, delivery)
         self.waiting.remove(entry)
+        entry.was_seen_before = entry.message in self._delivered
         self._delivered.add(entry.message)
         if self._is_retry(entry.message) and len(self._consumers_with_room()) > 1:
             self._uncovered.add(self._group(entry.message))
@@ -419,6 +422,16 @@ class QueueModel:
 
     def requeue(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
         self._take_back(consumer, entries, "returned")
+        self._serve()
+
+    def release(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
+        """Take messages back as if their latest delivery had never happened."""
+        self._delivered -= {entry.message for entry in entries if not entry.was_seen_before}
+        self._false_flags_left += sum(entry.has_outlived_leader for entry in entries)
+        self.marked_release(consumer, entries)
+
+    def marked_release(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
+        self._take_back(consumer, entries, "")
         self._serve()
 
     def cancel(self, consumer: Consumer) -> None:
@@ -593,7 +606,7 @@ class QueueModel:
         self._next_start_ms.clear()
         self._require_known_blockers()
         self._false_flags_left += FALSE_FLAGS_MAX
-        for entry in self.waiting:
+        for entry in itertools.chain(self.waiting, *(one.held for one in self.consumers.values())):
             entry.has_outlived_leader = True
 
 

@@ -171,11 +171,14 @@ class QueueRun(Run):
 
     async def _settle(self, step: Settle, consumer: Consumer) -> None:
         model, client, entries = self._model, self._clients[step.name], list(consumer.held)
-        is_multiple = step.which is None and isinstance(client, AmqpClient)
+        is_release = step.outcome.endswith("release")
+        is_multiple = step.which is None and isinstance(client, AmqpClient) and not is_release
         if not is_multiple:
             entries = [entries[(step.which or 0) % len(entries)]]
         tag = max(client.tags[entry.message.id] for entry in entries)
         outcome, gets = "ack" if isinstance(client, MqttClient) else step.outcome, False
+        if is_release and not isinstance(client, AmqpClient | MqttClient):
+            outcome = "requeue"
         if isinstance(client, AmqpClient):
             data = client.encode_answer(tag, outcome, multiple=is_multiple)
             if step.in_transaction and not client.is_transactional:

@@ -83,11 +83,12 @@ class Get(Step, frozen=True):
 class Settle(Step, frozen=True):
     """Answer one of a consumer's messages, or all of them if `which` is None.
 
+    outcome: a release is for one message. In other protocols than AMQP 0-9-1, it is a requeue.
     then_get: call `basic.get` in the same write.
     """
 
     name: str
-    outcome: Literal["ack", "reject", "requeue"] = "ack"
+    outcome: Literal["ack", "reject", "requeue", "release", "marked_release"] = "ack"
     which: int | None = None
     in_transaction: bool = False
     then_get: bool = False
@@ -193,5 +194,6 @@ class Script(msgspec.Struct, frozen=True, repr_omit_defaults=True):
 
     @property
     def features(self) -> set[str]:
-        """The names of the script's arguments, and of its kinds of steps."""
-        return {*self.arguments, *(type(step).__name__ for step in self.steps)}
+        """The names of the script's arguments, outcomes and kinds of steps."""
+        outcomes = (step.outcome for step in self.steps if isinstance(step, Settle))
+        return {*self.arguments, *outcomes, *(type(step).__name__ for step in self.steps)}

@@ -629,6 +629,16 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         simulator="model",
         needs="max-length Settle",
     ),
+    "release-marks": Mutation(
+        "a released message is flagged as redelivered",
+        SourceEdit(
+            _QUEUES_PACKAGE + "leader.tracker:MessageTracker.release",
+            "delivered=marks",
+            "delivered=True",
+        ),
+        simulator="model",
+        needs="release",
+    ),
     "tombstones-hidden": Mutation(
         "the watchers of a key get no tombstones",
         SourceEdit(
