@@ -22,7 +22,7 @@ async def test_failed_calls_are_found_and_run_again(driver) -> None:
         assert 0 == FailedCalls(url, older_than=3600).count
         assert 1 == FailedCalls(url, error="ValueError").discard()
         visitor.log_in()
-        visitor.see('Queue "celery" has 3 failed task calls.')
+        visitor.see('Queue "celery" has 3 failed messages.')
         visitor.click("Show the failed calls")
         visitor.see("ConnectionError: <b>down</b>")
         visitor.find("//summary[contains(., 'Show 3 of 3 calls')]").click()

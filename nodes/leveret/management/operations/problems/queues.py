@@ -154,10 +154,10 @@ def _failure_problems(
     context: NodeContext, queue: Queue, state: QueueState, head: OldestMessage
 ) -> Iterator[Problem]:
     name, count = queue.name.removeprefix(FAILED_QUEUE_PREFIX), state.live_count
-    text = f'Queue "{name}" has {count:,} failed task call{"s" * (count > 1)}.'
+    text = f'Queue "{name}" has {count:,} failed message{"s" * (count > 1)}.'
     remedy = (
         "See the errors under Tasks, or with `leveret ctl list_failed_calls`. Fix the cause, and "
-        "then run the calls again, or discard them."
+        "then run them again, or discard them."
     )
     yield Problem("failed_calls", name, text, remedy, queue.vhost, since_ms=head.ready_since_ms)
     features = context.directory.queue_features(queue)
@@ -169,7 +169,7 @@ def _failure_problems(
         if limit is not None and used >= LIMIT_WARNING_SHARE * limit:
             verb = "are near" if used < limit else "have reached"
             text = (
-                f'The failed calls of queue "{name}" {verb} '
+                f'The failed messages of queue "{name}" {verb} '
                 f"the limit for their {what}. Beyond it, the oldest are dropped."
             )
             yield Problem("failed_calls_limit", name, text, remedy, queue.vhost, "critical")
