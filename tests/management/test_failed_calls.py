@@ -127,8 +127,9 @@ async def test_failed_calls_have_the_permissions_of_their_queue(autojump_clock) 
         assert 1 == (await reader.get(CALLS))["matched"]
 
 
-async def test_a_worker_that_may_not_keep_calls_goes_on(autojump_clock, caplog) -> None:
-    mailer = Mailer(backend=None)
+@pytest.mark.parametrize("is_silent", [False, True])
+async def test_a_worker_that_may_not_keep_calls_goes_on(autojump_clock, caplog, is_silent) -> None:
+    mailer = Mailer(ignore_result=is_silent)
     async with managed() as here, worker(mailer.app, here.cluster.url):
         await mailer.send("ann")
         async with connect(here.cluster.url) as connection, connection.channel() as channel:
@@ -137,8 +138,18 @@ async def test_a_worker_that_may_not_keep_calls_goes_on(autojump_clock, caplog) 
             "PUT", "/api/permissions/%2F/guest", {"configure": "", "write": ".*", "read": ".*"}
         )
         await mailer.send("bob")
+        assert 1 == caplog.text.count("is not kept")
+        mailer.is_down = False
+        await mailer.send("cy")
+        await trio.sleep(20)
+        assert is_silent == (await here.api.get("/api/queues/%2F/celery"))["messages"]
+
+        rights = dict.fromkeys(("configure", "write", "read"), ".*")
+        await here.api.call("PUT", "/api/permissions/%2F/guest", rights)
+        await trio.sleep(30)
         assert 0 == (await here.api.get("/api/queues/%2F/celery"))["messages"]
-    assert 1 == caplog.text.count("is not kept")
+        assert is_silent == len(await here.api.get("/api/failed-calls/%2F"))
+    assert ["cy"] == mailer.sent
 
 
 @pytest.mark.parametrize("turns", [20, 45, 70, 110])

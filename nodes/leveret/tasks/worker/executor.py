@@ -90,6 +90,7 @@ class TaskExecutor:
         nursery: trio.Nursery,
         *,
         held_messages: HeldMessages,
+        failed_calls: FailedCallKeeper,
         leases: Leases,
         direct_replies: DirectReplySender,
         early_acks: EarlyAckBatcher,
@@ -106,7 +107,7 @@ class TaskExecutor:
         self._early_acks = early_acks
         self._finalizer = TaskFinalizer(app, transport, held_messages, direct_replies)
         self._duplicates = DuplicateFilter(app, transport)
-        self._failed_calls = FailedCallKeeper(app, transport)
+        self._failed_calls = failed_calls
         self._suspects = SuspectReporter(transport)
         self._unique_keys = UniqueKeyManager(transport, held_messages, nursery)
         self._journal = journal
@@ -430,7 +431,9 @@ class TaskExecutor:
         """
         trace.log_outcome(request, task, outcome)
         if outcome.state == states.FAILURE:  # before the result, which ends all redeliveries
-            await self._failed_calls.keep(request, outcome, delivery)
+            await self._failed_calls.keep(
+                request, outcome, delivery, has_run=True, is_rejected=is_rejected
+            )
         if KEY_HEADER in request.headers:  # release the key first, so the caller can call again
             await self._unique_keys.on_outcome(request, outcome)
         if outcome.state == states.REVOKED:
@@ -458,7 +461,9 @@ class TaskExecutor:
                 request, task, failed, is_rejected=is_rejected
             )
         if reported is not outcome and not outcome.is_failure:
-            await self._failed_calls.keep(request, reported, delivery)
+            await self._failed_calls.keep(
+                request, reported, delivery, has_run=task is not None, is_rejected=is_rejected
+            )
         if reported is not outcome and KEY_HEADER in request.headers:
             await self._unique_keys.on_outcome(request, reported)
 

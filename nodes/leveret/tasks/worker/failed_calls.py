@@ -10,27 +10,31 @@ from zlib import crc32
 import trio
 
 from leveret.client import ChannelClosed, ClientError, Properties
-from leveret.client.outcomes import describe_failure, keep_failed
+from leveret.client.outcomes import describe_failure, is_dead_lettered, keep_failed
 from leveret.task_protocol import clock
 from leveret.task_protocol.failures import (
     FAILURE_HEADER,
 )
 from leveret.task_protocol.ids import new_id
+from leveret.tasks import states
 from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol import message
 
 from .duplicates import attempt_key, is_generated_id
 
 if TYPE_CHECKING:
-    from leveret.client import Message
+    from leveret.client import Channel, Message
     from leveret.tasks.app import App
-    from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.execution.runner import TaskOutcome
     from leveret.tasks.protocol.message import Request
+
+    from .held_messages import HeldMessages
 
 log = logging.getLogger("leveret.tasks.worker")
 
 CHANNELS_MAX: Final = 32
+RETRY_DELAY_MIN_S: Final = 5.0
+RETRY_DELAY_MAX_S: Final = 300.0
 _OBSOLETE_HEADERS: Final = frozenset(
     {
         *("eta", "expires"),
@@ -43,46 +47,94 @@ _OBSOLETE_HEADERS: Final = frozenset(
 class FailedCallKeeper:
     """Copies failed calls to the system queue that belongs to their queue."""
 
-    def __init__(self, app: App, transport: AsyncTransport) -> None:
+    def __init__(self, app: App, task_channel: Channel, held_messages: HeldMessages) -> None:
         self._app = app
-        self._connection = transport.connection
+        self._task_channel, self._connection = task_channel, task_channel._connection
+        self._held_messages = held_messages
         self._channels = trio.Semaphore(CHANNELS_MAX)
 
-    async def keep(self, request: Request, outcome: TaskOutcome, delivery: Message | None) -> None:
-        """Store a failed call. If the broker will never accept it, only log that.
+    async def keep(
+        self,
+        request: Request,
+        outcome: TaskOutcome,
+        delivery: Message | None,
+        *,
+        has_run: bool = False,
+        is_rejected: bool = True,
+    ) -> None:
+        """Store a failed call. If it would vanish otherwise, wait until the broker accepts it.
 
         Raises:
-            ClientError: the broker can't store it at the moment, so it must be requeued.
+            ClientError: it isn't stored, so it must be requeued.
+            RequeueMessage: it has run, and the worker began to shut down before it was stored.
         """
         task = self._app.tasks.find(request.task)
         option = None if task is None else task.keep_failed
         is_wanted = self._app.conf.task_keep_failed if option is None else option
+        is_reported = has_run and self._is_reported(request)
         # A workflow's history has its steps, and other brokers have no tools for kept calls.
-        if not is_wanted or is_step(request) or self._connection.guarantee != "exactly once":
+        if not is_wanted or is_step(request) or (is_reported and not self._deduplicates):
             return
-        queue = request.delivery_info["queue"]
+        queue, delay_s = request.delivery_info["queue"], RETRY_DELAY_MIN_S
+        while refusal := await self._try_to_store(request, outcome, delivery):
+            stays = (
+                delivery is not None
+                and isinstance(refusal, ChannelClosed)
+                and not (is_reported or delivery.is_settled)
+                and not (
+                    is_rejected and await is_dead_lettered(self._task_channel, queue, delivery)
+                )
+            )
+            if delivery is not None and stays and (delivery.is_stale or not has_run):
+                raise refusal
+            log.warning(
+                "the failed call %s[%s] is not kept, so it %s. Fix the reason, or set "
+                "task_keep_failed=False. Reason: %s",
+                request.task,
+                request.id,
+                "stays in its queue" if stays else "can't be run again",
+                refusal,
+            )
+            if not stays:
+                return
+            # A requeue would run the task again, and use up its delivery limit.
+            await self._held_messages.hold_for(delay_s)
+            delay_s = min(2 * delay_s, RETRY_DELAY_MAX_S)
+
+    @property
+    def _deduplicates(self) -> bool:
+        return self._connection.guarantee == "exactly once"
+
+    def _is_reported(self, request: Request) -> bool:
+        """Return whether a result, an error callback or a chord learns of a task's failure."""
+        app = self._app
+        return bool(request.errbacks or request.chord) or (
+            app.result_destination(request.reply_to) is not None
+            and not app.tasks[request.task].is_ignored(app.conf, request, states.FAILURE)
+        )
+
+    async def _try_to_store(
+        self, request: Request, outcome: TaskOutcome, delivery: Message | None
+    ) -> Exception | None:
+        """Return the error if a requeue wouldn't help, or else raise it."""
         try:
             if delivery is not None and "task" in delivery.headers:
                 properties, body = delivery.properties, delivery.body
             else:  # the message was lost with its process, or has protocol 1
+                task = self._app.tasks.find(request.task)
                 serializer = (task and task.serializer) or self._app.conf.task_serializer
                 properties, body = message.encode(request, serializer=serializer, now=clock.now())
             async with self._channels:
-                await self._store(request, outcome, queue, properties, body)
+                await self._store(request, outcome, properties, body)
         except (ClientError, TypeError, ValueError) as error:
             is_permanent = isinstance(error, ChannelClosed | TypeError | ValueError)
             if not (is_permanent or delivery is None or delivery.is_settled):
                 raise
-            log.warning(
-                "the failed call %s[%s] is not kept, so it can't be run again. Fix the reason, or "
-                "set task_keep_failed=False. Reason: %s",
-                request.task,
-                request.id,
-                error,
-            )
+            return error
+        return None
 
     async def _store(
-        self, request: Request, outcome: TaskOutcome, queue: str, original: Properties, body: bytes
+        self, request: Request, outcome: TaskOutcome, original: Properties, body: bytes
     ) -> None:
         # If this worker dies now, the call fails once more, and the broker drops the second copy.
         name = attempt_key(request) if is_generated_id(request.id) else new_id()
@@ -98,7 +150,14 @@ class FailedCallKeeper:
             **{name: route.get(name) or "" for name in ("exchange", "routing_key")},
         )
         properties = _for_rerun(original, request)
-        await keep_failed(self._connection, queue, body, properties, failure, publisher=publisher)
+        await keep_failed(
+            self._connection,
+            route["queue"],
+            body,
+            properties,
+            failure,
+            publisher=publisher if self._deduplicates else None,
+        )
 
 
 def _for_rerun(original: Properties, request: Request) -> Properties:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
@@ -51,6 +52,7 @@ from .direct_reply import DirectReplySender
 from .early_acks import EarlyAckBatcher
 from .events import HEARTBEAT_INTERVAL_S
 from .executor import TaskExecutor
+from .failed_calls import FailedCallKeeper
 from .garbage import GarbageCollectorTuner
 from .held_messages import HeldMessages
 from .leases import Leases
@@ -267,6 +269,7 @@ class Worker(WorkerState):
                     transport,
                     task_nursery,
                     held_messages=held_messages,
+                    failed_calls=FailedCallKeeper(self.app, task_channel, held_messages),
                     leases=leases,
                     direct_replies=direct_replies,
                     early_acks=EarlyAckBatcher(
@@ -431,6 +434,7 @@ class Worker(WorkerState):
                             )
                         except ChannelClosed as error:
                             if queue.name not in self._consumer_scopes:
+                                _raise_if_stream(queue, error)
                                 raise
                             # It was redeclared with other arguments. The other queues continue.
                             log.error("cannot consume from queue %s: %s", queue.name, error)  # noqa: TRY400
@@ -544,6 +548,15 @@ async def _run_with_restarts(
                 extra={"why": str(errors.exceptions[0])},
             )
         await trio.sleep_until(restart_at)
+
+
+def _raise_if_stream(queue: Queue, refusal: ChannelClosed) -> None:
+    if re.search(r"for stream queue|x-queue-type.* current is .*'stream'", str(refusal)):
+        raise ImproperlyConfigured(
+            f"a worker can't consume from {queue.name!r}, because it is a stream: every worker "
+            "would run every task, and none would run those sent while it was away. Use a queue, "
+            "or read the stream with leveret.client.Consumer"
+        ) from refusal
 
 
 def _user_tasks(app: App) -> list[Any]:
