@@ -17,6 +17,7 @@ from leveret import client
 from leveret.client import Properties, Retry, blocking
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.tasks import App, FailedCalls
+from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.kombu import Queue
 from leveret.testing.tasks import worker
 from tests.client import loops
@@ -33,7 +34,7 @@ QUEUES = {
 }
 CONSUMERS = "trio", "asyncio", "threads"
 CELLS = [(runner, kind) for runner in (*CONSUMERS, "worker") for kind in QUEUES]
-CELLS.remove(("worker", "stream"))  # A stream refuses a worker's channel-wide prefetch limit.
+CELLS.remove(("worker", "stream"))  # A worker refuses a stream.
 table = pytest.mark.parametrize(("runner", "kind"), CELLS)
 
 
@@ -355,3 +356,59 @@ def test_consumers_drain_under_gather(service):
 
     rest = iter(lambda: service.channel.get(service.queue, no_ack=True), None)
     assert [(one.body, one.redelivered) for one in rest] == [(b"b", True), (b"c", True)]
+
+
+@pytest.mark.parametrize("runner", CONSUMERS)
+def test_a_stop_keeps_a_stream_message_that_waits_for_its_retry(service, runner):
+    service.failures = 1
+    with service.running(runner, "stream", retry=Retry(delay_s=600, delay_max_s=600)):
+        service.send("abc")
+        wait_until(lambda: len(service.done) == 2)
+
+    kept = service.channel.get(FAILED_QUEUE_PREFIX + service.queue)
+    assert (kept.body, kept.remaining) == (b'"a"', 0)
+
+
+@pytest.mark.parametrize("runner", ["trio", "asyncio"])
+def test_a_cancellation_keeps_it_too(service, runner):
+    async def main():
+        async def handle(value, message):
+            scope.cancel()
+            raise ConnectionError
+
+        async with client.connect(service.url) as connection:
+            with connection._loop.cancel_scope(connection._loop.now() + WITHIN_S) as scope:
+                await client.Consumer(connection, service.queue, handle).run()
+
+    service.channel.declare_queue(service.queue, arguments=QUEUES["stream"])
+    with ThreadPoolExecutor() as pool:
+        pool.submit(lambda: trio.run(main) if runner == "trio" else asyncio.run(main()))
+        wait_until(lambda: service.counts().consumer_count)
+        service.channel.publish(b"1", service.queue)
+
+    assert service.counts(FAILED_QUEUE_PREFIX).message_count == 1
+
+
+@pytest.mark.parametrize("declared_as", ["stream", "plain"])
+def test_a_worker_says_why_it_refuses_a_stream(service, declared_as):
+    service.channel.declare_queue(service.queue, arguments=QUEUES["stream"])
+    service.kind = declared_as
+    service.must_stop.set()
+    refusal = pytest.RaisesExc(ImproperlyConfigured, match="every worker would run every task")
+    with pytest.RaisesGroup(refusal, flatten_subgroups=True):
+        service._run_worker()
+
+
+def test_a_worker_keeps_a_failure_without_a_result_on_any_broker(target, name):
+    app = App(name, set_as_current=False)
+    app.conf.task_default_queue = name
+
+    @app.task(shared=False, ignore_result=True)
+    def fail():
+        raise ConnectionError
+
+    with worker(app, target.url), blocking.connect(target.url) as connection:
+        channel = connection.channel()
+        kept = channel.declare_queue(FAILED_QUEUE_PREFIX + name).name
+        call = fail.delay()
+        assert next(channel.consume(kept, timeout_s=WITHIN_S)).headers["id"] == call.id

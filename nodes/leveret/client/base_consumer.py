@@ -203,6 +203,8 @@ class BaseConsumer(Generic[C, H]):
         self._may_publish = True
         self._crowded_until = 0
         """Up to this count of retries, the failed messages are holding up new ones."""
+        self._stream_retries: dict[int, tuple[BaseMessage, int, Exception]] = {}
+        """The failed stream messages by `id`, each with its failure count and last error."""
         self._set_up()
         self._decode = Decoder(_value_annotation(handler), serializers, strict=strict).decode
 
@@ -229,6 +231,7 @@ class BaseConsumer(Generic[C, H]):
     def _on_success(self, message: BaseMessage) -> None:
         with self._lock:
             self._succeeded += 1
+            self._stream_retries.pop(id(message), None)
             if not message.is_settled:
                 message._ack()
 
@@ -271,6 +274,7 @@ class BaseConsumer(Generic[C, H]):
         """Return the delay before a failed message's next attempt, or None if it needs none."""
         with self._lock:
             self._failed += 1
+            self._stream_retries.pop(id(message), None)
         failures = failure_count(message) + 1
         log_failure(self._queue, failures, error)
         if message.is_settled or is_superseded(message):
@@ -290,7 +294,21 @@ class BaseConsumer(Generic[C, H]):
             else:
                 return None
         message._properties = _with_headers(message, {ATTEMPTS_HEADER: failures})
+        if _may_be_from_stream(message):
+            self._stream_retries[id(message)] = message, failures, error
         return delay_s
+
+    async def _fail_stream_retries(self, channel: AnyChannel) -> None:
+        """End the retries that a stop cuts off. The next reader may start behind their messages."""
+        with self._lock:
+            retries, self._stream_retries = self._stream_retries, {}
+        for message, failures, error in list(retries.values()):
+            try:
+                if not message.is_settled:
+                    await self._fail_for_good(channel, message, failures, error)
+            except (ClientError, TypeError, ValueError) as refusal:
+                text = "a failed message can't be kept. Read the stream %r again at offset %d: %s"
+                log.warning(text, self._queue, message.offset, refusal)
 
     async def _fail_for_good(
         self, channel: AnyChannel, message: BaseMessage, failures: int, error: Exception

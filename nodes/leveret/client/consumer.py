@@ -78,7 +78,14 @@ class Consumer(BaseConsumer[Connection, Handler]):
         self._connection._consumers[ended] = self.stop, self._drain_timeout_s
         try:
             async with self._connection.channel() as channel:
-                failure = await self._consume_and_drain(channel)
+                try:
+                    failure = await self._consume_and_drain(channel)
+                finally:
+                    if self._stream_retries:
+                        async with channel._loop.open_shielded_nursery() as nursery:
+                            timeout_s = max(self._drain_timeout_s, CLOSE_TIMEOUT_MIN_S)
+                            nursery.cancel_scope.deadline = channel._loop.now() + timeout_s
+                            nursery.start_soon(self._fail_stream_retries, channel)
         finally:
             self._is_stopping, self._consume_scope = False, None
             del self._connection._consumers[ended]

@@ -143,7 +143,9 @@ class TrioLoop:
 
         async with trio.open_nursery() as nursery:
             try:
-                yield await nursery.start(hold_nursery)
+                with trio.CancelScope(shield=True):  # A cancelled start waits for the task's end.
+                    shielded = await nursery.start(hold_nursery)
+                yield shielded
             finally:
                 block_ended.set()
 
