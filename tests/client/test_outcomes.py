@@ -146,6 +146,12 @@ def service(node, name):
         yield Service(node.urls[0], connection.channel(), name)
 
 
+@pytest.fixture
+def any_service(target, name):
+    with blocking.connect(target.url) as connection:
+        yield Service(target.url, connection.channel(), name)
+
+
 @table
 def test_done(service, runner, kind):
     with service.running(runner, kind):
@@ -412,3 +418,69 @@ def test_a_worker_keeps_a_failure_without_a_result_on_any_broker(target, name):
         kept = channel.declare_queue(FAILED_QUEUE_PREFIX + name).name
         call = fail.delay()
         assert next(channel.consume(kept, timeout_s=WITHIN_S)).headers["id"] == call.id
+
+
+@pytest.mark.parametrize("runner", CONSUMERS)
+def test_retries_that_stay_in_place_make_room_too(any_service, runner):
+    service = any_service
+    service.failures = 10**9
+    service.channel.declare_queue(service.queue, arguments={"x-max-length": 99})
+    service.may_finish.clear()
+    with service.running(runner, None, held_max=2, retry=Retry(10**9, 0.1, factor=1)):
+        service.send("a" * 12 + "b")
+        service.may_finish.set()
+        wait_until(lambda: service.done)
+
+    wait_until(lambda: service.counts().message_count == 12)
+
+
+def test_a_dead_letter_exchange_gets_the_retry_headers(any_service):
+    service = any_service
+    dead = service.channel.declare_queue("dead" + service.queue).name
+    arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": dead}
+    service.channel.declare_queue(service.queue, arguments=arguments)
+    service.failures = 3
+    with service.running("threads", None):
+        service.send("a")
+        headers = next(service.channel.consume(dead, timeout_s=WITHIN_S)).headers
+
+    names = "attempts", "exchange", "routing-key"
+    assert [headers[f"x-leveret-{one}"] for one in names] == [2, "", service.queue]
+
+
+def test_a_queue_with_the_longest_name_keeps_its_failures(node, service):
+    service.queue, service.failures = "x" + "é" * 127, 3
+    with service.running("threads"):
+        service.send("a")
+        wait_until(lambda: service.consumer.statistics().dead)
+        assert FailedCalls(node.http_url, queue=service.queue).rerun() == 1
+        wait_until(lambda: service.done)
+
+
+def test_temporary_queues_share_one_queue_of_failures(service):
+    def fail(value, message):
+        consumer.stop()
+        raise ConnectionError
+
+    with blocking.connect(service.url) as connection, connection.channel() as channel:
+        for name in "", service.queue:
+            queue = channel.declare_queue(name, exclusive=True).name
+            channel.publish(b"a", queue)
+            consumer = blocking.Consumer(connection, queue, fail, retry=Retry(attempts=1))
+            consumer.run()
+            kept = channel.get(FAILED_QUEUE_PREFIX + "amq.temporary", no_ack=True)
+            assert kept.headers["x-leveret-queue"] == queue
+
+
+def test_a_consumer_timeout_adds_no_attempts(service):
+    service.channel.declare_queue(service.queue, arguments={"x-consumer-timeout": 1000})
+    service.failures = 10**9
+    unmovable = Properties(content_type="application/json", expiration="600000")
+    with service.running("threads", None, retry=Retry(3, 2.5, factor=1, jitter=0)):
+        service.channel.publish(b'"a"', service.queue, properties=unmovable)
+        statistics = service.consumer.statistics
+        wait_until(lambda: statistics().dead and not statistics().held)
+
+    assert service.started == list("aaa")
+    assert service.counts(FAILED_QUEUE_PREFIX).message_count == 1
+    service.assert_nothing_is_left()

@@ -47,6 +47,9 @@ ROUTING_KEY_HEADER: Final = outcomes.ROUTING_KEY_HEADER
 """The header with the original routing key of a failed message."""
 _ERROR_LENGTH_MAX: Final = 1_000
 _UNKEPT_DELAY_MIN_S: Final = 1.0
+_COUNTS_MAX: Final = 10_000
+_WIDENING_MAX: Final = 64
+_PREFETCH_MAX: Final = 65_535
 _HOLD_MAX_S: Final = 60.0
 """Longer series of retries could reach a consumer timeout that the broker doesn't reveal."""
 
@@ -171,7 +174,8 @@ class BaseConsumer(Generic[C, H]):
         """Prepare a consumer of `queue`.
 
         - `concurrency`: how many handlers run at a time.
-        - `held_max`: how many failed messages may wait for a retry at a time.
+        - `held_max`: how many failed messages may wait for a retry at a time. If they can't move
+          to the end of their queue, it grows up to 64 times.
         - `retry`: see `Retry`.
         - `dead_letter`: the queue for messages whose last attempt failed. Without it, they go to
           the queue's dead-letter exchange, or else are kept as failed calls.
@@ -189,7 +193,7 @@ class BaseConsumer(Generic[C, H]):
         self._queue = queue
         self._handler = handler
         self._concurrency = concurrency
-        self._held_max = held_max
+        self._held_max = self._held_room = held_max
         self._retry = retry or Retry()
         self._dead_letter_queue = dead_letter
         self._keeps_failed = keep_failed
@@ -205,6 +209,8 @@ class BaseConsumer(Generic[C, H]):
         """Up to this count of retries, the failed messages are holding up new ones."""
         self._stream_retries: dict[int, tuple[BaseMessage, int, Exception]] = {}
         """The failed stream messages by `id`, each with its failure count and last error."""
+        self._counts: dict[int, tuple[int, int]] = {}
+        """By fingerprint, a message's failures, and the channel's `resume_count` at the last."""
         self._set_up()
         self._decode = Decoder(_value_annotation(handler), serializers, strict=strict).decode
 
@@ -231,6 +237,8 @@ class BaseConsumer(Generic[C, H]):
     def _on_success(self, message: BaseMessage) -> None:
         with self._lock:
             self._succeeded += 1
+            if self._counts and (message.redelivered or failure_count(message)):
+                self._counts.pop(outcomes.fingerprint(message), None)
             self._stream_retries.pop(id(message), None)
             if not message.is_settled:
                 message._ack()
@@ -244,13 +252,26 @@ class BaseConsumer(Generic[C, H]):
 
     def _set_held(self, count: int) -> None:
         self._awaiting_retry_count = count
-        if count >= self._held_max:
+        if count >= self._held_room:
             self._crowded_until = self._retried + count
+
+    def _widen(self, unmoved: BaseMessage) -> int:
+        """Return the prefetch of one more subscription, if retries hold up new messages, or 0.
+
+        A subscription's prefetch can't change, and replacing it would end an auto-delete queue.
+        """
+        with self._lock:
+            if self._retried >= self._crowded_until or outcomes.is_in_order(unmoved):
+                return 0
+            room = self._held_room
+            if extra := min(room, self._held_max * _WIDENING_MAX - room, _PREFETCH_MAX):
+                self._held_room, self._crowded_until = room + extra, 0
+            return extra
 
     async def _retry_through_queue(self, channel: AnyChannel, message: BaseMessage) -> bool:
         """Move a due retry to the end of its queue, if holding it does harm. Return whether so."""
         failures = failure_count(message)
-        if not self._may_publish or message.is_settled:
+        if message.is_settled:
             return False
         is_needed = (
             self._retried < self._crowded_until
@@ -258,6 +279,14 @@ class BaseConsumer(Generic[C, H]):
             or failures * self._retry.delay(failures + 1, self._rng) > _HOLD_MAX_S
         )
         try:
+            if await outcomes.is_taken_back(channel, message):  # Its next delivery is the retry.
+                self._release(message)
+                return True
+            if not self._may_publish:
+                return False
+            if failures + 1 == self._retry.attempts and not (is_needed or self._dead_letter_queue):
+                # A reject can't add headers, so the last attempt is made on a copy that has them.
+                is_needed = await outcomes.may_dead_letter_copy(channel, self._queue, message)
             if not await outcomes.move_to_back(channel, self._queue, message, is_needed=is_needed):
                 return False
         except (ClientError, TypeError, ValueError) as refusal:
@@ -268,6 +297,19 @@ class BaseConsumer(Generic[C, H]):
             message._settle()
         return True
 
+    def _count_failure(self, channel: AnyChannel, message: BaseMessage) -> int:
+        """Return a message's failures, with those from before the broker took it back."""
+        key, resumes = outcomes.fingerprint(message), channel._core.consumers.resume_count
+        with self._lock:
+            earlier, resumes_then = self._counts.pop(key, (0, resumes))
+            is_same = message.redelivered and resumes_then < resumes  # or else it only looks alike
+            failures = max(failure_count(message), earlier if is_same else 0) + 1
+            if failures < self._retry.attempts:
+                self._counts[key] = failures, resumes
+                if len(self._counts) > _COUNTS_MAX:
+                    del self._counts[next(iter(self._counts))]
+        return failures
+
     async def _on_failure(
         self, channel: AnyChannel, message: BaseMessage, error: Exception
     ) -> float | None:
@@ -275,7 +317,7 @@ class BaseConsumer(Generic[C, H]):
         with self._lock:
             self._failed += 1
             self._stream_retries.pop(id(message), None)
-        failures = failure_count(message) + 1
+        failures = self._count_failure(channel, message)
         log_failure(self._queue, failures, error)
         if message.is_settled or is_superseded(message):
             return None

@@ -17,7 +17,7 @@ from .connection import Connection
 from .connection_io import CLOSE_TIMEOUT_MIN_S
 from .core.outcome import Outcome
 from .errors import ClientError, Misuse
-from .loops import CancelScope, Nursery, Semaphore
+from .loops import CancelScope, Semaphore
 from .message import Message
 
 Handler = Callable[[Any, Message], Awaitable[object]]
@@ -110,30 +110,41 @@ class Consumer(BaseConsumer[Connection, Handler]):
         """Return the error instead of raising it, so that no exception group wraps it."""
         loop, failure = channel._loop, None
         self._cancelled, self._misuse_error = loop.event(), None
-        async with loop.open_shielded_nursery() as handler_nursery:
+        self._held_room, self._slots = self._held_max, loop.semaphore(self._concurrency)
+        self._extra_scopes: list[CancelScope] = []
+        async with loop.open_shielded_nursery() as self._nursery:
             try:
                 with loop.cancel_scope() as self._consume_scope:
                     if not self._is_stopping:
                         await self._ensure_dead_letter_queue(channel)
-                        await self._consume(channel, handler_nursery)
+                        await self._consume(channel, self._concurrency + self._held_max)
             except ClientError as error:
                 failure = error
             finally:
                 self._is_stopping = True
+                for scope in self._extra_scopes:
+                    scope.cancel()
                 self._cancelled.set()
-                handler_nursery.cancel_scope.deadline = loop.now() + self._drain_timeout_s
+                self._nursery.cancel_scope.deadline = loop.now() + self._drain_timeout_s
         return failure or self._misuse_error
 
-    async def _consume(self, channel: Channel, handler_nursery: Nursery) -> None:
-        slots = channel._loop.semaphore(self._concurrency)
-        deliveries = channel.consume(self._queue, prefetch=self._concurrency + self._held_max)
+    async def _consume_extra(self, channel: Channel, prefetch: int) -> None:
+        # The first subscription reports the errors.
+        with channel._loop.cancel_scope() as scope, suppress(ClientError):
+            self._extra_scopes.append(scope)
+            if not self._is_stopping:
+                await self._consume(channel, prefetch)
+
+    async def _consume(self, channel: Channel, prefetch: int) -> None:
+        slots = self._slots
+        deliveries = channel.consume(self._queue, prefetch=prefetch)
         unstarted = None
         try:
             async with deliveries:
                 async for message in deliveries:
                     unstarted = message
                     await slots.acquire()
-                    handler_nursery.start_soon(self._handle_message, channel, unstarted, slots)
+                    self._nursery.start_soon(self._handle_message, channel, unstarted, slots)
                     unstarted = None
         finally:
             if unstarted is not None:
@@ -193,6 +204,8 @@ class Consumer(BaseConsumer[Connection, Handler]):
             message
         ):
             return None
+        if is_retry and (prefetch := self._widen(message)):
+            self._nursery.start_soon(self._consume_extra, channel, prefetch)
         self._received += 1
         self._retried += is_retry
         self._running_count += 1

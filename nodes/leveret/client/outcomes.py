@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncGenerator, Awaitable, Coroutine
-from contextlib import AbstractContextManager, asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
 from leveret.amqp import Properties
@@ -26,10 +26,13 @@ from leveret.task_protocol.failures import (
     FAILED_QUEUE_PREFIX,
     FAILURE_HEADER,
     HAS_CONSUMER_TIMEOUT,
+    IS_TAKEN_BACK,
+    TEMPORARY_QUEUES,
+    failed_queue_name,
 )
 
 from .core.message import STREAM_OFFSET, BaseMessage
-from .errors import ChannelClosed, NotFound, Unroutable
+from .errors import AccessRefused, ChannelClosed, NotFound, Unroutable
 
 T = TypeVar("T")
 AnyConnection: TypeAlias = Any
@@ -98,7 +101,13 @@ async def keep_failed(
     """
     properties = properties.copy()
     properties.headers = {**(properties.headers or {}), FAILURE_HEADER: failure}
-    await store_copy(connection, FAILED_QUEUE_PREFIX + queue, body, properties, publisher=publisher)
+    declared = connection._core.topology.queue_declaration(queue)
+    if queue.startswith("amq.gen") or (declared and declared.exclusive):
+        with suppress(AccessRefused):  # The user may still have a right to the queue's own.
+            shared = failed_queue_name(TEMPORARY_QUEUES)
+            await store_copy(connection, shared, body, properties, publisher=publisher)
+            return
+    await store_copy(connection, failed_queue_name(queue), body, properties, publisher=publisher)
 
 
 async def store_copy(
@@ -149,6 +158,36 @@ async def is_dead_lettered(channel: AnyChannel, queue: str, message: BaseMessage
     return True
 
 
+async def may_dead_letter_copy(channel: AnyChannel, queue: str, message: BaseMessage) -> bool:
+    """Return whether a copy, whose routing key is `queue`, may be dead-lettered instead."""
+    if answer := await _ask_about(channel, message, queue):
+        return answer[0] == 1
+    declared = channel._connection._core.topology.queue_declaration(queue)
+    arguments = declared.arguments if declared else {}
+    return message.routing_key == queue or "x-dead-letter-routing-key" in arguments
+
+
+async def is_taken_back(channel: AnyChannel, message: BaseMessage) -> bool:
+    """Return whether a consumer timeout has returned a message to its queue."""
+    if message.is_stale or not channel._core.consumers.resume_count:
+        return False
+    _, flags = await _ask_about(channel, message) or (0, 0)
+    return bool(flags & IS_TAKEN_BACK)
+
+
+def fingerprint(message: BaseMessage) -> int:
+    """Return a number that is the same for each delivery of a message."""
+    properties = Properties.read(message.header)
+    own = [one for one in (properties.headers or {}).items() if not one[0].startswith("x-")]
+    ids = properties.message_id, properties.correlation_id
+    return hash((bytes(message.body), message.routing_key, ids, repr(own)))
+
+
+def is_in_order(message: BaseMessage) -> bool:
+    """Return whether a message is from a stream or an ordered group."""
+    return message.offset is not None or "x-fencing-token" in message.headers
+
+
 async def move_to_back(
     channel: AnyChannel, queue: str, message: BaseMessage, *, is_needed: bool
 ) -> bool:
@@ -156,7 +195,7 @@ async def move_to_back(
 
     A consumer timeout always makes it needed. If this returns True, acknowledge the original.
     """
-    if message.offset is not None or "x-fencing-token" in message.headers:  # in order
+    if is_in_order(message):
         return False
     connection, properties = channel._connection, message.properties
     _, flags = await _ask_about(channel, message) or (0, 0)
@@ -173,11 +212,13 @@ async def move_to_back(
     return True
 
 
-async def _ask_about(channel: AnyChannel, message: BaseMessage) -> tuple[int, int] | None:
+async def _ask_about(
+    channel: AnyChannel, message: BaseMessage, key: str = ""
+) -> tuple[int, int] | None:
     """Return the two counts that answer `DEAD_LETTER_QUERY`, or None if the broker lacks it."""
     if not _has_capability(channel._connection, "dead_letter_query"):
         return None
-    query = {"x-delivery-tag": message.delivery_tag, "x-routing-key": message.routing_key}
+    query = {"x-delivery-tag": message.delivery_tag, "x-routing-key": key or message.routing_key}
     reply = await completed(channel.declare_queue(DEAD_LETTER_QUERY, passive=True, arguments=query))
     return reply.message_count, reply.consumer_count
 

@@ -6,6 +6,7 @@ ordinary move between two queues, which happens exactly once.
 
 from __future__ import annotations
 
+from hashlib import sha256
 from typing import Final
 
 FAILED_QUEUE_PREFIX: Final = "celery.failed-calls."
@@ -25,3 +26,17 @@ COPY_IS_SAFE: Final = 1
 another message, or be dead-lettered to another place."""
 HAS_CONSUMER_TIMEOUT: Final = 2
 """A flag in the answer's consumer count: the queue takes back a message that is held too long."""
+IS_TAKEN_BACK: Final = 4
+"""A flag in the answer's consumer count: a consumer timeout has ended this delivery."""
+TEMPORARY_QUEUES: Final = "amq.temporary"
+"""The name under which exclusive and server-named queues share their failed calls."""
+_NAME_BYTES_MAX: Final = 255
+
+
+def failed_queue_name(queue: str) -> str:
+    """Return where a queue's failed calls are kept. A name that is too long ends in a hash."""
+    name = FAILED_QUEUE_PREFIX + queue
+    if len(encoded := name.encode(errors="replace")) <= _NAME_BYTES_MAX:
+        return name
+    end = "." + sha256(encoded).hexdigest()[:32]
+    return encoded[: _NAME_BYTES_MAX - len(end)].decode(errors="ignore") + end

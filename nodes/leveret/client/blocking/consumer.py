@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 from leveret.client import tracing
 from leveret.client.base_consumer import BaseConsumer, ConsumerStatistics, is_superseded
 from leveret.client.callbacks import USE_ASYNC_ADVICE, check_handler_result, check_sync
+from leveret.client.errors import ClientError
 from leveret.client.outcomes import run_blocking
 
 from .channel import Channel
@@ -54,8 +55,8 @@ class Consumer(BaseConsumer[Connection, Handler]):
 
     def _set_up(self) -> None:
         check_sync(self._handler, "the handler", USE_ASYNC_ADVICE)
-        self._events: SimpleQueue[_PendingRetry | BaseException | None] = SimpleQueue()
-        """What `run` waits for: a failed message, the exception to raise, or None from `stop`."""
+        self._events: SimpleQueue[_PendingRetry | int | BaseException | None] = SimpleQueue()
+        """What `run` waits for: a failed message, more prefetch, an error, or None from `stop`."""
 
     def run(self) -> None:
         """Handle messages until `stop`, or until an exception such as `KeyboardInterrupt`.
@@ -84,6 +85,13 @@ class Consumer(BaseConsumer[Connection, Handler]):
             retries: list[_PendingRetry] = []
             cancelled = threading.Event()
             deliveries = channel.consume(self._queue, prefetch=self._concurrency + self._held_max)
+            subscriptions, self._held_room = [deliveries], self._held_max
+
+            def consume_extra(prefetch: int) -> None:
+                with suppress(ClientError):  # The first subscription reports the errors.
+                    subscriptions.append(channel.consume(self._queue, prefetch=prefetch))
+                    subscriptions[-1].hand_to(lambda one: jobs.put((one, False)), lambda: None)
+
             handlers = [
                 _start_thread("handler", self._handler_loop, channel, jobs, cancelled)
                 for _ in range(self._concurrency)
@@ -93,11 +101,12 @@ class Consumer(BaseConsumer[Connection, Handler]):
                     lambda message: jobs.put((message, False)),
                     lambda: None if cancelled.is_set() else self._events.put(deliveries.error),
                 )
-                failure = self._schedule_retries(retries, jobs)
+                failure = self._schedule_retries(retries, jobs, consume_extra)
             finally:
                 self._is_stopping = True
                 deadline = time.monotonic() + self._drain_timeout_s
-                deliveries.cancel()
+                for subscription in subscriptions:
+                    subscription.cancel()
                 cancelled.set()
                 for message, _ in filter(None, _take_all(jobs)):
                     self._release(message)
@@ -136,7 +145,10 @@ class Consumer(BaseConsumer[Connection, Handler]):
         return self._statistics()
 
     def _schedule_retries(
-        self, retries: list[_PendingRetry], jobs: SimpleQueue[_Job | None]
+        self,
+        retries: list[_PendingRetry],
+        jobs: SimpleQueue[_Job | None],
+        consume_extra: Callable[[int], None],
     ) -> BaseException | None:
         """Pass failed messages to the handlers when they are due. Return the reason to stop."""
         while True:
@@ -146,9 +158,12 @@ class Consumer(BaseConsumer[Connection, Handler]):
             due_s = retries[0].due_at_s - time.monotonic() if retries else float("inf")
             with suppress(Empty):
                 event = _get_with_timeout(self._events, due_s)
-                if not isinstance(event, _PendingRetry):
+                if isinstance(event, _PendingRetry):
+                    heapq.heappush(retries, event)
+                elif isinstance(event, int):
+                    consume_extra(event)
+                else:
                     return event
-                heapq.heappush(retries, event)
 
     def _release_retries(self, events: Iterable[object]) -> None:
         for event in events:
@@ -179,6 +194,8 @@ class Consumer(BaseConsumer[Connection, Handler]):
         has_moved = is_retry and run_blocking(self._retry_through_queue(channel, message))
         if has_moved or is_superseded(message):
             return
+        if is_retry and (prefetch := self._widen(message)):
+            self._events.put(prefetch)
         with self._lock:
             self._received += 1
             self._retried += is_retry

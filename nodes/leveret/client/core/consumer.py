@@ -161,6 +161,8 @@ class ChannelConsumers:
         self, settlements: Settlements, topology: Topology, send_call: Callable[[MethodCall], None]
     ) -> None:
         self.active: dict[bytes, ConsumerCore] = {}
+        self.resume_count = 0
+        """How often consumers were restarted, after which the broker may deliver again."""
         self.qos: spec.BasicQos | None = None
         """The channel-wide prefetch limit, if one is set."""
         self._sent_prefetch: int | None = None
@@ -214,6 +216,7 @@ class ChannelConsumers:
         self.active.clear()
 
     def _send_consume(self, consumer: ConsumerCore) -> None:
+        self.resume_count += consumer.has_started
         if consumer.must_redeclare:
             for declaration in self._topology.queue_with_bindings(consumer.queue):
                 self._send_call(MethodCall(declaration, DECLARATION_REPLIES, is_internal=True))

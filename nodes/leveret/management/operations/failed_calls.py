@@ -14,7 +14,7 @@ from leveret.broker.queues.actions.search import SearchStep
 from leveret.broker.stream_arguments import is_stream
 from leveret.node.configuration.units import SECONDS
 from leveret.task_protocol.bulk import BATCH_MAX, Selection
-from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
+from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX, failed_queue_name
 
 from .access_rules import QueueAccess, VhostAccess, may_use_queue
 from .bulk import (
@@ -104,7 +104,7 @@ async def failed_calls(
         parse_quantity("older_than", older_than, SECONDS.parse),
     )
     model = await read_catalog_requiring(context, vhost=vhost)
-    source = model.queue(vhost, FAILED_QUEUE_PREFIX + queue)
+    source = model.queue(vhost, failed_queue_name(queue))
     if source is None:
         await find_queue(context, vhost, queue)  # a misspelled name is an error
         return FailureBatch()

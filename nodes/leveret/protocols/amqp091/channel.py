@@ -19,10 +19,16 @@ from leveret.broker.channels.operations import bindings, consumers, exchanges, q
 from leveret.broker.channels.operations.names import no_queue_error
 from leveret.broker.channels.state import Pipeline
 from leveret.broker.channels.transaction import AckOutcome
+from leveret.broker.channels.unacked import REVOKED_UID
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.direct_reply_to import REPLY_QUEUE
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
-from leveret.task_protocol.failures import COPY_IS_SAFE, DEAD_LETTER_QUERY, HAS_CONSUMER_TIMEOUT
+from leveret.task_protocol.failures import (
+    COPY_IS_SAFE,
+    DEAD_LETTER_QUERY,
+    HAS_CONSUMER_TIMEOUT,
+    IS_TAKEN_BACK,
+)
 
 from . import confirmed_acks, direct_reply_to
 
@@ -286,7 +292,7 @@ class Amqp091Channel(Channel):
         queue = None if unacked is None else self.services.catalog.model.queue_by_uid(unacked.uid)
         features = None if queue is None else directory.queue_features(queue)
         if features is None:
-            return 0, 0
+            return 0, IS_TAKEN_BACK if unacked is not None and unacked.uid == REVOKED_UID else 0
         limits = features.message_ttl_ms, features.max_length, features.max_length_bytes
         flags = COPY_IS_SAFE if limits == (None, None, None) else 0
         if features.consumer_timeout_ms or self.services.consumer_timeout_ms:
