@@ -303,6 +303,8 @@ class Nemesis:
 
     async def join_node(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
         """Add a node that joins through `node`, and wait until it has its replicas."""
+        while self._world.is_awaiting_node_id:  # noqa: ASYNC110 - two hosts could swap their IDs
+            await trio.sleep(0.05)
         new = self._world.add_host(node)
         await wait_until(lambda: self._has_joined(new), within_s=JOIN_TIMEOUT_S)
         return (new,)

@@ -17,6 +17,7 @@ from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.consensus.state.manifest import SnapshotManifest
 from leveret.storage import GroupLog
 from leveret.storage.segments import segment_name
+from leveret.storage.sparse import is_sparse
 from leveret.storage.table import UNWRITTEN_SEGMENT
 
 
@@ -54,6 +55,8 @@ class StorageInvariants:
     def _on_repair(self, _: None, log: GroupLog, command: bytes, index: int, term: int) -> None:
         if index in log.damaged_entries or index < log.first_index:
             return  # The copy was refused, or needs only the messages that are still live.
+        if index > log.last_index and is_sparse(command):
+            return  # Likewise: it was fetched for a snapshot that will replace the log.
         original = self._entries.get((log.group_id, index, term), command)
         self._require(command == original, f"a repair has changed entry {index}")
 

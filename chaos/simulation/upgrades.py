@@ -81,12 +81,13 @@ async def run_release_installs(
 
 
 def check_format_supported(world: SimulatedCluster) -> list[str]:
-    """Return a problem report for each node that doesn't support the cluster's data format."""
-    agreed = max(agreed_formats(world).values(), default=1)
+    """Return a problem report for each member that doesn't support the cluster's data format."""
     return [
         f"the nodes use format {agreed}, which {world.hosts[node].name} does not know"
-        for node in world.nodes
-        if world.hosts[node].newest_format < agreed
+        for witness, agreed in agreed_formats(world).items()
+        if (replicas := world.replicas(witness)) is not None
+        for node in replicas.groups[0].configuration.nodes
+        if node in world.nodes and world.hosts[node].newest_format < agreed
     ]
 
 

@@ -349,6 +349,12 @@ class SimulatedCluster:
             host.clock_offset_ms = max(host.clock_offset_ms, host.highest_clock_offset_ms)
         host.highest_clock_offset_ms = max(host.clock_offset_ms, host.highest_clock_offset_ms)
 
+    @property
+    def is_awaiting_node_id(self) -> bool:
+        """Whether the newest host may still have to get the ID that `add_host` has promised."""
+        host = self.hosts[newest := max(self.hosts)]
+        return bool(host.join_address) and not host.is_retired and not self.replicas(newest)
+
     def add_host(self, via: NodeId) -> NodeId:
         """Start a new host whose node joins through `via`, and return its future node ID."""
         number = max(self.hosts) + 1
