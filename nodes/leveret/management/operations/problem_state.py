@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, deque
+from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -35,6 +36,33 @@ class OldestMessage(NamedTuple):
     is_dead_letter: bool
 
 
+class FlowSample(NamedTuple):
+    """How many messages a queue had received and finished at one time, and how many were due."""
+
+    at_ms: int
+    arrived: int
+    finished: int
+    pending: int
+
+
+@dataclass(slots=True)
+class Progress:
+    """What the searches have seen of a queue that this node leads. A time of 0 means never."""
+
+    first_seen_ms: int
+    latest: FlowSample
+    samples: tuple[FlowSample, ...]
+    """A few earlier samples, the oldest first."""
+    arrived_ms: int = 0
+    finished_ms: int = 0
+    consumed_ms: int = 0
+    """When the queue last had a consumer."""
+    active_ms: int = 0
+    """When a message was last finished, or a client polled."""
+    pause_ms: int = 0
+    """The longest recent time for which messages waited between two such events."""
+
+
 class ProblemState:
     """The results of a node's latest search. Queues are identified by their uids."""
 
@@ -43,8 +71,9 @@ class ProblemState:
         self.searched_s = -math.inf
         self.lock = trio.Lock()
         self.oldest: dict[int, OldestMessage] = {}
-        self.last_arrivals: dict[int, tuple[int, int]] = {}
-        """Each queue's next sequence number, and when this node first saw it."""
+        self.progress: dict[int, Progress] = {}
+        self.free_disk: deque[tuple[float, int]] = deque()
+        """Recent pairs of trio's time and the free bytes."""
         self.counted_until: dict[int, int] = {}
         """For each queue of failed calls, the last sequence number that needs no counting."""
         self.failures: Counter[tuple[str, str]] = Counter()

@@ -12,8 +12,8 @@ const BANNER_INTERVAL_MS = 10000;
 /** Return the text and the URL of the link to the page that deals with a problem. */
 function linkOf({ kind, vhost, subject }) {
   if (kind.startsWith("failed_calls")) return ["Show the failed calls", pageUrl(["tasks"], { vhost })];
-  if (kind.endsWith("_runs")) return ["Show the runs", pageUrl(["workflows"], { vhost, workflow: subject, state: kind === "failed_runs" ? "failure" : "paused" })];
-  if (kind === "backlog" || kind.startsWith("queue_")) return ["Show the queue", pageUrl(["queues", vhost, subject])];
+  if (kind.endsWith("_runs")) return ["Show the runs", pageUrl(["workflows"], { vhost, workflow: subject, state: { failed_runs: "failure", paused_runs: "paused" }[kind] ?? "running" })];
+  if (["backlog", "dead_letters", "dropped"].includes(kind) || kind.startsWith("queue_")) return ["Show the queue", pageUrl(["queues", vhost, subject])];
   if (kind === "unroutable") return ["Show the exchange", pageUrl(["exchanges", vhost, subject])];
   if (kind === "link" || kind === "processor") return [`Show the ${kind}s`, pageUrl([`${kind}s`])];
   return kind === "node_down" ? ["Show the nodes", pageUrl(["cluster"])] : [];

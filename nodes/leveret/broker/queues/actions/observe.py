@@ -34,6 +34,39 @@ class QueueObservation(NamedTuple):
     """The number of consumers that hold no message, although they could get one."""
     requeues: int = 0
     """How often the message that was requeued most often has been requeued."""
+    polled_ms: int = 0
+    """When a client last called basic.get, or 0."""
+    dead_letters: int = 0
+    """The dead letters that wait, because no queue has accepted them."""
+
+
+def observe(leader: QueueLeader) -> QueueObservation:
+    """Describe a queue without changing it."""
+    state, dispatcher, messages = leader.state, leader.dispatcher, leader.messages
+    consumers = dispatcher.consumers.values()
+    full = [one for one in consumers if not one.available_credit()]
+    at_limit = [one for one in full if one.paused or 0 < one.prefetch <= len(one.held_messages)]
+    since = (next(iter(one.held_messages.values())) for one in consumers if one.held_messages)
+    held = [len(one.held_messages) for one in consumers if one.held_messages]
+    is_shared = not messages.features.single_active_consumer
+    return QueueObservation(
+        arrived=state.next_sequence - 1,
+        left=state.next_sequence - 1 - state.live_count,
+        is_paused=state.is_paused,
+        ready=leader.ready_count,
+        delayed=len(messages.timers.delayed),
+        held=leader.unacked,
+        consumers=dispatcher.subscribed_count,
+        unread=len(full) - len(at_limit),
+        prefetch=max((one.prefetch or len(one.held_messages) for one in at_limit), default=0),
+        oldest_ms=min(since, default=0),
+        slows_publishers=leader.lag.is_behind,
+        most_held=max(held, default=0),
+        idle_consumers=max(dispatcher.subscribed_count - len(held), 0) if is_shared else 0,
+        requeues=leader.requeue_sample.highest_count(state),
+        polled_ms=leader.polled_ms,
+        dead_letters=leader.dead_letterer.waiting_count,
+    )
 
 
 class ObserveQueue(LeaderAction[QueueObservation]):
@@ -42,33 +75,7 @@ class ObserveQueue(LeaderAction[QueueObservation]):
     def execute(self, leader: QueueLeader) -> None:
         """Reply at once with the observation."""
         leader.scan_new_messages()
-        state, dispatcher, messages = leader.state, leader.dispatcher, leader.messages
-        consumers = dispatcher.consumers.values()
-        full = [one for one in consumers if not one.available_credit()]
-        at_limit = [one for one in full if one.paused or 0 < one.prefetch <= len(one.held_messages)]
-        since = (next(iter(one.held_messages.values())) for one in consumers if one.held_messages)
-        held = [len(one.held_messages) for one in consumers if one.held_messages]
-        is_shared = not messages.features.single_active_consumer
-        self.reply(
-            QueueObservation(
-                arrived=state.next_sequence - 1,
-                left=state.next_sequence - 1 - state.live_count,
-                is_paused=state.is_paused,
-                ready=leader.ready_count,
-                delayed=len(messages.timers.delayed),
-                held=leader.unacked,
-                consumers=dispatcher.subscribed_count,
-                unread=len(full) - len(at_limit),
-                prefetch=max(
-                    (one.prefetch or len(one.held_messages) for one in at_limit), default=0
-                ),
-                oldest_ms=min(since, default=0),
-                slows_publishers=leader.lag.is_behind,
-                most_held=max(held, default=0),
-                idle_consumers=max(dispatcher.subscribed_count - len(held), 0) if is_shared else 0,
-                requeues=leader.requeue_sample.highest_count(state),
-            )
-        )
+        self.reply(observe(leader))
 
     def execute_on_stream(self, leader: StreamLeader) -> None:
         """Reply at once. Consuming removes nothing from a stream, so it has no backlog."""

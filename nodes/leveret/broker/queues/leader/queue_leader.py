@@ -92,6 +92,7 @@ class QueueLeader(Leader):
         "is_running_action",
         "lag",
         "messages",
+        "polled_ms",
         "requeue_sample",
         "settler",
     )
@@ -109,6 +110,7 @@ class QueueLeader(Leader):
         self.messages.scan_new_messages(log.now_ms())
         self.lag = ConsumerLag()
         self.requeue_sample = RequeueSample()
+        self.polled_ms = 0
         self._read_ahead = ReadAhead(self.dispatcher, self._sender)
         self._may_read_ahead = False
         """Whether any remote consumer has asked for read-ahead. If not, its bookkeeping is
@@ -628,7 +630,7 @@ class QueueLeader(Leader):
                 self.messages.now_ms = self.auto_deleter.last_used_ms
                 self._attach_consumer(node, message)
             case protocol.Get():
-                self.auto_deleter.last_used_ms = self._log.now_ms()
+                self.polled_ms = self.auto_deleter.last_used_ms = self._log.now_ms()
                 holder = self._basic_get_consumer(node, message)
                 take = partial(self._handle_get, holder, message.request)
                 self._pending_requeues.when_applied(

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import pairwise
+from statistics import median_low
 from typing import Final
+
+import trio
 
 from leveret.amqp.blocked import LOW_ON_DISK, LOW_ON_MEMORY
 from leveret.management.operations.cluster.lookup import blocked_moves_reason
@@ -15,6 +19,10 @@ from leveret.management.operations.repair import scrub_status
 from leveret.node.members.force_new_cluster import ForceNewCluster
 
 CRITICAL_EXPIRY_MS: Final = 7 * DAY_MS
+DISK_WARNING_S: Final = 3_600
+DISK_SAMPLE_INTERVAL_S: Final = 14.0
+DISK_SAMPLES_MIN: Final = 4
+DISK_SAMPLES_MAX: Final = 20
 _ALARM_REMEDIES: Final = {
     LOW_ON_MEMORY: "Let consumers catch up, or raise node.memory_watermark.",
     LOW_ON_DISK: "Free some disk space, or let consumers empty the longest queues.",
@@ -95,11 +103,33 @@ def resource_problems(context: NodeContext) -> Iterator[Problem]:
     if context.replicas.disk_health.is_slow:
         text = f"The disk of {me} hangs or is very slow."
         yield Problem("slow_disk", me, text, "Check the disk, and what else uses it.")
+    if forecast := _disk_forecast(context):
+        text = f"The disk of {me} will soon be full: {forecast}. Then publishers have to wait."
+        yield Problem("disk_filling", me, text, _ALARM_REMEDIES[LOW_ON_DISK])
     if text := context.clock.problem:
         yield Problem("clock", me, text, "Set the right time, and check NTP on the machines.")
     if scrub_status(context).lost:
         text = f"Some waiting messages are damaged on {me}, and no other node has them."
         yield Problem("damaged_data", me, text, "Run `leveret ctl repair`.", severity="critical")
+
+
+def _disk_forecast(context: NodeContext) -> str:
+    """Say why the disk alarm is near, or return ""."""
+    samples, now_s = context.problems.free_disk, trio.current_time()
+    limit, free = context.config.storage.disk_free_limit_bytes, context.disk.free_bytes()
+    if not samples or now_s - samples[-1][0] >= DISK_SAMPLE_INTERVAL_S:
+        samples.append((now_s, free))
+        if len(samples) > DISK_SAMPLES_MAX:
+            samples.popleft()
+    if context.alarms.is_disk_low or free < limit:
+        return ""
+    if len(samples) >= DISK_SAMPLES_MIN:
+        # The median ignores one large file, and the mean allows for space that is freed in steps.
+        rates = [(a[1] - b[1]) / (b[0] - a[0]) for a, b in pairwise(samples)]
+        rate = min(median_low(rates), (samples[0][1] - free) / (now_s - samples[0][0]))
+        if free - limit < rate * DISK_WARNING_S:
+            return f"at this rate, it reaches its limit in {(free - limit) / rate / 60:.0f} min"
+    return f"it is {(free - limit) >> 20:,} MiB from its limit" if free < 1.5 * limit else ""
 
 
 def certificate_problems(context: NodeContext) -> Iterator[Problem]:

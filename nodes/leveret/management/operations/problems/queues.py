@@ -10,6 +10,8 @@ from typing import Final
 from leveret.actors import paced
 from leveret.amqp.delivery import Record
 from leveret.broker.announcements.audit import Origin
+from leveret.broker.policies.system_queues import SCHEDULER_PREFIXES
+from leveret.broker.queues.actions.observe import QueueObservation, observe
 from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.replicated.message_attributes import DELAY_HEADER
 from leveret.broker.queues.replicated.state import QueueState
@@ -24,11 +26,9 @@ from leveret.management.operations.queues.counts import select_queues
 from leveret.storage import StorageError
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 
-AGE_MAX_MS: Final = 600_000
+from .stalls import ABSENCE_MAX_MS, AGE_MAX_MS, scheduler_problems, stall_problems, track_progress
+
 DROPS_SHOWN_MS: Final = 3_600_000
-RECENT_MS: Final = 60_000
-BACKLOG_MAX: Final = 1_000
-"""A backlog up to this size is normal while consumers are busy."""
 SKIPPED_MAX: Final = 1_000
 """How many delayed or delivered messages the search for the oldest ready one looks at."""
 LIMIT_WARNING_SHARE: Final = 0.9
@@ -41,22 +41,31 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
     directory, memory = context.directory, context.problems
     found: list[Problem] = []
     oldest: dict[int, OldestMessage] = {}
-    counted_until = {}
+    counted_until, progress = {}, {}
     async for queue in paced(select_queues(context.catalog.model, None, None)):
-        kind = directory.system_queues.get(queue.uid)
-        if kind not in {None, "failed"} or (state := directory.queue_state(queue.uid)) is None:
+        uid, kind = queue.uid, directory.system_queues.get(queue.uid)
+        is_scheduler = kind is not None and queue.name.startswith(SCHEDULER_PREFIXES)
+        if kind not in {None, "failed", "timers"} and not is_scheduler:
             continue
+        state = directory.queue_state(uid) or QueueState(uid)
         if directory.logs.is_leader_of(queue):
             found += _state_problems(context, queue, state)
             with suppress(StorageError):  # damaged data is a problem of its own
-                if state.live_count and (head := _oldest_message(context, queue, state)):
-                    oldest[queue.uid] = head
-                    check = _failure_problems if kind else _backlog_problems
-                    found += check(context, queue, state, head)
-        if kind:
-            counted_until[queue.uid] = await _count_failures(context, queue, state)
-    memory.oldest, memory.counted_until = oldest, counted_until
-    memory.last_arrivals = {uid: one for uid, one in memory.last_arrivals.items() if uid in oldest}
+                if head := _oldest_message(context, queue, state):
+                    oldest[uid] = head
+                seen = _observe(context, queue, state)
+                progress[uid] = track_progress(
+                    memory.progress.get(uid), seen, seen.left, directory.now_ms()
+                )
+                if is_scheduler:
+                    found += scheduler_problems(queue, progress[uid])
+                elif kind == "failed":
+                    found += _failure_problems(context, queue, state, head) if head else ()
+                elif state.live_count and not is_stream(queue):
+                    found += stall_problems(context, queue, seen, progress[uid], head)
+        if kind == "failed":
+            counted_until[uid] = await _count_failures(context, queue, state)
+    memory.oldest, memory.counted_until, memory.progress = oldest, counted_until, progress
     return [*found, *_drop_problems(context)]
 
 
@@ -93,7 +102,7 @@ def _read(context: NodeContext, queue: Queue, sequence: int) -> tuple[Record, in
 
 
 def _oldest_message(context: NodeContext, queue: Queue, state: QueueState) -> OldestMessage | None:
-    if is_stream(queue):
+    if not state.live_count or is_stream(queue):
         return None
     sequences: Iterator[int] = (one for one, _ in islice(state.live_from(1), SKIPPED_MAX))
     if isinstance(leader := context.directory.running_leader(queue.uid), QueueLeader):
@@ -122,32 +131,31 @@ def _state_problems(context: NodeContext, queue: Queue, state: QueueState) -> It
     elif state.is_paused:
         remedy = "Resume it on its page, or with `leveret ctl resume_queue`."
         yield Problem("queue_paused", name, f'Queue "{name}" is paused.', remedy, vhost)
+    elif state.paused_groups:
+        text = f'Queue "{name}" has paused message groups: {len(state.paused_groups):,}.'
+        yield Problem("queue_paused", name, text, "Resume them on its page.", vhost)
 
 
-def _backlog_problems(
-    context: NodeContext, queue: Queue, state: QueueState, head: OldestMessage
-) -> Iterator[Problem]:
-    now_ms, arrivals = context.directory.now_ms(), context.problems.last_arrivals
-    age_ms = now_ms - head.ready_since_ms
-    if head.is_dead_letter or state.is_paused or age_ms < 0:
-        return
-    if arrivals.setdefault(queue.uid, (state.next_sequence, 0))[0] != state.next_sequence:
-        arrivals[queue.uid] = state.next_sequence, now_ms
-    has_consumers = context.directory.has_consumers(queue.uid)
-    counts, (_, growth, *_) = context.queue_history.rates(queue)
-    if age_ms > AGE_MAX_MS:
-        symptom = f"has a message that has waited for {age_ms // 60_000:,} minutes"
-    elif not has_consumers and now_ms - arrivals[queue.uid][1] < RECENT_MS:
-        symptom = "gets messages, but has no consumer"
-    elif has_consumers and counts.ready > BACKLOG_MAX and growth > 1:
-        symptom = f"grows by {growth:,.0f} messages per second"
-    else:
-        return
-    remedy = "Start a consumer or a worker for it."
-    if has_consumers:
-        remedy = "See its page or `leveret ctl diagnose_queue` for why its consumers fall behind."
-    text = f'Queue "{queue.name}" {symptom}. Messages waiting: {counts.ready:,}.'
-    yield Problem("backlog", queue.name, text, remedy, queue.vhost, since_ms=head.ready_since_ms)
+def _observe(context: NodeContext, queue: Queue, state: QueueState) -> QueueObservation:
+    """Describe a queue without waking its actor. Leave out the holding that is meant to last."""
+    leader, arrived = context.directory.running_leader(queue.uid), state.next_sequence - 1
+    if not isinstance(leader, QueueLeader):
+        return QueueObservation(
+            arrived, arrived - state.live_count, state.is_paused, state.live_count
+        )
+    seen = observe(leader)
+    if queue.uid in context.directory.system_queues:  # a wake-up is held while its run works
+        return seen._replace(held=0, oldest_ms=0, requeues=0)
+    held_ms = context.directory.now_ms() - seen.oldest_ms
+    if seen.oldest_ms and held_ms > ABSENCE_MAX_MS and not seen.ready:
+        consumers = leader.dispatcher.consumers.values()
+        sequence = min(next(iter(one.held_messages)) for one in consumers if one.held_messages)
+        # Tasks may run for a while, and Celery's workers hold a task until its ETA.
+        if (stored := _read(context, queue, sequence)) and header_text(stored[0].header, "task"):
+            has_eta = header_text(stored[0].header, "eta") not in {"", "None"}
+            if has_eta or held_ms < AGE_MAX_MS:
+                return seen._replace(held=0, most_held=0, oldest_ms=0)
+    return seen
 
 
 def _failure_problems(

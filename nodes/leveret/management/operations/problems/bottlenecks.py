@@ -1,0 +1,165 @@
+"""Explains why messages wait in a queue, for the list of problems and for the diagnosis."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from statistics import fmean, median
+from typing import Final
+
+import msgspec
+
+from leveret.broker.queues.actions.observe import QueueObservation
+from leveret.catalog.model import Queue
+from leveret.management.operations.context import NodeContext
+
+NETWORK_ROUND_TRIP_S: Final = 0.005
+"""If consumers acknowledge a message within this time, they are limited by network latency rather
+than by their own work."""
+SUFFICIENT_PREFETCH: Final = 100
+"""A prefetch larger than this doesn't make a consumer faster."""
+HELD_BACKLOG_MIN: Final = 10
+"""The number of messages from which one consumer has a backlog of its own, if it holds them for
+`HELD_BACKLOG_S`. Fewer messages count only after `HELD_TOO_LONG_S`."""
+HELD_BACKLOG_S: Final = 1.0
+HELD_TOO_LONG_S: Final = 60.0
+POLLED_RECENTLY_MS: Final = 60_000
+REQUEUE_LOOP_MIN: Final = 5
+
+
+class Bottleneck(msgspec.Struct, frozen=True):
+    """A bottleneck of a queue, with a suggested remedy."""
+
+    cause: str
+    text: str
+    remedy: str
+
+
+def consumer_bottlenecks(
+    observations: Sequence[QueueObservation], in_rate: float, out_rate: float, now_ms: int
+) -> Iterator[Bottleneck]:
+    """Yield the reasons why messages are waiting in a queue."""
+    last = observations[-1]
+    if last.is_paused:
+        yield Bottleneck("paused", "The queue is paused, so it delivers nothing.", "Resume it.")
+        return
+    if any(one.slows_publishers for one in observations):
+        text = "Publishers are slowed down a little, so that the consumers can keep up."
+        yield Bottleneck("publishers_held_back", text, "Add consumers, or raise their prefetch.")
+    if last.requeues >= REQUEUE_LOOP_MIN:
+        text = (
+            f"A message has been requeued {last.requeues:,} times, because its consumers reject "
+            "it or disconnect without acknowledging it."
+        )
+        remedy = "Fix the consumer, or set a delivery limit and a dead-letter exchange."
+        yield Bottleneck("requeue_loop", text, remedy)
+        if not out_rate and last.consumers:
+            return
+    waiting = f"{last.ready:,} message{' is' if last.ready == 1 else 's are'} waiting"
+    if not last.ready or median(one.ready for one in observations) == 0:
+        if last.delayed and not last.ready and not out_rate:
+            text = f"The queue has {last.delayed:,} delayed messages, and none is due yet."
+            yield Bottleneck("delayed", text, "They are delivered when they are due.")
+        yield from _held_message_bottlenecks(observations, out_rate, now_ms)
+        return
+    if not last.consumers:
+        if now_ms - last.polled_ms < POLLED_RECENTLY_MS:
+            text = f"{waiting}, and clients fetch them one by one with basic.get."
+            yield Bottleneck("no_consumer", text, "Use a consumer, which is much faster.")
+        else:
+            text = f"{waiting}, and the queue has no consumer."
+            yield Bottleneck("no_consumer", text, "Start a consumer or a worker for this queue.")
+        return
+    prefetch = max(one.prefetch for one in observations)
+    if sum(one.unread > 0 for one in observations) > len(observations) // 2:
+        text = f"{waiting}, because consumers don't read their deliveries from the network."
+        yield Bottleneck(
+            "slow_consumers", text, "Check whether they hang, or their network is slow."
+        )
+    elif not prefetch:
+        return  # The consumers have spare prefetch capacity, so they aren't the bottleneck.
+    elif not out_rate:
+        held_s = max(now_ms - last.oldest_ms, 0) / 1000
+        text = (
+            f"{waiting}. The consumers hold {last.held:,} messages, which is their prefetch "
+            "limit, and acknowledged none in the last second. The oldest was delivered "
+            f"{held_s:,.0f} s ago."
+        )
+        remedy = "Add consumers, or check that your consumers acknowledge their messages."
+        yield Bottleneck("slow_consumers", text, remedy)
+    else:
+        held_s = fmean(one.held for one in observations) / out_rate  # Little's law
+        if held_s <= NETWORK_ROUND_TRIP_S and prefetch < SUFFICIENT_PREFETCH:
+            text = (
+                f"{waiting}. The consumers acknowledge within {held_s * 1000:.1f} ms, but with a "
+                f"prefetch of {prefetch} they then have to wait for the next message."
+            )
+            yield Bottleneck(
+                "small_prefetch", text, f"Raise the prefetch, for example to {SUFFICIENT_PREFETCH}."
+            )
+            return
+        text = (
+            f"{waiting}, because the consumers are busy: {last.consumers:,} of them finish "
+            f"{out_rate:,.0f} messages a second, and hold each for {held_s * 1000:,.0f} ms."
+        )
+        remedy = "Add consumers, or make them faster."
+        if out_rate > in_rate:
+            remedy += f" At this rate they catch up in {last.ready / (out_rate - in_rate):,.0f} s."
+        yield Bottleneck("slow_consumers", text, remedy)
+
+
+def _held_message_bottlenecks(
+    observations: Sequence[QueueObservation], out_rate: float, now_ms: int
+) -> Iterator[Bottleneck]:
+    """Yield the reasons why messages are waiting in consumers, although none is ready."""
+    last = observations[-1]
+    held_s = (now_ms - last.oldest_ms) / 1000 if last.oldest_ms else 0.0
+    has_backlog = last.most_held >= HELD_BACKLOG_MIN and held_s >= HELD_BACKLOG_S
+    oldest = f"The oldest was delivered {held_s:,.0f} s ago."
+    if has_backlog and median(one.idle_consumers for one in observations) >= 1:
+        text = (
+            f"One consumer holds {last.most_held:,} unacknowledged messages, while other consumers "
+            f"have nothing to do. {oldest}"
+        )
+        remedy = (
+            "Give the consumers a small prefetch limit (basic.qos), so that they share the work."
+        )
+        yield Bottleneck("hoarding_consumer", text, remedy)
+    elif has_backlog or (held_s >= HELD_TOO_LONG_S and not out_rate):
+        pace = f"{out_rate:,.0f} a second" if out_rate else "none in the last second"
+        text = (
+            f"The consumers hold {last.held:,} message{'' if last.held == 1 else 's'}, and "
+            f"acknowledged {pace}. {oldest}"
+        )
+        remedy = (
+            "Add consumers, and give them a prefetch limit (basic.qos) so that they share the work."
+            if out_rate
+            else "Check that your consumers acknowledge their messages, and don't hang."
+        )
+        yield Bottleneck("slow_consumers", text, remedy)
+
+
+def length_limit_bottlenecks(context: NodeContext, queue: Queue) -> Iterator[Bottleneck]:
+    """Yield a bottleneck if the queue refuses messages."""
+    state = context.directory.queue_state(queue.uid)
+    count_max, bytes_max = context.directory.queue_features(queue).publish_limit or (None, None)
+    if state is not None and state.live_count > state.exempt_count:
+        count, size = state.live_count - state.exempt_count, state.body_bytes - state.exempt_bytes
+        if (count_max is not None and count >= count_max) or (
+            bytes_max is not None and size + size / count > bytes_max
+        ):
+            text = "The queue is at its length limit, so it refuses new messages."
+            yield Bottleneck("publishers_held_back", text, "Add consumers, or raise the limit.")
+
+
+def is_delay_queue(context: NodeContext, queue: Queue) -> bool:
+    """Return whether a queue only holds messages until they expire into another queue."""
+    directory, progress = context.directory, context.problems.progress.get(queue.uid)
+    if directory.has_consumers(queue.uid) or (progress and progress.consumed_ms):
+        return False
+    features, state = directory.queue_features(queue), directory.queue_state(queue.uid)
+    if features.dead_letter_exchange is None or state is None:
+        return False
+    head = next(iter(state.live_from(1)), None)
+    return features.message_ttl_ms is not None or bool(
+        head and state.attribute("deadline", head[0])
+    )

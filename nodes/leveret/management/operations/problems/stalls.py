@@ -1,0 +1,162 @@
+"""Answers the first question about a queue: is work arriving, but not being finished?"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import pairwise
+from typing import Final
+
+from leveret.broker.queues.actions.observe import QueueObservation
+from leveret.broker.queues.parking import PARKING_QUEUE
+from leveret.catalog.model import Queue
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.problem_state import FlowSample, OldestMessage, Problem, Progress
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.ids import UUID_PATTERN
+from leveret.task_protocol.names import BEAT_QUEUE_PREFIX
+
+from .bottlenecks import consumer_bottlenecks, is_delay_queue, length_limit_bottlenecks
+
+ABSENCE_MAX_MS: Final = 10_000
+"""How long a consumer, worker or scheduler may be away, for example to restart."""
+STALL_MAX_MS: Final = 60_000
+AGE_MAX_MS: Final = 600_000
+SAMPLE_INTERVAL_MS: Final = 14_000
+SAMPLES_MAX: Final = 4
+GROWTH_MIN: Final = 20
+REQUEUES_MAX: Final = 20
+_INBOX_PREFIXES: Final = ("amq.gen-", "mqtt-subscription-", "stomp-subscription-", "celeryev.")
+
+
+def is_inbox(queue: Queue) -> bool:
+    """Return whether a queue holds one client's replies or events, which it needn't read."""
+    return bool(
+        queue.exclusive
+        or queue.name.startswith(_INBOX_PREFIXES)
+        or queue.name.endswith(".pidbox")
+        or UUID_PATTERN.fullmatch(queue.name)
+    )
+
+
+def track_progress(
+    known: Progress | None, seen: QueueObservation, finished: int, now_ms: int
+) -> Progress:
+    """Add an observation to what is known about a queue."""
+    now = FlowSample(now_ms, seen.arrived, finished, seen.ready + seen.held)
+    if known is None or now_ms < known.latest.at_ms:
+        known = Progress(now_ms, FlowSample(now_ms, 0, 0, 0), (now,))
+    if now.arrived != known.latest.arrived:
+        known.arrived_ms = now_ms
+    if now.finished != known.latest.finished:
+        known.finished_ms = now_ms
+    if seen.consumers:
+        known.consumed_ms = now_ms
+    # A poll that keeps or returns its messages does no work.
+    active_ms = max(known.finished_ms, 0 if seen.held or seen.requeues else seen.polled_ms)
+    if active_ms > known.active_ms:
+        if known.active_ms and known.latest.pending:
+            known.pause_ms = max(active_ms - known.active_ms, known.pause_ms * 9 // 10)
+        known.active_ms = active_ms
+    if now_ms - known.samples[-1].at_ms >= SAMPLE_INTERVAL_MS:
+        known.samples = (*known.samples, now)[-SAMPLES_MAX:]
+    known.latest = now
+    return known
+
+
+def stall_problems(
+    context: NodeContext,
+    queue: Queue,
+    seen: QueueObservation,
+    progress: Progress,
+    head: OldestMessage | None,
+) -> Iterator[Problem]:
+    """Yield the problems of a queue whose messages are meant to be consumed."""
+    name, vhost, first, now = queue.name, queue.vhost, progress.samples[0], progress.latest
+    for full in length_limit_bottlenecks(context, queue):
+        yield Problem(
+            "queue_full", name, f'Queue "{name}" is full. {full.text}', full.remedy, vhost
+        )
+    if seen.dead_letters or name == PARKING_QUEUE:
+        count = seen.dead_letters or now.pending
+        text = f'Queue "{name}" keeps dead letters that no other queue accepts: {count:,}.'
+        remedy = "Check that their dead-letter exchange exists, and routes to a queue with room."
+        yield Problem("dead_letters", name, text, remedy, vhost)
+        return
+    if seen.is_paused or is_delay_queue(context, queue):
+        return
+    if head and head.is_dead_letter and not (progress.consumed_ms or progress.active_ms):
+        if now.at_ms - progress.arrived_ms < AGE_MAX_MS:
+            text = f'Queue "{name}" collects dead letters. Messages waiting: {now.pending:,}.'
+            remedy = "Its page shows why they failed. Fix the cause, and then move them back."
+            yield Problem("dead_letters", name, text, remedy, vhost)
+        return
+    since_ms = min(head.ready_since_ms if head else now.at_ms, seen.oldest_ms or now.at_ms)
+    if not (symptom := _symptom(queue, seen, progress, since_ms)):
+        return
+    if context.directory.system_queues.get(queue.uid) == "timers":
+        name = records.split_history_queue_name(name)[0]
+        text = f'Workflow "{name}" {symptom if seen.consumers else "has no worker"}, so runs wait.'
+        remedy = "Start a worker whose app defines this workflow."
+        yield Problem("waiting_runs", name, text, remedy, vhost, since_ms=since_ms)
+        return
+    span_s = max(now.at_ms - first.at_ms, 1000) / 1000
+    rates = (now.arrived - first.arrived) / span_s, (now.finished - first.finished) / span_s
+    why, remedy = (
+        f"Unfinished messages: {now.pending:,}.",
+        "Check its consumers and message groups.",
+    )
+    if cause := next(consumer_bottlenecks([seen], *rates, now.at_ms), None):
+        why, remedy = cause.text, cause.remedy
+    yield Problem(
+        "backlog", name, f'Queue "{name}" {symptom}. {why}', remedy, vhost, since_ms=since_ms
+    )
+
+
+def _symptom(queue: Queue, seen: QueueObservation, progress: Progress, since_ms: int) -> str:
+    """Say how a queue fails to finish the work that has waited since `since_ms`, or return ""."""
+    samples, now = progress.samples, progress.latest
+    if seen.requeues >= REQUEUES_MAX:
+        return "delivers the same message again and again"
+    idle_ms = now.at_ms - max(since_ms, progress.active_ms)
+    # Pollers and slow consumers have a rhythm of their own.
+    patience_ms = max(STALL_MAX_MS, 2 * progress.pause_ms)
+    if seen.consumers or seen.held:
+        patience_ms = min(patience_ms, AGE_MAX_MS)
+    elif is_inbox(queue):
+        patience_ms = AGE_MAX_MS
+    elif seen.polled_ms > progress.consumed_ms and progress.active_ms:
+        patience_ms = patience_ms if progress.pause_ms else AGE_MAX_MS
+    elif now.at_ms - progress.consumed_ms > ABSENCE_MAX_MS:
+        patience_ms = ABSENCE_MAX_MS
+    if idle_ms > patience_ms:
+        return f"has finished no message for {_duration(idle_ms)}"
+    steps = list(pairwise(samples))
+    if len(samples) < SAMPLES_MAX or any(a.finished == b.finished for a, b in steps):
+        return ""  # Only steady work shows a trend.
+    growth, age_ms = now.pending - samples[0].pending, now.at_ms - since_ms
+    is_growing = all(a.pending < b.pending for a, b in steps) and now.pending > samples[-2].pending
+    # A busy queue always has a few seconds of messages in passing.
+    if is_growing and growth >= max(GROWTH_MIN, (now.arrived - samples[0].arrived) // 20):
+        return "gets more messages than it finishes"
+    if growth >= 0 and age_ms > AGE_MAX_MS:
+        return f"has a message that has waited for {_duration(age_ms)}"
+    return ""
+
+
+def scheduler_problems(queue: Queue, progress: Progress) -> Iterator[Problem]:
+    """Yield a problem if nobody holds a scheduler's lock, or reads its schedule."""
+    since_ms, now = progress.consumed_ms or progress.first_seen_ms, progress.latest
+    is_needed = now.pending or queue.name.startswith(BEAT_QUEUE_PREFIX)
+    if is_needed and now.at_ms - since_ms > ABSENCE_MAX_MS:
+        app = queue.name.split(".", 2)[2]
+        text = f'No scheduler sends the periodic tasks of app "{app}".'
+        remedy = (
+            "Start `leveret beat`, or a worker with `-B`. If the app no longer has periodic tasks, "
+            f'delete the queue "{queue.name}".'
+        )
+        yield Problem("no_scheduler", app, text, remedy, queue.vhost, since_ms=since_ms)
+
+
+def _duration(time_ms: int) -> str:
+    minutes = time_ms // 60_000
+    return f"{minutes:,} minutes" if minutes > 1 else f"{time_ms // 1000} s"

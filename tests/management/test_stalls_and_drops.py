@@ -1,0 +1,140 @@
+"""Each way to stall or lose work is listed as a problem, and its healthy neighbours are not."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+
+import trio
+
+from leveret.client import Channel, Connection, connect
+from leveret.task_protocol.histories import records
+from leveret.testing.disk import MemoryDisk
+from tests.support.http_api import Managed, managed
+
+
+def dead_letters_to(queue: str, exchange: str = "") -> dict:
+    return {"x-dead-letter-exchange": exchange, "x-dead-letter-routing-key": queue}
+
+
+class Site:
+    """A node with clients that keep running."""
+
+    def __init__(self, here: Managed, connection: Connection, channel: Channel, nursery) -> None:
+        self.here, self.connection, self.channel, self.nursery = here, connection, channel, nursery
+
+    async def queue(self, name: str, arguments=None, *, filled=0, every_s=0.0, **options) -> None:
+        await self.channel.declare_queue(name, arguments=arguments)
+        for _ in range(filled):
+            await self.channel.publish(b"", name, **options)
+        if every_s:
+            self.repeat(every_s, partial(self.channel.publish, b"", name))
+
+    def repeat(self, every_s: float, action) -> None:
+        async def run() -> None:
+            while True:
+                await action()
+                await trio.sleep(every_s)
+
+        self.nursery.start_soon(run)
+
+    def consume(self, name: str, work_s=0.0, *, prefetch=1, requeue: bool | None = None) -> None:
+        async def run() -> None:
+            async with self.connection.channel() as channel:
+                async for message in channel.consume(name, prefetch=prefetch):
+                    await trio.sleep(work_s)
+                    await (message.ack() if requeue is None else message.nack(requeue=requeue))
+
+        self.nursery.start_soon(run)
+
+    async def problems(self, during_s: int) -> dict[tuple[str, str], str]:
+        """Return everything that the list shows at any time."""
+        found = {}
+        for _ in range(during_s // 5):
+            await trio.sleep(5)
+            listed = await self.here.api.get("/api/problems")
+            found |= {(one["kind"], one["subject"]): one["text"] for one in listed}
+        return found
+
+    async def causes(self, name: str) -> list[str]:
+        found = await self.here.api.get(f"/api/queues/%2F/{name}/diagnosis")
+        return [one["cause"] for one in found["causes"]]
+
+
+@asynccontextmanager
+async def running() -> AsyncIterator[Site]:
+    async with (
+        managed() as here,
+        connect(here.cluster.url) as connection,
+        connection.channel() as channel,
+        trio.open_nursery() as nursery,
+    ):
+        yield Site(here, connection, channel, nursery)
+        nursery.cancel_scope.cancel()
+
+
+async def test_unfinished_work_is_listed_with_its_cause(autojump_clock) -> None:
+    async with running() as site:
+        for name in "alone", "stuck", "loop", "fetched", "celery.periodic.shop":
+            await site.queue(name, filled=1)
+        site.consume("stuck", 3_600, prefetch=0)
+        site.consume("loop", 1, requeue=True)
+        await site.channel.get("fetched")
+        await site.queue("slow", every_s=1)
+        site.consume("slow", 5, prefetch=0)
+        await site.queue("full", {"x-max-length": 1, "x-overflow": "reject-publish"}, filled=1)
+        await site.queue("dead")
+        await site.queue("wait", {"x-message-ttl": 1000, **dead_letters_to("dead")}, filled=1)
+        await site.queue("celery.beat.farm")
+        paused = records.listing_exchange_name("trip", records.STATE_PAUSED)
+        await site.channel.declare_exchange(paused, "fanout", internal=True)
+        await site.queue(records.wakeup_queue_name("trip"), {"x-queue-type": "classic"}, filled=1)
+        found = await site.problems(70)
+
+    assert set(found) == {
+        *(("backlog", name) for name in ("alone", "stuck", "loop", "fetched", "slow", "full")),
+        *(("no_scheduler", app) for app in ("shop", "farm")),
+        ("queue_full", "full"),
+        ("dead_letters", "dead"),
+        ("waiting_runs", "trip"),
+    }
+    assert "has no consumer" in found["backlog", "alone"]
+    assert "acknowledged none" in found["backlog", "stuck"]
+    assert "has been requeued" in found["backlog", "loop"]
+
+
+async def test_healthy_queues_are_never_listed(autojump_clock) -> None:
+    async def poll() -> None:
+        while await site.channel.get("polled", no_ack=True):
+            pass
+
+    async with running() as site:
+        for name in "mail", "celery.beat.farm":
+            await site.queue(name)
+            site.consume(name)
+        await site.queue("wait", {"x-message-ttl": 90_000, **dead_letters_to("mail")}, every_s=20)
+        await site.queue("polled", every_s=20)
+        site.repeat(130, poll)
+        await site.queue("shrinking", filled=200)
+        site.consume("shrinking", 5)
+        await site.queue("eta", filled=1, headers={"task": "mail", "eta": "2100-01-01T00:00:00"})
+        site.consume("eta", 3_600)
+        await site.queue("unused", {"x-expires": 100_000})
+        site.repeat(20, partial(site.channel.publish, b"", "news", exchange="amq.topic"))
+
+        assert {} == await site.problems(660)
+        assert ["delayed"] == await site.causes("wait")
+        assert 404 == (await site.here.api.call("GET", "/api/queues/%2F/unused")).status
+
+
+async def test_a_disk_that_keeps_filling_is_listed(autojump_clock, monkeypatch) -> None:
+    async with running() as site:
+        await trio.sleep(20)
+        monkeypatch.setattr(MemoryDisk, "free_bytes", lambda _: 10**10)
+        assert {} == await site.problems(60)
+        full_s = trio.current_time() + 1000
+        monkeypatch.setattr(
+            MemoryDisk, "free_bytes", lambda _: int((full_s - trio.current_time()) * 10**7)
+        )
+        assert [("disk_filling", "node-1")] == list(await site.problems(120))
