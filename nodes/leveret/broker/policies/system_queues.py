@@ -1,17 +1,18 @@
-"""Recognizes system queues: the queues in which tasks and workflows keep their state. No I/O.
+"""Recognizes system queues: the queues in which built-in features keep their state. No I/O.
 
-Nothing is stored about them. Each node recognizes them by their names, their arguments and related
-objects, so the queues that earlier versions have declared are recognized, too. The replicas of a
-queue stay identical even if nodes disagree, because only its leader decides to drop messages.
+A feature marks its queue with `SYSTEM_ARGUMENT`. Earlier versions didn't, so a node guesses the
+kind of their queues from names, arguments and related objects. The replicas of a queue stay
+identical even if nodes disagree, because only its leader decides to drop messages.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import Final, Literal
+from typing import Final
 
 from leveret.actors.pacing import Steps, run_at_once
+from leveret.amqp.system_queues import SYSTEM_ARGUMENT, SystemKind
 from leveret.broker.arguments import decode_arguments
 from leveret.catalog.model import Binding, CatalogModel, Exchange, Queue
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
@@ -26,10 +27,6 @@ from leveret.task_protocol.names import (
     SCHEDULE_QUEUE_PREFIX,
 )
 
-SystemKind = Literal[
-    "history", "timers", "results", "lock", "permits", "chord", "schedule", "failed"
-]
-
 LOSS_BY_KIND: Final[Mapping[SystemKind, str]] = {
     "history": "It holds the history of a workflow run. Without it, the run cannot continue, and "
     "a new start with the same ID repeats all steps. To stop the run, cancel it instead.",
@@ -43,9 +40,15 @@ LOSS_BY_KIND: Final[Mapping[SystemKind, str]] = {
     "chord": "It holds the state of chords. Without it, their callbacks never run.",
     "schedule": "It holds the periodic tasks that programs have added. Without it, they stop.",
     "failed": "It holds failed calls of tasks. Without it, they cannot be run again.",
+    "plan": "It holds what a processor is about to publish. Without it, messages may be repeated.",
+    "retained": "It holds retained MQTT messages. Without them, new subscribers get no values.",
+    "wills": "It holds the wills of MQTT clients. Without it, they are never sent.",
+    "delayed": "It holds the waiting messages of an exchange. Without it, they never arrive.",
 }
 """For each kind of system queue, what it holds and what happens if that is deleted."""
-KINDS_WITHOUT_EXPIRY: Final = frozenset({"history", "timers", "permits", "chord"})
+KINDS_WITHOUT_EXPIRY: Final = frozenset(
+    {"history", "timers", "permits", "chord", "plan", "wills", "delayed"}
+)
 """The kinds of system queues whose messages never have a time to live of their own."""
 
 _HARMFUL_SETTINGS: Final = frozenset(
@@ -65,6 +68,7 @@ _WORKFLOW_ARGUMENTS: Final = {"x-queue-type": "classic"}
 _LOCK_EXCHANGE: Final = KEY_QUEUE_PREFIX
 _CHORD_ARGUMENTS: Final = frozenset({"x-max-length", "x-overflow", "x-expires"})
 _PREFIXES: Final = (records.QUEUE_PREFIX, "celery.")
+_ENCODED_MARK: Final = SYSTEM_ARGUMENT.encode()
 _decode_cached: Final = lru_cache(maxsize=16)(decode_arguments)
 SCHEDULER_PREFIXES: Final = (BEAT_QUEUE_PREFIX, SCHEDULE_QUEUE_PREFIX)
 """The prefixes of the scheduler's queues. Unlike task queues, they never have bindings."""
@@ -87,12 +91,25 @@ def is_listing_exchange(name: str, *, is_internal: bool) -> bool:
     return is_internal and records.is_history_queue(name)
 
 
+def marked_kind(name: str, arguments: Mapping[str, object]) -> SystemKind | None:
+    """Return the kind that a declaration states. An unknown kind counts as none."""
+    kind = arguments.get(SYSTEM_ARGUMENT)
+    # The names of these kinds say which run or task queue they belong to.
+    if (kind == "history" and not records.is_history_queue(name)) or (
+        kind == "failed" and not name.startswith(FAILED_QUEUE_PREFIX)
+    ):
+        return None
+    return next((known for known in LOSS_BY_KIND if known == kind), None)
+
+
 def kind_by_declaration(name: str, arguments: Mapping[str, object]) -> SystemKind | None:
     """Return the kind of system queue that is declared with this name and these arguments.
 
     A user's queue may look like a queue of a workflow or of the scheduler, so callers must also
-    check the related objects.
+    check the related objects, unless the queue is marked.
     """
+    if SYSTEM_ARGUMENT in arguments:
+        return marked_kind(name, arguments)
     if name.startswith(records.QUEUE_PREFIX):
         if arguments != _WORKFLOW_ARGUMENTS:
             return None
@@ -158,8 +175,11 @@ class SystemQueues:
         kind = declared_kind(queue)
         if kind is None:
             return []
-        if queue.name.startswith(SCHEDULER_PREFIXES) and model.bindings_to(
-            queue.vhost, "queue", queue.name
+        is_guess = _ENCODED_MARK not in queue.arguments
+        if (
+            is_guess
+            and queue.name.startswith(SCHEDULER_PREFIXES)
+            and model.bindings_to(queue.vhost, "queue", queue.name)
         ):
             return [queue] if kinds.pop(queue.uid, None) else []
         found = [(queue, kind)]
@@ -171,7 +191,7 @@ class SystemQueues:
             paused = records.listing_exchange_name(workflow, records.STATE_PAUSED)
             if kind == "history" and timers is not None and declared_kind(timers):
                 found.append((timers, "timers"))
-            elif model.exchange(queue.vhost, paused) is None:
+            elif is_guess and model.exchange(queue.vhost, paused) is None:
                 return []
         changed = [one for one, _ in found if one.uid not in kinds]
         kinds.update((one.uid, its_kind) for one, its_kind in found)
@@ -180,6 +200,8 @@ class SystemQueues:
 
 def declared_kind(queue: Queue) -> SystemKind | None:
     """Return the kind of system queue that a queue looks like."""
-    if not queue.shard or not queue.name.startswith(_PREFIXES):
+    if _ENCODED_MARK not in queue.arguments and not (
+        queue.shard and queue.name.startswith(_PREFIXES)
+    ):
         return None
     return kind_by_declaration(queue.name, _decode_cached(queue.arguments))

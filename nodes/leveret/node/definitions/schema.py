@@ -42,6 +42,7 @@ from leveret.broker.policies.system_queues import (
     SCHEDULER_PREFIXES,
     is_listing_exchange,
     kind_by_declaration,
+    marked_kind,
 )
 from leveret.broker.routing.exchange_types import DELAYED_MESSAGE, EXCHANGE_TYPES
 from leveret.broker.routing.headers import check_arguments as check_header_arguments
@@ -451,7 +452,7 @@ class Definitions(msgspec.Struct, omit_defaults=True):
             if kind is not None
             and (kind not in {"history", "timers"} or (vhost, name.partition("/")[0]) in workflows)
             and not (name.startswith(SCHEDULER_PREFIXES) and (vhost, name) in bound)
-        }
+        } | {(q.vhost, q.name) for q in self.queues if marked_kind(q.name, q.arguments)}
         return msgspec.structs.replace(
             self,
             exchanges=[x for x in self.exchanges if (x.vhost, x.name) not in listings],

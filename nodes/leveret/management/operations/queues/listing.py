@@ -13,7 +13,8 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 import click
 import msgspec
 
-from leveret.broker.policies.system_queues import LOSS_BY_KIND, SystemKind
+from leveret.amqp.system_queues import SystemKind
+from leveret.broker.policies.system_queues import LOSS_BY_KIND
 from leveret.broker.queues.messages import GetCounts, Purge
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Exchange, Policy, Queue

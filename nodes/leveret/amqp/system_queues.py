@@ -1,0 +1,28 @@
+"""The argument with which a feature declares that a queue holds its own state."""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+SYSTEM_ARGUMENT: Final = "x-leveret-system"
+"""Its value is a `SystemKind`. Redeclarations needn't repeat it, because older workers don't."""
+
+SystemKind = Literal[
+    "history",
+    "timers",
+    "results",
+    "lock",
+    "permits",
+    "chord",
+    "schedule",
+    "failed",
+    "plan",
+    "retained",
+    "wills",
+    "delayed",
+]
+
+
+def system_mark(kind: SystemKind) -> dict[str, str]:
+    """Return the arguments that declare a system queue."""
+    return {SYSTEM_ARGUMENT: kind}
