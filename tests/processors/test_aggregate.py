@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import gc
 import json
 
 import msgpack
 import trio
 
 from leveret.broker.queues.logs.queue_logs import QueueLogs
-from leveret.processors.aggregate import AggregateActor
+from leveret.processors.aggregate import AggregateActor, PartGroup
 from tests.support.processors import publish
 
 from .harness import lab
@@ -147,3 +148,28 @@ async def test_a_node_that_led_no_more_for_a_moment_takes_the_parts_again(
         [came] = await here.take("out", 1)
 
     assert [1, 2] == json.loads(came.body)
+
+
+async def test_keys_that_spell_the_same_number_stay_apart(autojump_clock) -> None:
+    keys = ["42", "0042", " 42", "\u0664\u0662"]
+    async with lab(queues=("in", "out")) as here:
+        await here.set(
+            "a", type="aggregate", src_queue="in", dest_queue="out", by="body.k", count=2
+        )
+        await publish(here, *(json.dumps({"k": key}).encode() for key in keys * 2))
+        came = await here.take("out", len(keys))
+
+    assert [[{"k": key}] * 2 for key in keys] == [json.loads(one.body) for one in came]
+
+
+async def test_finished_groups_leave_memory(autojump_clock) -> None:
+    async with lab(queues=("in", "out")) as here:
+        pairs = {"by": "body", "count": 2, "within_s": 3600}
+        await here.set("a", type="aggregate", src_queue="in", dest_queue="out", **pairs)
+        for _ in range(10):
+            await publish(here, b'"finished"', b'"finished"')
+            await here.take("out", 1)
+
+        assert (
+            sum(type(one) is PartGroup and one.key == "finished" for one in gc.get_objects()) <= 1
+        )

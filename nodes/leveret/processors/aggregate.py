@@ -44,6 +44,8 @@ from .transforms import PART_COUNT_HEADER, PART_NUMBER_HEADER, PART_OF_HEADER
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from leveret.actors import Timer
+
     from .context import ProcessorContext, ProcessorStats
     from .definition import AggregateDefinition
     from .messages import InputMessage, OutputMessage
@@ -52,10 +54,8 @@ log = logging.getLogger(__name__)
 
 WAITING_BYTES_MAX: Final = 64 << 20
 """The maximum total size of the parts that are waiting to be joined."""
-INTEGER_KEY_MAX: Final = 10**18
-"""The limit for integer keys and part numbers.
-
-Larger ones are converted to strings, so that they can be stored as JSON."""
+NUMBER_DIGITS_MAX: Final = 18
+"""Longer part numbers are compared as text."""
 PARTS_HEADER: Final = "x-parts"
 """The header with the number of parts in a joined message."""
 INCOMPLETE_HEADER: Final = "x-incomplete"
@@ -65,8 +65,9 @@ INCOMPLETE_HEADER: Final = "x-incomplete"
 class PartGroup:
     """The parts that will be joined into one message."""
 
-    def __init__(self, key: int | str) -> None:
+    def __init__(self, key: str) -> None:
         self.key = key
+        self.timer: Timer | None = None
         self.parts: dict[int | str, InputMessage] = {}
         """The group's messages by part number.
 
@@ -82,6 +83,19 @@ class PartGroup:
         self.label = ""
         self.part_labels: list[Span] = []
         """See `PlannedGroup`. Both are set when the group closes."""
+
+    def add(self, part: InputMessage, number: int | str | None) -> None:
+        """Add a part, or a duplicate if the group has its number already."""
+        if self.parts.setdefault(f" {part.sequence}" if number is None else number, part) is part:
+            self.size_bytes += part.record.body_size
+        else:
+            self.duplicates.append(part)
+
+    def cancel_timer(self) -> None:
+        """Cancel the timeout, which would keep the group in memory."""
+        if self.timer is not None:
+            self.timer.cancel()
+            self.timer = None
 
     @property
     def messages(self) -> list[InputMessage]:
@@ -137,7 +151,7 @@ class AggregateActor(ProcessorActor):
         self._number_expression = Expression(definition.number)
         self._total_expression = Expression(definition.total)
         self._destination = Destination(definition)
-        self._open_groups: dict[int | str, PartGroup] = {}
+        self._open_groups: dict[str, PartGroup] = {}
         """The groups that are waiting for parts, oldest first."""
         self._closed_groups: list[PartGroup] = []
         """The groups that accept no more parts, but haven't been stored in a plan yet."""
@@ -231,19 +245,9 @@ class AggregateActor(ProcessorActor):
                 self._dissolve_inherited_group(planned)
             return
         try:
-            key = _normalize_key(
-                self._key_expression.evaluate(*input_message.expression_input(self._key_expression))
-            )
-            number = _normalize_key(
-                self._number_expression.evaluate(
-                    *input_message.expression_input(self._number_expression)
-                )
-            )
-            total = _normalize_key(
-                self._total_expression.evaluate(
-                    *input_message.expression_input(self._total_expression)
-                )
-            )
+            key = _to_key(_evaluate(self._key_expression, input_message))
+            number = _to_number(_evaluate(self._number_expression, input_message))
+            total = _to_number(_evaluate(self._total_expression, input_message))
         except Exception as error:  # noqa: BLE001 - `to_processing_failure` logs unexpected errors
             self.fail_message(input_message, self.to_processing_failure(error))
             return
@@ -259,15 +263,10 @@ class AggregateActor(ProcessorActor):
         group = self._open_groups.get(key)
         if group is None:
             group = self._open_groups[key] = PartGroup(key)
-            self.context.timers.send_after(
+            group.timer = self.context.timers.send_after(
                 self._definition.within_s, self.ref, _GroupTimeout(group)
             )
-        part_key = f" {input_message.sequence}" if number is None else number
-        if part_key in group.parts:
-            group.duplicates.append(input_message)
-        else:
-            group.parts[part_key] = input_message
-            group.size_bytes += input_message.record.body_size
+        group.add(input_message, number)
         self._waiting_count += 1
         self._waiting_bytes += input_message.size_bytes
         definition, count = self._definition, len(group.parts)
@@ -297,6 +296,7 @@ class AggregateActor(ProcessorActor):
     def _close_group(self, group: PartGroup, incomplete_reason: str) -> None:
         """Close a group. It is published once a plan that contains it has been stored."""
         del self._open_groups[group.key]
+        group.cancel_timer()
         group.incomplete_reason = incomplete_reason
         group.sequences = sorted(one.sequence for one in group.messages)
         self._waiting_count -= len(group.messages)
@@ -331,7 +331,7 @@ class AggregateActor(ProcessorActor):
         if awaited:
             return
         del self._missing_inherited_parts[planned.sequences[0]]
-        group = PartGroup(planned.key)
+        group = PartGroup(str(planned.key))
         group.incomplete_reason, group.sequences = planned.incomplete_reason, planned.sequences
         group.label, group.part_labels = planned.label, planned.part_labels
         for sequence in planned.sequences:
@@ -339,18 +339,10 @@ class AggregateActor(ProcessorActor):
             if (input_message := self.unacked.get(sequence)) is None:
                 continue
             try:
-                number = _normalize_key(
-                    self._number_expression.evaluate(
-                        *input_message.expression_input(self._number_expression)
-                    )
-                )
+                number = _to_number(_evaluate(self._number_expression, input_message))
             except Exception:  # noqa: BLE001 - treat the part as unnumbered
                 number = None
-            part_key = f" {sequence}" if number is None else number
-            if part_key in group.parts:
-                group.duplicates.append(input_message)
-            else:
-                group.parts[part_key] = input_message
+            group.add(input_message, number)
         self._planned_groups.append(group)
         self._publish_group(group)
 
@@ -372,7 +364,7 @@ class AggregateActor(ProcessorActor):
             *(
                 PlannedGroup(
                     context.source_uid,
-                    group.key,
+                    group.key.encode(errors="backslashreplace").decode(),
                     group.sequences,
                     group.incomplete_reason,
                     group.label,
@@ -462,6 +454,8 @@ class AggregateActor(ProcessorActor):
     def reset(self) -> None:
         super().reset()
         self._group_labels = LabelMaker()
+        for group in self._open_groups.values():
+            group.cancel_timer()
         self._open_groups.clear()
         self._closed_groups.clear()
         self._planned_groups.clear()
@@ -482,21 +476,22 @@ def _part_as_json(part: InputMessage) -> bytes:
     return encode_json(part.body if part.body is not None else text)
 
 
-def _normalize_key(value: object) -> int | str | None:
-    """Normalize a key or part number, so that 7 and "7" are equal.
+def _evaluate(expression: Expression, part: InputMessage) -> object:
+    return expression.evaluate(*part.expression_input(expression))
 
-    The result can always be stored in a plan, whatever bytes the client sent.
-    """
-    if value is None or isinstance(value, list | dict):
-        return None
-    if isinstance(value, str):
-        text = value.strip()
-        if text.isdecimal() and len(text) < len(str(INTEGER_KEY_MAX)):
-            return int(text)
-        return value.encode(errors="backslashreplace").decode()
-    if isinstance(value, int) and not isinstance(value, bool) and abs(value) < INTEGER_KEY_MAX:
+
+def _to_key(value: object) -> str | None:
+    """Return a key as text, so that 7 equals "7", but not "07"."""
+    return None if value is None or isinstance(value, list | dict) else str(value)
+
+
+def _to_number(value: object) -> int | str | None:
+    """Return a part number or a count, as an integer if it spells one."""
+    if isinstance(value, int) and not isinstance(value, bool):
         return value
-    return str(value)
+    text = _to_key(value)
+    digits = (text or "").strip()
+    return int(digits) if digits.isdecimal() and len(digits) <= NUMBER_DIGITS_MAX else text
 
 
 def _part_sort_key(number: int | str, part: InputMessage) -> tuple[int, int, str]:
