@@ -297,7 +297,12 @@ class ExchangeActor(Actor[PublishBatch]):
             headers, properties = partial(headers_of, record), partial(properties_of, record)
             try:
                 destinations = router.route(
-                    batch.routing_key, headers, properties, cc_keys=batch.cc_keys, may_pause=True
+                    batch.routing_key,
+                    headers,
+                    properties,
+                    cc_keys=batch.cc_keys,
+                    identity=batch.identity,
+                    may_pause=True,
                 )
             except RoutingPaused as paused:
                 self._paused_routing = paused.walk

@@ -139,6 +139,7 @@ class RouteVerifier:
             partial(headers_of, record),
             partial(properties_of, record),
             stored_in=uids,
+            identity=batch.identity,
         ):
             yield
             for queue in queues or ():

@@ -199,6 +199,12 @@ class PublishBatch:
         assert self.publisher_sequence is not None
         return self.publisher_sequence.last_sequence + self.first_confirm_tag
 
+    def identity(self) -> str:
+        """Return what all repeats of the first message have in common, or "" if that is unknown."""
+        if self.publisher_sequence is None:
+            return ""
+        return f"{self.publisher_sequence.publisher} {self.first_publisher_sequence}"
+
     def split(self, kind: type[PublishBatch] | None = None) -> list[PublishBatch]:
         """Split this batch into batches of one message each."""
         batches = []

@@ -15,6 +15,9 @@ from leveret.broker.routing.headers import erlang_term
 from leveret.broker.routing.matcher import RoutingInput
 from leveret.catalog.model import Binding
 
+MESSAGE_IDENTITY: Final = "identity"
+"""The field of a random exchange's view that is the same for each repeat of a message."""
+
 _UINT64_MASK: Final = 2**64 - 1
 
 
@@ -93,45 +96,41 @@ class ModulusHashMatcher:
         self._ordered_bindings = None
 
     def match(self, routing_key: str, view: Mapping[str, object]) -> Iterable[Binding]:
-        if not self._bindings:
-            return ()
+        bound = self._in_order()
+        return (bound[_hash_value(routing_key) % len(bound)],) if bound else ()
+
+    def _in_order(self) -> list[Binding]:
         if self._ordered_bindings is None:
             self._ordered_bindings = sorted(
                 self._bindings, key=lambda b: (b.kind, b.destination, b.routing_key, b.arguments)
             )
-        return (self._ordered_bindings[_hash_value(routing_key) % len(self._ordered_bindings)],)
+        return self._ordered_bindings
 
 
-class RandomMatcher:
+class RandomMatcher(ModulusHashMatcher):
     """Chooses a random binding, among those that pass `is_usable` if that is given.
 
-    The choice is pseudo-random and deterministic, so that a simulated cluster can be replayed.
+    A repeated message gets the same binding, because only that queue can recognize the duplicate.
+    Other choices are deterministic too, so that a simulated cluster can be replayed.
     """
 
     routes_by: ClassVar[RoutingInput] = "chance"
 
     def __init__(self, is_usable: Callable[[Binding], bool] | None = None) -> None:
+        super().__init__()
         self._is_usable = is_usable
-        self._bindings: dict[Binding, None] = {}
-        self._ordered_bindings: tuple[Binding, ...] = ()
         self._draw_count = 0
 
-    def add(self, binding: Binding) -> None:
-        self._bindings[binding] = None
-        self._ordered_bindings = tuple(self._bindings)
-
-    def remove(self, binding: Binding) -> None:
-        self._bindings.pop(binding, None)
-        self._ordered_bindings = tuple(self._bindings)
-
     def match(self, routing_key: str, view: Mapping[str, object]) -> Iterable[Binding]:
-        bound = self._ordered_bindings
+        bound = self._in_order()
         if self._is_usable is not None:
-            bound = tuple(filter(self._is_usable, bound))
+            bound = list(filter(self._is_usable, bound))
         if not bound:
             return ()
         self._draw_count += 1
-        return (bound[_splitmix64(self._draw_count) % len(bound)],)
+        # With the exchange's name, random exchanges in a row choose independently.
+        draw = f"{bound[0].source} {view.get(MESSAGE_IDENTITY) or self._draw_count}"
+        return (bound[_hash_value(draw) % len(bound)],)
 
 
 def _parse_weight(routing_key: str) -> int | None:

@@ -17,6 +17,7 @@ from leveret.actors.pacing import STEP_ROWS_MAX, STEP_WORK_MAX, STEPS_BETWEEN_CL
 from leveret.broker.routing import exchange_types
 from leveret.broker.routing.headers import HeadersMatcher
 from leveret.broker.routing.load_balancing import (
+    MESSAGE_IDENTITY,
     ConsistentHashMatcher,
     ModulusHashMatcher,
     RandomMatcher,
@@ -104,6 +105,7 @@ class Router:
         properties: Callable[[], Headers] = dict,
         *,
         cc_keys: tuple[str, ...] = (),
+        identity: Callable[[], str] = str,
         may_pause: bool = False,
     ) -> tuple[Queue, ...]:
         """Return the distinct queues that a message goes to.
@@ -113,6 +115,7 @@ class Router:
         headers: returns the message's decoded headers. It is called at most once.
         properties: returns the properties that exchanges may route by. It is called only if needed.
         cc_keys: additional routing keys from the CC and BCC headers.
+        identity: returns what all repeats of the message have in common, or "".
 
         Raises:
             RoutingPaused: only if `may_pause` is true.
@@ -124,7 +127,9 @@ class Router:
             return self._constant_result
         queues = None if cc_keys else self._cache.get(routing_key)
         if queues is None:
-            walk = self._registry.iter_routing(self, (routing_key, *cc_keys), headers, properties)
+            walk = self._registry.iter_routing(
+                self, (routing_key, *cc_keys), headers, properties, identity=identity
+            )
             for queues in walk:
                 if queues is None and may_pause:
                     raise RoutingPaused(walk)
@@ -275,6 +280,8 @@ class RouterRegistry:
         headers: Callable[[], Headers],
         properties: Callable[[], Headers],
         stored_in: Collection[int] = (),
+        *,
+        identity: Callable[[], str] = str,
     ) -> RoutingIterator:
         """Route a message from `start` through all bound exchanges, and cache the result.
 
@@ -309,7 +316,9 @@ class RouterRegistry:
             view = _NO_HEADERS
             if matcher.routes_by in PER_MESSAGE_INPUTS:
                 dependence = "more"
-                if matcher.routes_by != "chance":
+                if matcher.routes_by == "chance":
+                    view = {MESSAGE_IDENTITY: identity()}
+                else:
                     get_view = headers if matcher.routes_by == "headers" else properties
                     view = views[matcher.routes_by] = views.get(matcher.routes_by) or get_view()
             elif matcher.routes_by != "nothing" and dependence == "nothing":
