@@ -386,7 +386,9 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "settled-beside-the-log": Mutation(
         "acknowledgements are not submitted to the log",
         SourceEdit(
-            _ENQUEUE_BATCHER_TARGET + "submit_acks", "self._log.submit(", "(lambda *_, **__: None)("
+            _ENQUEUE_BATCHER_TARGET + "submit_removals",
+            "self._log.submit(",
+            "(lambda *_, **__: None)(",
         ),
         kinds=("kill-leader",),
     ),
@@ -671,7 +673,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "format-without-the-absent": Mutation(
         "a later format is agreed on while a member is down that may not know it",
         SourceEdit(
-            "leveret.node.members.upgrades:FormatUpgrader._propose_if_supported",
+            "leveret.node.members.upgrades:FormatUpgrader.propose_if_supported",
             "if identity is None:",
             "if identity is None:\n    continue\nif identity is None:",
         ),
@@ -681,7 +683,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "format-that-one-knows": Mutation(
         "a later format is agreed on as soon as one member knows it",
         SourceEdit(
-            "leveret.node.members.upgrades:FormatUpgrader._propose_if_supported",
+            "leveret.node.members.upgrades:FormatUpgrader.propose_if_supported",
             "newest = min(",
             "newest = max(",
         ),

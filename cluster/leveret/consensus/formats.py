@@ -30,7 +30,7 @@ requeues that recall read-ahead messages; the audit trail, and the users of even
 labels of messages, moves and joined messages; the plan of a move, and its shovels' keys;
 sparse entries; read requests with a term; counts that include delayed messages;
 paused replicas on full disks; announced pauses; attachments of frames.
-8: released messages; receipts for requeues;
+8: balances; released messages; receipts for requeues;
 leases; nodes compare their clocks; quorum reads of the catalog.
 """
 

@@ -8,10 +8,19 @@ from typing import TYPE_CHECKING
 from leveret.actors import tell
 from leveret.actors.pacing import PacedQueue
 from leveret.catalog.commands import Changed, Created, Deleted, Restored
-from leveret.catalog.model import Binding, Exchange, Permission, Policy, Queue, TopicPermission
+from leveret.catalog.model import (
+    Binding,
+    Exchange,
+    Permission,
+    Policy,
+    Queue,
+    TopicPermission,
+    VirtualHost,
+)
 
 from .queues.expiry_override import is_expiry_binding
 from .queues.messages import LeaderTimerFired
+from .queues.replicated.balance import BALANCE_FORMAT
 
 if TYPE_CHECKING:
     from leveret.catalog.commands import Event
@@ -74,7 +83,14 @@ class CatalogFollower:
             case Deleted(Queue() as queue):
                 self._directory.remove_queue(queue.uid)
                 if queue.shard:
-                    self._logs.shards[queue.shard].drop_queue(queue.uid)
+                    vhost = queue.vhost if self._catalog.model.format >= BALANCE_FORMAT else ""
+                    self._logs.shards[queue.shard].drop_queue(queue.uid, vhost)
+            case Deleted(VirtualHost(name=vhost)):
+                self._logs.deleted.pop(vhost, None)
+                self._directory.deleted_exchanges.pop(vhost, None)
+                if self._catalog.model.format >= BALANCE_FORMAT:
+                    for shard in self._logs.shards.values():
+                        shard.forget_vhost(vhost)
             case Created(Queue() as queue):
                 if self._has_background_work(queue):
                     self._wake_queue(queue)

@@ -26,7 +26,7 @@ from .arguments import decode_arguments
 from .catalog_lease import CatalogLease
 from .connection_counts import ConnectionCounts
 from .direct_reply_to import ReplyRouter
-from .exchange import ExchangeActor, RoutingState
+from .exchange import ExchangeActor, ExchangeBalance, RoutingState
 from .policies.system_queues import KINDS_WITHOUT_EXPIRY
 from .queues.expiry_override import effective_arguments
 from .queues.features import resolve_features
@@ -48,6 +48,7 @@ from .queues.parking import DeadLetterParking
 from .queues.peer_dispatch import PEER_CHANNEL, QueuePeerDispatcher
 from .queues.quarantine import QuarantinedQueue
 from .queues.queue import QueueActor
+from .queues.replicated.balance import Balance
 from .reconnections import Reconnections
 from .route_verifier import RouteVerifier
 from .routing.explain import describe_routes, explain_routing
@@ -114,6 +115,7 @@ class ActorDirectory:
         "catalog",
         "connection_counts",
         "dead_letter_counts",
+        "deleted_exchanges",
         "dropped_calls",
         "events",
         "firehose",
@@ -230,6 +232,8 @@ class ActorDirectory:
         self._exchanges: dict[tuple[str, str], Ref[PublishBatch]] = {}
         self.routing_states: dict[tuple[str, str], RoutingState] = {}
         """The routing state and counters of each running exchange actor."""
+        self.deleted_exchanges: dict[str, ExchangeBalance] = {}
+        """The totals of the deleted exchanges on this node, by virtual host."""
         self.audit = AuditTrail(catalog, node, wall_clock_ms)
         self.dropped_calls: Counter[int] = Counter()
         self.dead_letter_counts: Counter[DeadLetterReason] = Counter()
@@ -434,6 +438,15 @@ class ActorDirectory:
         """Return this node's replica of a queue's state, or None if it has no replica."""
         queue = self.catalog.model.queue_by_uid(uid)
         return None if queue is None else self.logs.state(queue)
+
+    def queue_balance(self, uid: int) -> Balance:
+        """Return a queue's balance. Only its leader knows which messages aren't ready."""
+        state, leader = self.queue_state(uid), self.running_leader(uid)
+        if state is None:
+            return Balance()
+        unready = {} if leader is None else leader.count_unready()
+        ready = max(state.live_count - sum(unready.values()), 0)
+        return state.totals().to_balance({"ready": ready, **unready})
 
     def quarantine_reason(self, uid: int) -> QueueFailed | None:
         """Return why a queue is quarantined on this node, or None if it isn't."""
@@ -651,7 +664,10 @@ class ActorDirectory:
         """Stop the actor of a deleted exchange, unless it waits for the rest of the changes."""
         if (state := self.routing_states.get((vhost, name))) is not None and state.is_held:
             return
-        self.routing_states.pop((vhost, name), None)
+        if state is not None:
+            del self.routing_states[vhost, name]
+            before = self.deleted_exchanges.get(vhost, ExchangeBalance())
+            self.deleted_exchanges[vhost] = before + state.balance
         ref = self._exchanges.pop((vhost, name), None)
         if ref is not None:
             ref.close()

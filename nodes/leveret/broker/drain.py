@@ -29,7 +29,7 @@ async def drain_node(directory: ActorDirectory) -> None:
     directory.accepts_confirmed_acks = False
     with trio.move_on_after(STEP_TIMEOUT_S):
         while directory.pending_confirmed_acks or any(  # noqa: ASYNC110 - there is no event for it
-            actor_state.orphaned_dead_letters or actor_state.pending_acks
+            actor_state.orphaned_dead_letters or actor_state.pending_removals
             for actor_state in directory.actor_states()
         ):
             await trio.sleep(POLL_INTERVAL_S)

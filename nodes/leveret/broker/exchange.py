@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
+from operator import add
 from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 from leveret.actors import Actor, EndBatch, EndSlice, Latch, Pacer, tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX, STEP_WORK_MAX
@@ -35,6 +38,23 @@ CLOSE_POLL_INTERVAL_S: Final = 0.5
 """How often an exchange that waits for the catalog checks whether it has to stop."""
 
 
+class ExchangeBalance(msgspec.Struct, frozen=True):
+    """Where the messages of one or more exchanges went: received = routed + returned + dropped."""
+
+    received: int = 0
+    routed: int = 0
+    returned: int = 0
+    dropped: int = 0
+
+    @classmethod
+    def of(cls, received: int, unroutable: int, returned: int) -> ExchangeBalance:
+        """Return the balance for an exchange's counters."""
+        return cls(received, received - unroutable, returned, unroutable - returned)
+
+    def __add__(self, other: ExchangeBalance) -> ExchangeBalance:
+        return ExchangeBalance(*map(add, *map(msgspec.structs.astuple, (self, other))))
+
+
 class RoutingState:
     """An exchange's routing in progress, and its message counters.
 
@@ -48,6 +68,7 @@ class RoutingState:
         "is_held",
         "publish_in",
         "publish_out",
+        "returned",
         "sub_batches",
         "targets",
         "unroutable",
@@ -69,6 +90,13 @@ class RoutingState:
         self.publish_in = 0
         self.publish_out = 0
         self.unroutable = 0
+        self.returned = 0
+        """The unroutable messages that went back to their publisher or their queue."""
+
+    @property
+    def balance(self) -> ExchangeBalance:
+        """Where the messages went that the exchange has received on this node."""
+        return ExchangeBalance.of(self.publish_in, self.unroutable, self.returned)
 
     def count_routed(self, batch: PublishBatch, queue_count: int) -> None:
         """Record that `batch` is about to be sent to `queue_count` queues."""
@@ -82,6 +110,9 @@ class RoutingState:
         """Return or drop a batch that no queue gets."""
         self.unroutable += len(batch.records)
         batch.is_dropped = True
+        # The source queue decides what becomes of a dead letter, and counts it.
+        if batch.mandatory or isinstance(batch, DeadLetter):
+            self.returned += len(batch.records)
         if batch.mandatory:
             tell(batch.connection, BatchReturned(batch))
         if isinstance(batch, DeadLetter):
@@ -239,6 +270,7 @@ class ExchangeActor(Actor[PublishBatch]):
         if not state.sub_batches:
             if router is None:
                 if self._verify(batch, ()):
+                    state.publish_in += len(batch.records)
                     batch.finish_routing()
                 else:
                     batch.complete_unrouted()
@@ -259,7 +291,9 @@ class ExchangeActor(Actor[PublishBatch]):
             if not state.targets:
                 if router is None:
                     self._paused_routing = None
-                    if not self._verify(part, ()):
+                    if self._verify(part, ()):
+                        state.publish_in += len(part.records)
+                    else:
                         part.complete()
                 else:
                     self._route_batch(router, part)

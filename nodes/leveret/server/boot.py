@@ -342,7 +342,7 @@ async def _run_broker(
                 nursery.start_soon(roster.run)
                 nursery.start_soon(context.placer.run)
                 nursery.start_soon(_build_lost_node_detector(stack).run)
-            nursery.start_soon(_build_format_upgrader(stack).run)
+            nursery.start_soon((upgrader := _build_format_upgrader(stack)).run)
             nursery.start_soon(context.scrubber.run, config.storage.scrub_interval_s)
             if len(membership.members) < 2:
                 nursery.start_soon(snapshot_catalog_after_changes, stack.catalog, replicas)
@@ -362,6 +362,7 @@ async def _run_broker(
             if await run_unless_stopped(
                 stop, partial(_join_cluster, context, stack, introductions, nursery)
             ):
+                upgrader.propose_if_supported()  # before a new cluster gets its first queue
                 stack.environment.tune_gc()
                 if stack.environment.collect_garbage is not None:
                     nursery.start_soon(

@@ -141,7 +141,7 @@ def test_a_queue_that_was_dropped_twice_is_remembered_from_the_second_time_on() 
 def test_a_consumer_from_before_the_format_upgrade_makes_room(nodes: int, pause_s: int) -> None:
     async def main(world: SimulatedCluster) -> None:
         world.use_single_shard()
-        with patch.object(FormatUpgrader, "_propose_if_supported"):
+        with patch.object(FormatUpgrader, "propose_if_supported"):
             world.start()
             assert await wait_until(lambda: world.are_all_serving, within_s=20)
             node = min(world.nodes, key=lambda one: one == world.leader(1))

@@ -20,6 +20,7 @@ from leveret.broker.queues.leader.dispatch import (
 )
 from leveret.broker.queues.leader.order import WATERMARK_STEP
 from leveret.broker.queues.leader.tracker import MessageTracker
+from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
 from leveret.broker.queues.replicated.state import QueueState
 from tests.support.calls import calls_of
 
@@ -142,7 +143,7 @@ def test_what_was_too_much_does_not_count_while_the_news_of_its_end_is_under_way
     dispatcher.messages.set_features(QueueFeatures(max_length=1))
     assert [1, 2] == dispatcher.messages.withdraw_excess(dispatcher.messages.ready_count)
 
-    state.settle([(1, 2)])
+    state.settle([(1, 2)], ACKNOWLEDGED)
     state.append(2, 0, array("I", [10] * 2))
 
     assert 3 == dispatcher.messages.ready_count
@@ -327,7 +328,7 @@ def test_what_a_lost_node_released_and_never_settled_is_ready_again() -> None:
     dispatcher.add_consumer(there)
     assert handed(dispatcher) == {1: [1, 2, 3, 4]}
     dispatcher.messages.mark_acked([1, 2, 3])
-    dispatcher.messages.on_settled(state.settle([(1, 1)]))
+    dispatcher.messages.on_settled(state.settle([(1, 1)], ACKNOWLEDGED))
 
     leave(dispatcher, there)
     dispatcher.messages.on_node_lost(2)
@@ -350,7 +351,7 @@ def test_a_settlement_that_comes_after_all_takes_the_message_from_where_it_is() 
     dispatcher.add_consumer(consumer(5, prefetch=1))
     assert handed(dispatcher) == {5: [1]}
 
-    dispatcher.messages.on_settled(state.settle([(1, 2)]))
+    dispatcher.messages.on_settled(state.settle([(1, 2)], ACKNOWLEDGED))
 
     assert dispatcher.messages.ready_count == 0
     assert dispatcher.messages.unacked == 0
@@ -363,7 +364,7 @@ def test_the_mark_is_wanted_when_all_before_it_went_without_this_leader() -> Non
     dispatcher.add_consumer(first)
     dispatcher.messages.claim_held(first, [2])
     # Others had these of the leader before; their settlements were under way.
-    dispatcher.messages.on_settled(state.settle([(1, 1), (3, WATERMARK_STEP - 1)]))
+    dispatcher.messages.on_settled(state.settle([(1, 1), (3, WATERMARK_STEP - 1)], ACKNOWLEDGED))
     dispatcher.messages.mark_acked([2])
 
     assert handed(dispatcher) == {}
@@ -511,7 +512,7 @@ class DispatcherMachine(RuleBasedStateMachine):
 
     @rule()
     def commit(self) -> None:
-        killed = self.state.settle([(s, s) for s in self.settling])
+        killed = self.state.settle([(s, s) for s in self.settling], ACKNOWLEDGED)
         self.dispatcher.messages.on_settled(killed)
         self.settling.clear()
 
@@ -614,7 +615,7 @@ def test_new_messages_are_handed_out_at_once_as_they_would_be_one_by_one(
             state.append(entry, 0, array("I", [size] * count))
         state.delivery_watermark = mark
         for sequence in gone:
-            state.settle([(sequence, sequence)])
+            state.settle([(sequence, sequence)], ACKNOWLEDGED)
         seen: list[object] = []
         for _ in range(4):
             seen += [(one.key, deliveries) for one, deliveries in dispatcher.dispatch()]

@@ -105,10 +105,12 @@ async def test_what_is_kept_counts_for_the_queues_limit_and_is_not_ready(
         await trio.sleep(5)
 
         assert (await channel.declare_queue("work", passive=True)).message_count == 0
-        assert await channel.purge_queue("work") == 0
         await channel.publish(b"3", "work")
         with pytest.raises(PublishRefused):
             await channel.publish(b"4", "work")
+        assert await channel.purge_queue("work") == 3
+        for body in (b"4", b"5", b"6"):
+            await channel.publish(body, "work")
 
 
 async def test_a_queue_that_is_full_does_not_let_the_others_have_it_again(

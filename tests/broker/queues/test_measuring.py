@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.state import MESSAGES_PER_BLOCK, QueueState
 
@@ -30,7 +31,7 @@ def test_live_messages_without_a_body_size_are_measured_only_once(
 ) -> None:
     state = filled([is_counted for is_counted, _ in messages])
     living = [number for number, (_, lives) in enumerate(messages, 1) if lives]
-    state.settle((n, n) for n, (_, lives) in enumerate(messages, 1) if not lives)
+    state.settle(((n, n) for n, (_, lives) in enumerate(messages, 1) if not lives), ACKNOWLEDGED)
     unknown = [number for number in living if not messages[number - 1][0]]
     assert [sequence for sequence, _ in state.iter_without_body_size(1)] == unknown
 

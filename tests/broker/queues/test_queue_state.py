@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from leveret.actors.pacing import run_at_once
 from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
 from leveret.broker.queues.replicated.machine import (
     DROP,
     GONE,
@@ -54,7 +55,7 @@ def test_state_agrees_with_a_dict_of_live_messages(steps: list[tuple[str, int, i
                 model[first + i] = (entry, offset, size)
                 offset += size
         else:
-            killed = state.settle([(number, number + span)])
+            killed = state.settle([(number, number + span)], ACKNOWLEDGED)
             gone = [s for s in sorted(model) if number <= s <= number + span]
             for sequence in gone:
                 del model[sequence]
@@ -168,7 +169,7 @@ def test_survivors_do_not_keep_the_index_of_their_neighbours() -> None:
     state, survivors = QueueState(1), [7, 8, 500, 1024, 1025, 2999]
     state.append(5, 0, array("I", [10] * 3000), {"due": array("Q", range(1, 3001))})
     for sequence in set(range(1, 3001)).difference(survivors):
-        state.settle([(sequence, sequence)])
+        state.settle([(sequence, sequence)], ACKNOWLEDGED)
 
     assert [(one, (5, 10 * (one - 1), 10)) for one in survivors] == list(state.live_from(1))
     assert survivors == [state.attribute("due", one) for one in survivors]

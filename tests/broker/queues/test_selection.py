@@ -13,6 +13,7 @@ from leveret.broker.queues.leader import selection
 from leveret.broker.queues.leader.consumer import Consumer
 from leveret.broker.queues.leader.dispatch import Dispatcher
 from leveret.broker.queues.leader.tracker import MessageTracker
+from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
 from leveret.broker.queues.replicated.state import QueueState
 
 
@@ -63,7 +64,9 @@ class Queue:
 
     def acknowledge(self, sequences: list[int]) -> None:
         self.dispatcher.messages.mark_acked(sequences)
-        self.dispatcher.messages.on_settled(self.state.settle((one, one) for one in sequences))
+        self.dispatcher.messages.on_settled(
+            self.state.settle(((one, one) for one in sequences), ACKNOWLEDGED)
+        )
 
     def dispatch(self) -> dict[Consumer, list[tuple[int, bool]]]:
         """Hand out all that there is, and move the mark as a lead does."""

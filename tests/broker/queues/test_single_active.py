@@ -13,6 +13,7 @@ from leveret.broker.queues.leader.consumer import Consumer
 from leveret.broker.queues.leader.dispatch import Dispatcher
 from leveret.broker.queues.leader.single_active import REATTACH_GRACE_MS, SingleActiveConsumer
 from leveret.broker.queues.leader.tracker import MessageTracker
+from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
 from leveret.broker.queues.replicated.state import QueueState
 
 
@@ -124,7 +125,7 @@ class Exclusion(RuleBasedStateMachine):
         held = sorted(s for c in self.there for s in c.held_messages)
         sequence = data.draw(st.sampled_from(held))
         self.dispatcher.messages.mark_acked([sequence])
-        self.dispatcher.messages.state.settle([(sequence, sequence)])
+        self.dispatcher.messages.state.settle([(sequence, sequence)], ACKNOWLEDGED)
         self.dispatcher.messages.on_settled([(sequence, sequence)])
 
     @invariant()

@@ -69,6 +69,7 @@ class AckHandler:
         self.cancelled_consumers: dict[LocalConsumer, int] = {}
         """The cancelled consumers that still have unacknowledged messages, mapped to their queue
         uids."""
+        self._pending_auto_acks: dict[int, list[int]] = {}
         self._pending_acks: dict[int, list[int]] = {}
         self._pending_stream_acks: dict[LocalConsumer, tuple[int, list[int]]] = {}
         """For each stream consumer, its queue's uid and the sequence numbers of acks not yet
@@ -272,7 +273,7 @@ class AckHandler:
 
     def auto_ack(self, uid: int, sequences: Iterable[int]) -> None:
         """Acknowledge messages that were written to an auto-ack consumer."""
-        self._pending_acks.setdefault(uid, []).extend(sequences)
+        self._pending_auto_acks.setdefault(uid, []).extend(sequences)
 
     def flush_acks(self) -> None:
         """Send the queues all acknowledgements collected since the last flush."""
@@ -280,15 +281,19 @@ class AckHandler:
             # Send the new prefetch shares before the acks. Otherwise the queue leaders would give
             # the freed slots to the same consumers again.
             self.shared_prefetch.send_prefetch_updates()
-        to_settle, self._pending_acks = self._pending_acks, {}
-        for uid, sequences in to_settle.items():
+        while pending := self._pending_acks or self._pending_auto_acks:
+            uid, sequences = pending.popitem()
             self._counters.settled += len(sequences)
             if uid not in self._recorder.untraced_queues:
                 self._recorder.on_settled(uid, self.client_identity, "acknowledged", sequences)
             if self._connection.flow.earns_reserve:
                 self._connection.flow.earn_reserve(len(sequences))
             is_urgent = self._is_ack_urgent(uid, len(sequences))
-            send_to_queue(self._connection, uid, Settle(sequences, is_urgent=is_urgent))
+            send_to_queue(
+                self._connection,
+                uid,
+                Settle(sequences, is_urgent, is_automatic=pending is self._pending_auto_acks),
+            )
         if self._pending_stream_acks:
             read, self._pending_stream_acks = self._pending_stream_acks, {}
             for consumer, (uid, sequences) in read.items():

@@ -407,7 +407,7 @@ class DeliveryHandler:
         flow.delivered_bytes += len(get_ok.record)
         if no_ack:
             # If the leader removed the message itself, a lost reply would lose it unnoticed.
-            settle = ConfirmedSettle([get_ok.sequence], lambda _: None)
+            settle = ConfirmedSettle([get_ok.sequence], lambda _: None, is_automatic=True)
             send_to_queue(self._connection, entry.uid, settle)
         else:
             if entry.consumer.pending_get_lease is not None:

@@ -18,6 +18,7 @@ from leveret.broker.publishing.batch import ConnectionMessage, PublishBatch
 
 from .features import QueueFeatures
 from .group_headers import FIRST_HEADER
+from .replicated.balance import Fate
 from .replicated.message_attributes import DELAY_HEADER, read_delay_or_none
 
 DeadLetterReason = Literal["rejected", "expired", "maxlen", "delivery_limit"]
@@ -108,6 +109,13 @@ class DeadLetter(PublishBatch):
         self.sequence = sequence
         self.reason: DeadLetterReason = reason
         self.owner = owner
+
+    @property
+    def fate(self) -> Fate:
+        """What became of a completed dead letter that wasn't refused."""
+        if self.stored_in_queues:
+            return "forwarded"
+        return "cycle" if self.cycle_count else "unroutable"
 
     def on_queues_excluded(self, queue_count: int) -> None:
         """Count the excluded queues as cycles, except those that already store the message."""

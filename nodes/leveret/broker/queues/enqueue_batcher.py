@@ -25,6 +25,7 @@ from .logs.transient import RemoteTransientLog
 from .messages import ResumeWork
 from .replicated import machine
 from .replicated.admission import ADMISSION_FORMAT, Kinds, MessageKind
+from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, BALANCE_FORMAT
 from .replicated.incoming import PublisherRange
 from .replicated.message_attributes import read_attributes, read_kinds
 from .replicated.ranges import to_ranges
@@ -65,6 +66,8 @@ class EnqueueBatcher:
     ) -> None:
         """Submit commands for queue `uid`, whose actor is `ref`."""
         self._uid = uid
+        self.is_counting = False
+        """Whether the cluster is known to keep balances."""
         self.features = features
         self._log = log
         self._context = context
@@ -313,22 +316,41 @@ class EnqueueBatcher:
                 )
             batch.on_queue_refused(own)
 
-    def submit_acks(self, leader: Leader | None) -> None:
-        """Submit a command that removes the acknowledged messages.
+    def start_counting(self) -> None:
+        """Check the cluster's format, and make sure that the log knows the queue's virtual host.
+
+        Call it along with another command, so that they share a log entry.
+        """
+        self.is_counting = self._context.cluster_format() >= BALANCE_FORMAT
+        state = self._log.queue_state(self._uid)
+        if self.is_counting and self._log.is_durable and not (state and state.vhost):
+            command = machine.set_vhost(self._uid, self.features.vhost)
+            self._log.submit(command, lambda _: None, self.features.durability.deferred)
+
+    def submit_removals(self, leader: Leader | None) -> None:
+        """Submit the pending removals, with one command for each outcome.
 
         leader: the queue's leader object if this node leads the queue, otherwise None.
         """
-        actor_state = self._actor_state
-        sequences, actor_state.pending_acks = (
-            actor_state.pending_acks[:STEP_MESSAGES_MAX],
-            actor_state.pending_acks[STEP_MESSAGES_MAX:],
-        )
-        if actor_state.pending_acks:
+        pending = self._actor_state.pending_removals
+        outcome, *_ = pending
+        sequences, rest = pending[outcome][:STEP_MESSAGES_MAX], pending[outcome][STEP_MESSAGES_MAX:]
+        del pending[outcome]
+        if pending:
+            self.submit_removals(leader)
+        if rest:
+            pending[outcome] = rest
             tell(self._ref, ResumeWork())
+        if not sequences:
+            return
+        if not self.is_counting:
+            self.start_counting()
 
         # No client waits for this. If it is lost with this node, the messages are redelivered.
         on_removed = (lambda _: None) if leader is None else leader.track_removal(sequences)
-        command = machine.settle(self._uid, to_ranges(sequences))
+        command = machine.settle(
+            self._uid, to_ranges(sequences), "", outcome if self.is_counting else 0
+        )
         # The next message of a group may be waiting for this removal.
         if leader is not None:
             is_awaited = leader.awaits_removal(sequences)
@@ -359,10 +381,13 @@ class EnqueueBatcher:
                 case _:
                     settle.on_removed(())
 
-        can_take = self._context.cluster_format() >= machine.SETTLE_AND_REPORT_FORMAT
-        command = (machine.settle_and_report if can_take else machine.settle)(
-            self._uid, to_ranges(sequences)
-        )
+        version, ranges = self._context.cluster_format(), to_ranges(sequences)
+        if version >= machine.SETTLE_AND_REPORT_FORMAT:
+            outcome = AUTO_ACKNOWLEDGED if settle.is_automatic else ACKNOWLEDGED
+            outcome = outcome if version >= BALANCE_FORMAT else 0
+            command = machine.settle_and_report(self._uid, ranges, outcome)
+        else:
+            command = machine.settle(self._uid, ranges)
         self._log.submit(command, applied)
 
 

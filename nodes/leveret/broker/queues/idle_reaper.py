@@ -61,7 +61,7 @@ def _is_idle(actor_state: QueueActorState) -> bool:
     if (
         actor_state.consumers
         or actor_state.pending_publishes
-        or actor_state.pending_acks
+        or actor_state.pending_removals
         or actor_state.is_recovering
     ):
         return False

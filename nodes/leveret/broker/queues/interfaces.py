@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections import deque
+from collections import defaultdict, deque
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
 from leveret.consensus import Command, Durability
@@ -250,6 +250,9 @@ class LeaderStatus(Protocol):
     def wants_messages(self) -> bool:
         """Whether no message is ready, although a consumer has room for one."""
 
+    def count_unready(self) -> dict[str, int]:
+        """Return the numbers of the messages that aren't ready, by state."""
+
     @property
     def is_idle(self) -> bool:
         """Whether the queue has no consumers, pending work or timers."""
@@ -262,7 +265,8 @@ class QueueActorState:
         self.features = DEFAULT_FEATURES
         """The actor adopts a new value before it handles its next message."""
         self.pending_publishes: list[PublishBatch] = []
-        self.pending_acks: list[int] = []
+        self.pending_removals: defaultdict[int, list[int]] = defaultdict(list)
+        """The messages whose removal this node has yet to submit, by outcome."""
         self.consumers: dict[int, LocalConsumer] = {}
         self.last_request_number = 0
         """The ID of the most recent request that this node sent to the queue's leader."""

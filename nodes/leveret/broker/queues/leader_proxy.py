@@ -38,6 +38,7 @@ from .messages import (
     ReattachTimeout,
     ResumeWork,
 )
+from .replicated.balance import AUTO_ACKNOWLEDGED
 from .replicated.machine import PURGE_FORMAT
 from .replicated.ranges import split_for_peer_message
 
@@ -204,7 +205,7 @@ class LeaderProxy:
         )
         if consumed:
             state = self._log.queue_state(self._uid)
-            self._actor_state.pending_acks += (
+            self._actor_state.pending_removals[AUTO_ACKNOWLEDGED] += (
                 one
                 for one in consumed
                 if state is None or one >= state.next_sequence or state.is_live(one)

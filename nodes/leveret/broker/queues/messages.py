@@ -325,13 +325,15 @@ class Detach(msgspec.Struct):
 
 
 class Settle(msgspec.Struct):
-    """Asks a queue to remove acknowledged or dropped messages.
+    """Asks a queue to remove acknowledged messages.
 
     is_urgent: False if the consumer has enough prefetch left that the leader needn't know at once.
+    is_automatic: the consumer doesn't acknowledge, so its channel has done that.
     """
 
     sequences: Sequence[int]
     is_urgent: bool = True
+    is_automatic: bool = False
 
 
 class ConfirmedSettle(msgspec.Struct):
@@ -343,6 +345,7 @@ class ConfirmedSettle(msgspec.Struct):
 
     sequences: Sequence[int]
     on_removed: Callable[[Collection[int]], None]
+    is_automatic: bool = False
 
 
 class Get(QueueRequest[GetOk | None]):

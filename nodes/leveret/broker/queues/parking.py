@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from leveret.actors import Ref
+    from leveret.broker.publishing.batch import PublishBatch
     from leveret.catalog import Catalog
 
     from .dead_letters import DeadLetter
@@ -41,7 +42,7 @@ class DeadLetterParking:
     def __init__(
         self,
         catalog: Catalog,
-        queue: Callable[[int], Ref[DeadLetter] | None],
+        queue: Callable[[int], Ref[PublishBatch] | None],
         *,
         node: int,
         boot: int,
@@ -110,7 +111,7 @@ class DeadLetterParking:
     def _try_enqueue(self, vhost: str, dead_letter: DeadLetter) -> bool:
         queue = self._catalog.model.queue(vhost, PARKING_QUEUE)
         ref = None if queue is None else self._queue(queue.uid)
-        if ref is None or not tell(ref, dead_letter):
+        if ref is None or not tell(ref, dead_letter.copy_for_queue(PARKING_QUEUE)):
             return False
         self.parked_count += 1
         self._warn(

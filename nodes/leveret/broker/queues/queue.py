@@ -69,6 +69,7 @@ from .messages import (
 )
 from .recovery import LeaderRecovery, RecoveryReporter, sort_requests_for_new_leader
 from .replicated import machine
+from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, outcome_of
 from .replicated.ranges import split_for_peer_message
 
 if TYPE_CHECKING:
@@ -236,7 +237,8 @@ class QueueActor(Actor[QueueMessage]):
                 else:
                     self._actor_state.pending_publishes.append(message)
             case Settle():
-                self._actor_state.pending_acks += message.sequences
+                outcome = AUTO_ACKNOWLEDGED if message.is_automatic else ACKNOWLEDGED
+                self._actor_state.pending_removals[outcome] += message.sequences
                 # Release the messages in the leader now. The removal might be applied only after
                 # the consumer has detached, which would requeue them.
                 queue_leader = self._current_leader()
@@ -341,8 +343,10 @@ class QueueActor(Actor[QueueMessage]):
             ):
                 self._leader.before_publishes()
             self._batcher.submit_publishes()
-        if self._actor_state.pending_acks:
-            self._batcher.submit_acks(self._leader)
+            if not self._batcher.is_counting:
+                self._batcher.start_counting()
+        if self._actor_state.pending_removals:
+            self._batcher.submit_removals(self._leader)
         if not self._log.is_durable:
             self._receive_own_effects()
         if self._needs_leader_flush:
@@ -445,7 +449,7 @@ class QueueActor(Actor[QueueMessage]):
         if features.dead_letter_exchange is None and (
             features.stream or not self._context.may_be_outdated(self.uid, features)
         ):
-            self._actor_state.pending_acks += message.sequences
+            self._actor_state.pending_removals[outcome_of("rejected")] += message.sequences
             self._send_in_parts(protocol.ReleaseSettled(message.sequences))
         else:
             if self._log.is_durable:

@@ -222,7 +222,7 @@ class RecoveryReporter:
             is_complete = not (
                 proxy.is_reattaching
                 or actor_state.orphaned_dead_letters
-                or actor_state.pending_acks
+                or actor_state.pending_removals
             )
             if is_complete and self._report_being_flushed != report_request:
                 self._report_being_flushed = report_request

@@ -18,6 +18,7 @@ import msgspec
 from leveret.actors import paced
 from leveret.amqp.fields import encode_table
 from leveret.broker.arguments import decode_arguments
+from leveret.broker.exchange import ExchangeBalance
 from leveret.catalog.model import Binding, CatalogModel, DestinationKind, Exchange, Queue
 from leveret.node.definitions.json_tables import arguments_as_json
 from leveret.transport import NodeId
@@ -67,6 +68,7 @@ class ExchangeInfo(msgspec.Struct, frozen=True, kw_only=True):
     vhost: str
     flow: ExchangeTraffic | None = None
     """The traffic summed over all nodes; None if there was none, or it wasn't requested."""
+    balance: ExchangeBalance | None = None
 
 
 class ExchangeTraffic(msgspec.Struct, frozen=True, array_like=True):
@@ -83,6 +85,7 @@ class ExchangeTraffic(msgspec.Struct, frozen=True, array_like=True):
     publish_in_rate: float
     publish_out_rate: float
     unroutable_rate: float
+    returned: int = 0
 
 
 class BindingInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -110,7 +113,9 @@ async def count_local_exchanges(
         routing_state = routing_states.get(key := full_name(exchange))
         if routing_state is not None and routing_state.publish_in:
             counts = routing_state.publish_in, routing_state.publish_out, routing_state.unroutable
-            replies.append(ExchangeTraffic(*key, *counts, *flows.sample(key, *counts)))
+            in_rate, out_rate, unroutable_rate = flows.sample(key, *counts)
+            rates = in_rate, out_rate, unroutable_rate
+            replies.append(ExchangeTraffic(*key, *counts, *rates, routing_state.returned))
     return replies
 
 
@@ -120,6 +125,12 @@ def _select_exchanges(
     if keys is None:
         return entities_in_vhosts(model, vhost, model.exchanges)
     return [exchange for key in keys if (exchange := model.exchange(*key)) is not None]
+
+
+def _balance_of(flow: ExchangeTraffic | None) -> ExchangeBalance:
+    if flow is None:
+        return ExchangeBalance()
+    return ExchangeBalance.of(flow.publish_in, flow.unroutable, flow.returned)
 
 
 def _sum_by_exchange(traffic: Iterable[ExchangeTraffic]) -> dict[tuple[str, str], ExchangeTraffic]:
@@ -180,6 +191,7 @@ async def list_exchanges(
             policy=policy_name(context.directory.policies.for_exchange(exchange)),
             vhost=exchange.vhost,
             flow=flows.get(full_name(exchange)),
+            balance=_balance_of(flows.get(full_name(exchange))) if counts else None,
         )
         async for exchange in paced(sorted(_select_exchanges(model, vhost, keys), key=full_name))
     ]
@@ -283,6 +295,7 @@ def _exchange_json(exchange: ExchangeInfo) -> JsonObject:
     return {
         **pick_fields(exchange, "name", "vhost", "type", "durable", "auto_delete", "internal"),
         **pick_fields(exchange, "arguments", "policy"),
+        "balance": msgspec.to_builtins(exchange.balance),
         "message_stats": {
             "publish_in": flow.publish_in,
             "publish_in_details": {"rate": flow.publish_in_rate},

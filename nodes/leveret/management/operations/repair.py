@@ -11,6 +11,7 @@ import msgspec
 import trio
 
 from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.balance import outcome_of
 from leveret.node.repair.losses import Losses, find_lost_messages
 
 from .cluster_wide import call_all_nodes
@@ -143,8 +144,9 @@ async def repair_local_node(
         found = list(find_lost_messages(shard, context.catalog.model, lost, remains.__getitem__))
         losses.messages.extend(found)
         if is_agreed:
+            damaged = outcome_of("damaged", version=context.catalog.model.format)
             for one in found:
-                group.submit(machine.settle(one.uid, one.ranges), lambda _: None)
+                group.submit(machine.settle(one.uid, one.ranges, outcome=damaged), lambda _: None)
             applied = trio.Event()
             group.call_after_pending_applied(applied.set)
             with trio.move_on_after(RPC_TIMEOUT_S / 2):

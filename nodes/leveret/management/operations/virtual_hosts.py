@@ -13,6 +13,7 @@ from leveret.catalog.commands import AddVirtualHost, DeleteVirtualHost, UpdateVi
 from leveret.node.definitions.schema import parse_tags
 
 from .access_rules import ADMINISTRATOR, VhostAccess
+from .balance import vhost_balance
 from .catalog_access import ChangeOutcome, change_catalog, read_catalog, vhost_not_found
 from .context import NodeContext
 from .global_parameters import move_global_parameters
@@ -270,7 +271,8 @@ async def show_vhost(call: ApiCall, reply: list[VirtualHostInfo], vhost: str) ->
     """Show a virtual host."""
     found = find_row(reply, vhost)
     counts_by_vhost = await call.invoke(count_messages, vhost=vhost)
-    return _vhost_json(call, found, counts_by_vhost[0] if counts_by_vhost else None)
+    result = _vhost_json(call, found, counts_by_vhost[0] if counts_by_vhost else None)
+    return result | {"balance": msgspec.to_builtins(await call.invoke(vhost_balance, vhost=vhost))}
 
 
 def _vhost_json(

@@ -51,11 +51,13 @@ class FormatUpgrader:
     async def run(self) -> None:
         """Check for possible upgrades periodically, until cancelled."""
         while True:
-            if self._is_leader() and self._catalog.model.cluster and not self._is_proposed:
-                self._propose_if_supported()
+            self.propose_if_supported()
             await trio.sleep(POLL_INTERVAL_S)
 
-    def _propose_if_supported(self) -> None:
+    def propose_if_supported(self) -> None:
+        """Propose a newer format, if this node leads the catalog and all members support it."""
+        if self._is_proposed or not (self._is_leader() and self._catalog.model.cluster):
+            return
         versions = []
         for node in sorted({self._identity.node, *self._members()}):
             identity = self._identity if node == self._identity.node else self._links.identity(node)

@@ -268,6 +268,7 @@ class _MoveTask:
             self._destination.uid,
             attributes,
             limit,
+            leader.outcome("moved", "forwarded"),
         )
         replies: list[object] = []
         leader.submit(command, replies.append)
@@ -441,7 +442,8 @@ def _publish_and_settle(
         if not leader.is_current:
             on_done(None)
             return
-        leader.submit(machine.settle(leader.uid, to_ranges(stored)), lambda _: None)
+        moved = leader.outcome("moved", "forwarded")
+        leader.submit(machine.settle(leader.uid, to_ranges(stored), outcome=moved), lambda _: None)
         leader.submit(
             machine.release_fence(leader.uid, fencing_token), lambda _: on_done(len(stored))
         )

@@ -137,7 +137,10 @@ def _remove_messages(leader: QueueLeader, chosen: Sequence[int], action: LeaderA
 
     def on_fenced(fencing_token: int, _: int) -> None:
         leader.submit(
-            machine.remove_fenced(leader.uid, fencing_token, to_ranges(chosen)), on_removed
+            machine.remove_fenced(
+                leader.uid, fencing_token, to_ranges(chosen), leader.outcome("cancelled")
+            ),
+            on_removed,
         )
         leader.submit(machine.release_fence(leader.uid, fencing_token), lambda _: None)
 

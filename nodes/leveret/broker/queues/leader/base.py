@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from leveret.actors import tell
 from leveret.broker.queues.messages import ResumeWork
+from leveret.broker.queues.replicated.balance import Fate, Reason, outcome_of
 
 from .delivery_sender import DeliverySender
 from .incremental import WakeTimer
@@ -104,6 +105,10 @@ class Leader(ABC):
         """Submit a command for this queue to the log."""
         self._log.submit(command, done)
 
+    def outcome(self, reason: Reason, fate: Fate = "ended") -> int:
+        """Return the outcome for a command that removes messages."""
+        return outcome_of(reason, fate, version=self._context.cluster_format())
+
     def schedule_flush(self) -> None:
         """Schedule another flush of this leader."""
         tell(self._ref, ResumeWork())
@@ -158,6 +163,10 @@ class Leader(ABC):
     def is_drained(self) -> bool:
         """Whether nothing waits for acknowledgements, so that they need no flush."""
         return False
+
+    def count_unready(self) -> dict[str, int]:
+        """Return the numbers of the messages that aren't ready, by state."""
+        return {}
 
     def wait_for_leases(self, nodes: Collection[int]) -> None:
         """Deliver nothing while these nodes may still forward earlier deliveries."""

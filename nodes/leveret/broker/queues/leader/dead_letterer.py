@@ -15,6 +15,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
+from operator import itemgetter
 from typing import Any, Final, cast
 from weakref import WeakMethod
 
@@ -26,6 +27,7 @@ from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.interfaces import QueueActorState, QueueContext, QueueLog, read_record
 from leveret.broker.queues.messages import LeaderEvent, ResumeWork
 from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.balance import outcome_of
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.storage import DamagedEntry
@@ -71,7 +73,7 @@ class DeadLetterer:
         queue_log: QueueLog,
         context: QueueContext,
         ref: Ref[LeaderEvent],
-        drop: Callable[[Sequence[int]], None],
+        drop: Callable[[Sequence[int], int], None],
         annotations: MessageAnnotations,
     ) -> None:
         """`ref` is the queue's actor, and `drop` removes messages that can't be dead-lettered."""
@@ -142,6 +144,17 @@ class DeadLetterer:
             self._to_publish.append((sequence, REASON_BY_DEADLINE.get(deadline, reason)))
         self._publish_pending()
 
+    def take_waiting(self) -> list[int]:
+        """Give up the dead letters that wait for a retry or are being retried, for a purge."""
+        sequences = [*self._retrying, *map(itemgetter(0), self._awaiting_retry)]
+        if sequences:
+            self._to_publish = deque(
+                one for one in self._to_publish if one[0] not in self._retrying
+            )
+            self._awaiting_retry, self._awaiting_retry_bytes = deque(), 0
+            self._retrying, self._stored_in_queues = set(), {}
+        return sequences
+
     def on_complete(self, letter: DeadLetter) -> None:
         """Handle a dead letter that was stored or refused, and publish more.
 
@@ -155,7 +168,8 @@ class DeadLetterer:
         assert sequence is not None, "a dead letter has a sequence number"
         was_tried = sequence in self._retrying
         self._retrying.discard(sequence)
-        if letter.is_refused:
+        is_purged = letter.has_waited and not was_tried
+        if letter.is_refused and not is_purged:
             if letter.stored_in_queues:
                 self._stored_in_queues[sequence] = letter.stored_in_queues
             self._schedule_retry(sequence, letter.reason)
@@ -233,7 +247,7 @@ class DeadLetterer:
         features, context = self._features, self._context
         name = features.dead_letter_exchange
         exchange = None if name is None else context.exchange(features.vhost, name)
-        lost = []
+        lost: dict[DeadLetterReason, list[int]] = {}
         while self._to_publish and self.in_flight < IN_FLIGHT_MAX:
             sequence, reason = self._to_publish.popleft()
             location = self._state.locate(sequence)
@@ -286,11 +300,11 @@ class DeadLetterer:
                     continue
                 context.recorder.on_unroutable(features.vhost, letter)
             self._retrying.discard(sequence)
-            lost.append(sequence)
-        if lost:
+            lost.setdefault(reason, []).append(sequence)
+        for reason, sequences in lost.items():
             drop = self._drop_messages()
             assert drop is not None, "only the queue's leader calls this"
-            drop(lost)
+            drop(sequences, outcome_of(reason, "ended" if name is None else "unroutable"))
 
 
 def complete_dead_letter(
@@ -313,7 +327,7 @@ def complete_dead_letter(
     if letter.sequence is None:
         return
     if not letter.is_refused:
-        actor_state.pending_acks.append(letter.sequence)
+        actor_state.pending_removals[outcome_of(letter.reason, letter.fate)].append(letter.sequence)
         context.dead_letter_counts[letter.reason] += 1
     if sender is not None:
         sender.on_complete(letter)

@@ -19,6 +19,7 @@ from leveret.broker.queues import protocol
 from leveret.broker.queues.group_headers import FENCING_TOKEN_HEADER
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED
 
 from . import order
 from .delivery_sender import read_records
@@ -92,7 +93,9 @@ class Deliverer:
             # A limited group's next message waits for the removal, so that can't be deferred.
             is_awaited = messages.groups is not None and messages.groups.awaits_removal(dropped)
             durability = messages.features.durability
-            self._settler.drop(dropped, durability if is_awaited else durability.deferred)
+            self._settler.drop(
+                dropped, AUTO_ACKNOWLEDGED, durability if is_awaited else durability.deferred
+            )
         for consumer in (
             dispatcher.single_active.take_changes()
             if messages.features.single_active_consumer

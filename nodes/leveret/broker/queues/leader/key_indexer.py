@@ -131,6 +131,8 @@ class KeyIndexer:
         """Whether a message replaces the earlier ones with its key."""
         self._tombstone_ms: int | None = None
         """How long tombstones stay, or None if the cluster's format doesn't keep them."""
+        self.outcome = 0
+        """The outcome of compacted messages, once the cluster's format has one."""
         self._tombstones_checked_until = 0
         self._next_tombstone_ms: float = 0
         """When the oldest tombstone is to be removed."""
@@ -423,7 +425,7 @@ class KeyIndexer:
     def _close_removals(self) -> None:
         if self._removed:
             removed, self._removed, self._removed_count = self._removed, {}, 0
-            command = machine.remove_keyed(self._state.uid, removed)
+            command = machine.remove_keyed(self._state.uid, removed, self.outcome)
             sequences = [one for of_hash in removed.values() for one in of_hash]
             self._pending.append(_PendingCommand(command, self._last_entry, {}, sequences))
 

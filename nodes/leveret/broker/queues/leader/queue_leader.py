@@ -25,6 +25,7 @@ from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.messages import CommandsApplied, ResumeWork
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.admission import ADMISSION_FORMAT
+from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED
 from leveret.broker.queues.replicated.labels import LabelMaker
 from leveret.broker.queues.replicated.ranges import split_for_peer_message, to_ranges
 from leveret.broker.queues.replicated.state import QueueState
@@ -244,6 +245,16 @@ class QueueLeader(Leader):
         """The number of unacknowledged messages, excluding those in a read-ahead buffer."""
         ahead = self._read_ahead.buffered_count if self._may_read_ahead else 0
         return self.messages.unacked - ahead
+
+    def count_unready(self) -> dict[str, int]:
+        """Return the numbers of the messages that aren't ready, by state."""
+        counts = {
+            "unacknowledged": self.unacked,
+            "delayed": len(self.messages.timers.delayed),
+            "dead_letters": self.dead_letterer.waiting_count,
+        }
+        unready = self._state.live_count - self.ready_count - self._read_ahead.buffered_count
+        return counts | {"settling": max(unready - sum(counts.values()), 0)}
 
     def on_applied(self, effects: Iterable[machine.Effect]) -> None:
         """Handle the effects of commands that the log has applied."""
@@ -776,7 +787,7 @@ class QueueLeader(Leader):
             (record,) = self._deliverer.read_deliveries((delivery,))
             # Drop the message only after reading it, because a log may discard it at once.
             if no_ack:
-                self.settler.drop((delivery.sequence,))
+                self.settler.drop((delivery.sequence,), AUTO_ACKNOWLEDGED)
             ready = self.ready_count
             got = protocol.GetOk(delivery.sequence, delivery.redelivered, record, ready)
             self._sender.send_reply(key[0], request, got)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.admission import ADMISSION_FORMAT
+from leveret.broker.queues.replicated.balance import BALANCE_FORMAT, outcome_of
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.storage import DamagedEntry
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
@@ -57,6 +58,7 @@ class Settler:
         self._rule_check = rule_check
         self._log = log
         self._context = context
+        self._is_counting = False
         self._holds_failed_calls = messages.features.name.startswith(FAILED_QUEUE_PREFIX)
         self.limit_exemption = LimitExemption(self._uid, log, context)
         self.annotations = MessageAnnotations(log, context)
@@ -92,7 +94,7 @@ class Settler:
         if self._messages.features.dead_letter_exchange is None:
             if self._uid not in self._context.recorder.untraced_queues:
                 self.prepare_removal_trace(sequences).report("dropped", reason)
-            self.drop(sequences)
+            self.drop(sequences, outcome_of(reason))
         else:
             self.dead_letterer.dead_letter(sequences, reason)
 
@@ -108,12 +110,18 @@ class Settler:
         return RemovalTrace(self._messages.state, self._log, self._context.recorder, sequences)
 
     def drop(
-        self, sequences: Sequence[int], durability: Durability | None = None, purge_id: str = ""
+        self,
+        sequences: Sequence[int],
+        outcome: int,
+        durability: Durability | None = None,
+        purge_id: str = "",
     ) -> None:
         """Remove messages through the log. The default durability is the queue's."""
         if self._messages.features.max_length_bytes is not None:
             self._messages.mark_settling(sequences)
-        command = machine.settle(self._uid, to_ranges(sequences), purge_id)
+        self._is_counting = self._is_counting or self._context.cluster_format() >= BALANCE_FORMAT
+        outcome = outcome if self._is_counting else 0
+        command = machine.settle(self._uid, to_ranges(sequences), purge_id, outcome)
         durability = durability or self._messages.features.durability
         self._log.submit(command, self.track_removal(sequences), durability)
 
@@ -133,8 +141,9 @@ class Settler:
             sequences = (one for low, high in ranges for one in range(low, high + 1))
             self.prepare_removal_trace(sequences).report("purged")
             durability = self._messages.features.durability
+            outcome = outcome_of("purged", version=self._context.cluster_format())
             self._log.submit(
-                machine.settle(self._uid, ranges, purge_id), lambda _: None, durability
+                machine.settle(self._uid, ranges, purge_id, outcome), lambda _: None, durability
             )
         return sum(high - low + 1 for low, high in ranges)
 
@@ -194,7 +203,7 @@ class Settler:
         select: Callable[[Sequence[int]], Sequence[int]] = list,
         purge_id: str = "",
     ) -> None:
-        """Remove the messages that are ready now, or the ready and delayed ones in `only`.
+        """Remove the ready messages and waiting dead letters, or the ready and delayed in `only`.
 
         Call `reply` with the count once that is stored.
 
@@ -218,7 +227,13 @@ class Settler:
                 self._messages.withdraw_delayed(delayed)
                 counts.append(len(removed))
                 self.prepare_removal_trace(removed).report("purged")
-                self.drop(removed, purge_id=purge_id)
+                self.drop(removed, outcome_of("purged"), purge_id=purge_id)
+
+        def remove_dead_letters(sequences: Sequence[int]) -> None:
+            if live := list(filter(self._messages.state.is_live, sequences)):
+                counts.append(len(live))
+                self.prepare_removal_trace(live).report("purged")
+                self.drop(live, outcome_of("purged"), purge_id=purge_id)
 
         def on_done() -> None:
             # An empty command acts as a barrier, because it is applied after the last removal.
@@ -232,6 +247,8 @@ class Settler:
                 reply(self._messages.state.purge_count(purge_id))
 
         returned, fresh = self._messages.ready.purge_candidates() if only is None else ((), only)
+        if only is None:
+            incremental_work.run(remove_dead_letters, self.dead_letterer.take_waiting())
         incremental_work.run(remove, returned)
         incremental_work.run(remove, fresh, on_done)
 

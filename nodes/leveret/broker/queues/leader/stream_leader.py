@@ -400,6 +400,7 @@ class StreamLeader(Leader):
             self._indexer = KeyIndexer(
                 self.state, self._log, self._ref, self._timer, self.rule_check
             )
+        self._indexer.outcome = self._indexer.outcome or self.outcome("compacted")
         return self._indexer
 
     def _index_new_messages(self, state: QueueState) -> None:
@@ -485,7 +486,8 @@ class StreamLeader(Leader):
 
     def _truncate(self, span: tuple[int, int], retention: Retention) -> None:
         if retention == self._retention:
-            self._log.submit(machine.settle(self.uid, [span]), _ignore, Durability.SYNCED_DEFERRED)
+            command = machine.settle(self.uid, [span], outcome=self.outcome("retention"))
+            self._log.submit(command, _ignore, Durability.SYNCED_DEFERRED)
         else:
             self._truncating_through = 0
 
@@ -532,7 +534,9 @@ class StreamLeader(Leader):
 
         if count:
             ranges = [(state.first_sequence, state.next_sequence - 1)]
-            self._log.submit(machine.settle(self.uid, ranges, message.purge_id), reply)
+            self._log.submit(
+                machine.settle(self.uid, ranges, message.purge_id, self.outcome("purged")), reply
+            )
         else:
             reply(state.purge_count(message.purge_id))
 

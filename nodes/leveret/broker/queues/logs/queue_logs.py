@@ -9,6 +9,7 @@ from leveret.actors import current_turn
 from leveret.broker.queues.interfaces import QueueLog
 from leveret.broker.queues.leases import LapseBarrier
 from leveret.broker.queues.protocol import ApplyCommand, CommandApplied
+from leveret.broker.queues.replicated.balance import Totals
 from leveret.broker.queues.replicated.machine import GONE, OK, Effect, ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.model import Queue
@@ -52,6 +53,10 @@ class QueueLogs:
         self.shards: dict[int, Shard] = {}
         self._transient_logs: dict[int, LocalTransientLog | RemoteTransientLog] = {}
         """The logs of the transient queues that this node has used, by uid."""
+        self._vhosts: dict[int, str] = {}
+        """The virtual host of each transient queue that this node stores."""
+        self.deleted: dict[str, Totals] = {}
+        """The totals of this node's deleted transient queues, by virtual host."""
 
     def add_shard(self, shard_number: int, group: ReplicatedGroup, machine: ShardMachine) -> None:
         """Register shard `number`, which is replicated by `group`."""
@@ -83,6 +88,7 @@ class QueueLogs:
 
     def _make_transient_log(self, queue: Queue) -> LocalTransientLog | RemoteTransientLog:
         if self.is_home_node(queue):
+            self._vhosts[queue.uid] = queue.vhost
             return LocalTransientLog(
                 queue.uid,
                 self.node,
@@ -128,6 +134,11 @@ class QueueLogs:
         log = self.shards[queue.shard] if queue.shard else self._transient_logs.get(queue.uid)
         return None if log is None else log.queue_state(queue.uid)
 
+    def transient_states(self, vhost: str) -> list[QueueState]:
+        """Return the states of a virtual host's transient queues on this node."""
+        uids = (uid for uid, name in self._vhosts.items() if name == vhost)
+        return [state for uid in uids if (state := self._transient_logs[uid].queue_state(uid))]
+
     def on_peer_message(self, node: int, uid: int, message: ApplyCommand | CommandApplied) -> None:
         """Apply another node's command to a local transient queue, or handle its reply."""
         log = self._transient_logs.get(uid)
@@ -164,4 +175,9 @@ class QueueLogs:
         """Forget the log of a deleted transient queue."""
         log = self._transient_logs.pop(uid, None)
         if log is not None:
+            vhost = self._vhosts.pop(uid, "")
+            if (state := log.queue_state(uid)) is not None:
+                state.vhost = vhost  # for a sum that is in progress
+                totals = state.totals().after_deletion()
+                self.deleted[vhost] = totals.plus(self.deleted.get(vhost, Totals()))
             log.on_queue_deleted()

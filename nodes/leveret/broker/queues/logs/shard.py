@@ -10,6 +10,7 @@ from typing import Protocol
 from leveret.actors.pacing import PacedQueue
 from leveret.broker.queues.leases import LapseBarrier
 from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.balance import Totals
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.model import CatalogModel
 from leveret.consensus import Command, Configuration, Durability
@@ -195,16 +196,31 @@ class Shard:
         """Like `read`, but may read only the slices that are used, without a checksum."""
         return self._group.skim_entry(entry)
 
-    def drop_queue(self, uid: int) -> None:
+    def drop_queue(self, uid: int, vhost: str = "") -> None:
         """Remove a deleted queue's messages, if this node leads the shard."""
         if self.is_leader:
-            self.submit(machine.drop_queue(uid), _ignore, Durability.SYNCED_DEFERRED)
+            self.submit(machine.drop_queue(uid, vhost), _ignore, Durability.SYNCED_DEFERRED)
+
+    def forget_vhost(self, vhost: str) -> None:
+        """Forget the totals of a deleted virtual host, if this node leads the shard."""
+        if self.is_leader:
+            self.submit(machine.forget_vhost(vhost), _ignore, Durability.SYNCED_DEFERRED)
+
+    def deleted_totals(self, vhost: str) -> Totals:
+        """Return the totals of a virtual host's deleted queues."""
+        return self._machine.deleted.get(vhost, Totals())
+
+    def queue_states(self) -> list[QueueState]:
+        """Return this node's replicas of all queues."""
+        return list(self._machine.queues.values())
 
     def drop_deleted_queues(self, model: CatalogModel) -> None:
         """Drop the queues that the catalog deleted while this shard had no leader."""
         # If this node's catalog hasn't reached a uid yet, the queue is new rather than deleted.
         known = filter(model.next_queue_uid.__gt__, self._machine.queues)
         PacedQueue(self.drop_queue).extend(filterfalse(model.queue_uids().__contains__, known))
+        for vhost in list(filterfalse(model.vhost, self._machine.deleted)):
+            self.forget_vhost(vhost)
 
     def _on_group_role_changed(self) -> None:
         self._may_lead = self._may_lead and not self._catalog_barrier.is_expired()

@@ -14,6 +14,7 @@ from typing import Final
 
 from leveret.broker.queues.interfaces import UNREACHABLE
 from leveret.broker.queues.protocol import ApplyCommand
+from leveret.broker.queues.replicated.balance import outcome_of
 from leveret.broker.queues.replicated.machine import (
     GONE,
     OK,
@@ -153,7 +154,7 @@ class LocalTransientLog:
             self._spilled.close()
 
     def _discard(self, ranges: list[Range]) -> None:
-        self.submit(settle(self._uid, ranges), lambda _: None)
+        self.submit(settle(self._uid, ranges, outcome=outcome_of("damaged")), lambda _: None)
 
     def _report_memory(self) -> None:
         self._reported_bytes = self.entry_bytes

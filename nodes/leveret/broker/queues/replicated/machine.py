@@ -58,6 +58,11 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
 - ``(ADVANCE_DUE_WATERMARK, uid, time)``: permit the delivery of delayed messages that are due
   before `time`. Needs format 7.
 - ``(SET_DEADLINE, uid, bounds, time)``: replace the expiry time of these messages. Needs format 7.
+- ``(SET_VHOST, uid, vhost)``: name the virtual host that inherits the totals. Needs format 8.
+- ``(DROP, uid, vhost)``: like SET_VHOST followed by DROP. Needs format 8.
+- ``(FORGET_VHOST, 0, vhost)``: forget the totals of a deleted virtual host. Needs format 8.
+
+From format 8 on, each head that removes messages ends with their outcome (see `balance`).
 
 The commands of the stream protocol are in `stream_commands`.
 
@@ -87,6 +92,7 @@ from leveret.storage import NewerFormat
 from . import stream_commands
 from .admission import Kinds, Presumed
 from .arrivals import ArrivalTimes
+from .balance import Totals
 from .incoming import IncomingMessages, PublisherRange, move_messages
 from .labels import add_span, span_index
 from .live_parts import LivePart, live_parts
@@ -101,10 +107,11 @@ if TYPE_CHECKING:
 PendingMove = tuple[int, list[int]] | tuple[int, list[int], str]
 """The uid of a destination queue, the bounds of the ranges being moved there, and any label."""
 
-SNAPSHOT_VERSION: Final = 9
+SNAPSHOT_VERSION: Final = 10
 """The newest snapshot version. Version 2 added publishers, 3 message attributes, 4 pauses and
-fences, 5 streams, 6 the stream protocol and notes, 7 key indexes, 8 message groups, and 9
-labels, the consumers' credit, purge counts and the watermark of delayed messages."""
+fences, 5 streams, 6 the stream protocol and notes, 7 key indexes, 8 message groups, 9
+labels, the consumers' credit, purge counts and the watermark of delayed messages, and 10
+balances."""
 
 ENQUEUE: Final = 1
 SETTLE: Final = 2
@@ -139,6 +146,8 @@ LABEL: Final = 48
 LABEL_FORMAT: Final = 7
 PURGE: Final = 49
 PURGE_FORMAT: Final = 7
+SET_VHOST: Final = 56
+FORGET_VHOST: Final = 57
 
 OK: Final = "ok"
 GONE: Final = "gone"
@@ -337,18 +346,19 @@ def _unpack_sizes(packed: bytes) -> array[int]:
     return sizes
 
 
-def settle(uid: int, ranges: Iterable[Range], purge_id: str = "") -> bytes:
+def settle(uid: int, ranges: Iterable[Range], purge_id: str = "", outcome: int = 0) -> bytes:
     """Return the command that removes the messages in `ranges`.
 
     purge_id: the purge that counts them, if any. The reply is then its count so far.
     """
     bounds = list(chain.from_iterable(ranges))
-    return _encode_command((PURGE, uid, bounds, purge_id) if purge_id else (SETTLE, uid, bounds))
+    head = (PURGE, uid, bounds, purge_id) if purge_id else (SETTLE, uid, bounds)
+    return _encode_command(head, outcome)
 
 
-def settle_and_report(uid: int, ranges: Iterable[Range]) -> bytes:
+def settle_and_report(uid: int, ranges: Iterable[Range], outcome: int = 0) -> bytes:
     """Return the command that removes messages, and replies which of them still existed."""
-    return _encode_command((SETTLE_AND_REPORT, uid, [bound for pair in ranges for bound in pair]))
+    return _encode_command((SETTLE_AND_REPORT, uid, [*chain.from_iterable(ranges)]), outcome)
 
 
 def count_requeue(uid: int, ranges: Iterable[Range], retry: DelayedRetry | None = None) -> bytes:
@@ -375,10 +385,10 @@ def index_keys(uid: int, stop: int, added: Mapping[int, Sequence[int]]) -> bytes
     return _encode_command((INDEX_KEYS, uid, stop, [pair for pair in added.items() if pair[1]]))
 
 
-def remove_keyed(uid: int, removed: Mapping[int, Sequence[int]]) -> bytes:
+def remove_keyed(uid: int, removed: Mapping[int, Sequence[int]], outcome: int = 0) -> bytes:
     """Return the command that removes a stream's messages, given by the hash of their key."""
     pairs = [(key_hash, sorted(sequences)) for key_hash, sequences in removed.items()]
-    return _encode_command((REMOVE_KEYED, uid, pairs))
+    return _encode_command((REMOVE_KEYED, uid, pairs), outcome)
 
 
 def exempt_from_limit(uid: int, count: int, body_bytes: int) -> bytes:
@@ -422,14 +432,12 @@ def release_fence(uid: int, fencing_token: int) -> bytes:
     return _encode_command((UNFENCE, uid, fencing_token))
 
 
-def remove_fenced(uid: int, fencing_token: int, ranges: Iterable[Range]) -> bytes:
+def remove_fenced(uid: int, fencing_token: int, ranges: Iterable[Range], outcome: int = 0) -> bytes:
     """Return the command that removes messages if `fencing_token` is still current.
 
     The reply is ("done", count).
     """
-    return _encode_command(
-        (CANCEL, uid, fencing_token, [bound for pair in ranges for bound in pair])
-    )
+    return _encode_command((CANCEL, uid, fencing_token, [*chain.from_iterable(ranges)]), outcome)
 
 
 def move_fenced(
@@ -439,6 +447,7 @@ def move_fenced(
     destination: int,
     attributes: MessageAttributes,
     limit: LengthLimit,
+    outcome: int = 0,
 ) -> bytes:
     """Return the command that moves messages if `fencing_token` is still current.
 
@@ -448,7 +457,7 @@ def move_fenced(
     """
     bounds = [bound for pair in ranges for bound in pair]
     return _encode_command(
-        (MOVE, uid, fencing_token, bounds, destination, attributes.to_wire(), limit)
+        (MOVE, uid, fencing_token, bounds, destination, attributes.to_wire(), limit), outcome
     )
 
 
@@ -469,9 +478,19 @@ def label(uid: int, text: str, first: int) -> bytes:
     return _encode_command((LABEL, uid, text, first))
 
 
-def drop_queue(uid: int) -> bytes:
+def drop_queue(uid: int, vhost: str = "") -> bytes:
     """Return the command that removes queue `uid` with its messages."""
-    return _encode_command((DROP, uid))
+    return _encode_command((DROP, uid, vhost) if vhost else (DROP, uid))
+
+
+def set_vhost(uid: int, vhost: str) -> bytes:
+    """Return the command that names the virtual host that inherits a queue's totals."""
+    return _encode_command((SET_VHOST, uid, vhost))
+
+
+def forget_vhost(vhost: str) -> bytes:
+    """Return the command that forgets the totals of a deleted virtual host."""
+    return _encode_command((FORGET_VHOST, 0, vhost))
 
 
 def record_body_sizes(uid: int, first: int, sizes: array[int]) -> bytes:
@@ -479,8 +498,8 @@ def record_body_sizes(uid: int, first: int, sizes: array[int]) -> bytes:
     return _encode_command((MEASURE, uid, first, _to_little_endian(sizes)))
 
 
-def _encode_command(head: tuple[object, ...]) -> bytes:
-    packed = _pack(head)
+def _encode_command(head: tuple[object, ...], outcome: int = 0) -> bytes:
+    packed = _pack(head + (outcome,) if outcome else head)  # noqa: RUF005 - faster
     return bytes(_HEAD_LENGTH.pack(len(packed)) + packed)
 
 
@@ -499,6 +518,8 @@ class ShardMachine:
 
     def __init__(self) -> None:
         self.queues: dict[int, QueueState] = {}
+        self.deleted: dict[str, Totals] = {}
+        """The totals of the deleted queues, by virtual host."""
         self.tombstones: dict[int, int] = {}
         """The deletion time (ms) of each recently deleted queue, so that a late message can't
         recreate it.
@@ -525,7 +546,10 @@ class ShardMachine:
         if self._snapshot_writers:
             self._save_before_change(head)
         if operation == DROP:
-            return self._drop(uid, timestamp_ms)
+            return self._drop(uid, timestamp_ms, *head[2:])
+        if operation == FORGET_VHOST:
+            self.deleted.pop(head[2], None)
+            return OK
         known = self._COMMANDS.get(operation)
         if known is None and operation not in stream_commands.OPERATIONS:
             return INVALID
@@ -541,8 +565,12 @@ class ShardMachine:
             queue = self.queues[uid] = QueueState(uid)
         return handler(self, queue, origin, *head[2:])
 
-    def _drop(self, uid: int, timestamp_ms: int) -> object:
+    def _drop(self, uid: int, timestamp_ms: int, vhost: str = "") -> object:
         queue = self.queues.pop(uid, None)
+        if queue is not None and (vhost := vhost or queue.vhost):
+            self.deleted[vhost] = (
+                queue.totals().after_deletion().plus(self.deleted.get(vhost, Totals()))
+            )
         self.streams_with_groups.discard(uid)
         heap = self._tombstone_heap
         while heap and heap[0][0] < timestamp_ms - TOMBSTONE_TTL_MS:
@@ -552,6 +580,10 @@ class ShardMachine:
         self.tombstones[uid] = timestamp_ms
         heappush(heap, (timestamp_ms, uid))
         return OK if queue is None else queue.live_count
+
+    def _set_vhost(self, queue: QueueState, _: _Origin, vhost: str) -> object:
+        queue.vhost = sys.intern(vhost)
+        return OK
 
     # Adding messages
 
@@ -628,25 +660,35 @@ class ShardMachine:
         queue.due_watermark_ms = max(queue.due_watermark_ms, time_ms)
         return OK
 
-    def _settle(self, queue: QueueState, _: _Origin, bounds: Sequence[int]) -> object:
+    def _settle(
+        self, queue: QueueState, _: _Origin, bounds: Sequence[int], outcome: int = 0
+    ) -> object:
         # This is `_remove`, inlined because it runs for each acknowledgement.
-        removed = queue.settle([(bounds[0], bounds[1])] if len(bounds) == 2 else _pairs(bounds))
+        removed = queue.settle(
+            [(bounds[0], bounds[1])] if len(bounds) == 2 else _pairs(bounds), outcome
+        )
         if removed:
             self._effects.append(Settled(queue.uid, removed))
         return OK
 
-    def _settle_and_report(self, queue: QueueState, _: _Origin, bounds: Sequence[int]) -> object:
-        return "taken", tuple(chain.from_iterable(self._remove(queue, _pairs(bounds))))
+    def _settle_and_report(
+        self, queue: QueueState, _: _Origin, bounds: Sequence[int], outcome: int = 0
+    ) -> object:
+        return "taken", tuple(chain.from_iterable(self._remove(queue, _pairs(bounds), outcome)))
 
-    def _purge(self, queue: QueueState, _: _Origin, bounds: Sequence[int], purge_id: str) -> object:
-        if removed := sum(high - low + 1 for low, high in self._remove(queue, _pairs(bounds))):
+    def _purge(
+        self, queue: QueueState, _: _Origin, bounds: Sequence[int], purge_id: str, outcome: int = 0
+    ) -> object:
+        if removed := sum(
+            high - low + 1 for low, high in self._remove(queue, _pairs(bounds), outcome)
+        ):
             counts = dict(queue.purge_counts)
             counts[purge_id] = counts.pop(purge_id, 0) + removed
             queue.purge_counts = tuple(counts.items())[-PURGE_COUNTS_MAX:]
         return queue.purge_count(purge_id)
 
-    def _remove(self, queue: QueueState, ranges: Iterable[Range]) -> list[Range]:
-        removed = queue.settle(ranges)
+    def _remove(self, queue: QueueState, ranges: Iterable[Range], outcome: int) -> list[Range]:
+        removed = queue.settle(ranges, outcome)
         if removed:
             self._effects.append(Settled(queue.uid, removed))
         return removed
@@ -755,10 +797,14 @@ class ShardMachine:
         queue.fencing_token, queue.move_intent = 0, None
         return OK
 
-    def _cancel(self, queue: QueueState, _: _Origin, token: int, bounds: Sequence[int]) -> object:
+    def _cancel(
+        self, queue: QueueState, _: _Origin, token: int, bounds: Sequence[int], outcome: int = 0
+    ) -> object:
         if token != queue.fencing_token:
             return STALE
-        return "done", sum(high - low + 1 for low, high in self._remove(queue, _pairs(bounds)))
+        return "done", sum(
+            high - low + 1 for low, high in self._remove(queue, _pairs(bounds), outcome)
+        )
 
     def _move(
         self,
@@ -769,6 +815,7 @@ class ShardMachine:
         destination: int,
         attributes: Iterable[bytes],
         limit: LengthLimit,
+        outcome: int = 0,
     ) -> object:
         if token != queue.fencing_token:
             return STALE
@@ -776,12 +823,13 @@ class ShardMachine:
             return DESTINATION_GONE
         self._move_count += 1
         target = self._get_or_create_queue(destination)
+        target.vhost = target.vhost or queue.vhost
         first = target.next_sequence
         columns = MessageAttributes.from_wire(attributes).to_columns(origin[2])
         moved = move_messages(queue, target, _pairs(bounds), columns, limit)
         if moved:
             self._effects.append(Enqueued(destination, first, target.next_sequence - first))
-        return "done", sum(high - low + 1 for low, high in self._remove(queue, moved))
+        return "done", sum(high - low + 1 for low, high in self._remove(queue, moved, outcome))
 
     # Streams
 
@@ -791,9 +839,13 @@ class ShardMachine:
         queue.get_or_create_key_index().extend(stop, added)
         return OK
 
-    def _remove_keyed(self, queue: QueueState, _: _Origin, removed: SequencesByHash) -> object:
+    def _remove_keyed(
+        self, queue: QueueState, _: _Origin, removed: SequencesByHash, outcome: int = 0
+    ) -> object:
         queue.get_or_create_key_index().remove(removed)
-        self._remove(queue, to_ranges(one for _, sequences in removed for one in sequences))
+        self._remove(
+            queue, to_ranges(one for _, sequences in removed for one in sequences), outcome
+        )
         return OK
 
     def _apply_to_stream(self, head: Sequence[Any], raw: memoryview, origin: _Origin) -> object:
@@ -831,6 +883,7 @@ class ShardMachine:
         COUNT_REQUEUE: (_count_requeue, False),
         SET_DEADLINE: (_set_deadline, False),
         ANNOTATE: (_annotate, False),
+        SET_VHOST: (_set_vhost, False),
         LABEL: (_label, False),
         EXEMPT: (_exempt, False),
         REPORT_ROOM: (_report_room, True),
@@ -891,11 +944,11 @@ class ShardMachine:
 
     def snapshot(self) -> bytes:
         """Return the whole state; equal states give equal bytes."""
-        return run_at_once(SnapshotWriter(self.queues, self.tombstones).encode())
+        return run_at_once(SnapshotWriter(self.queues, self.tombstones, self.deleted).encode())
 
     def live_entries_in_steps(self) -> Steps[array[int]]:
         """Return `live_entries` as of the first step. Commands may come between."""
-        writer = SnapshotWriter(self.queues, {}, encodes=False)
+        writer = SnapshotWriter(self.queues, {}, {}, encodes=False)
         self._snapshot_writers.append(writer)
         try:
             yield
@@ -905,7 +958,7 @@ class ShardMachine:
 
     def snapshot_in_steps(self) -> Steps[tuple[array[int], bytes]]:
         """Return `live_entries` and `snapshot` as of the first step. Commands may come between."""
-        writer = SnapshotWriter(self.queues, self.tombstones)
+        writer = SnapshotWriter(self.queues, self.tombstones, self.deleted)
         self._snapshot_writers.append(writer)
         try:
             yield
@@ -932,7 +985,7 @@ class ShardMachine:
             NewerFormat: a later release wrote it.
         """
         reader = msgpack.Unpacker(BytesIO(state), use_list=False, max_buffer_size=len(state))
-        reader.read_array_header()
+        has_deleted = reader.read_array_header() > 3
         if (version := reader.unpack()) > SNAPSHOT_VERSION:
             raise NewerFormat(
                 "a snapshot of queues is too new for this version of Leveret",
@@ -951,8 +1004,11 @@ class ShardMachine:
             if queue.stream and queue.stream.groups:
                 new.streams_with_groups.add(queue.uid)
             yield
+        for vhost, totals in reader.unpack() if has_deleted else ():
+            new.deleted[vhost] = Totals(*totals)
 
         def restore() -> None:
+            self.deleted = new.deleted
             self.tombstones, self._tombstone_heap = new.tombstones, new._tombstone_heap
             self.queues, self.streams_with_groups = new.queues, new.streams_with_groups
             self._effects = []

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
     from leveret.actors.pacing import Steps
 
+    from .balance import Totals
     from .state import QueueState
 
 ENTRIES_PER_BUCKET: Final = 512
@@ -31,6 +32,7 @@ class SnapshotWriter:
         self,
         queues: Mapping[int, QueueState],
         tombstones: Mapping[int, int],
+        deleted: Mapping[str, Totals],
         *,
         encodes: bool = True,
     ) -> None:
@@ -39,7 +41,8 @@ class SnapshotWriter:
         self._uids = sorted(queues)
         self._unsaved = dict(queues)
         self._tombstones = dict(tombstones)
-        self._version = 1
+        self._deleted = sorted(deleted.items())
+        self._version = 10 if deleted else 1
         self._packer = msgpack.Packer()
         self._encoded: dict[int, tuple[bytes, list[object], bytes]] = {}
         """For each queue, copies of its blocks, and the encoded fields before and after them."""
@@ -70,8 +73,10 @@ class SnapshotWriter:
                 parts.append(packer.pack(blocks.pop()))
                 yield
             parts.append(after)
+        if self._deleted:
+            parts.append(packer.pack(self._deleted))
         head = (
-            packer.pack_array_header(3),
+            packer.pack_array_header(4 if self._deleted else 3),
             packer.pack(self._version),
             packer.pack(sorted(self._tombstones.items())),
             packer.pack_array_header(len(self._uids)),
@@ -102,6 +107,7 @@ class SnapshotWriter:
 def _required_version(queue: QueueState) -> int:
     """Return the oldest snapshot version that can hold a queue's state."""
     needs = (
+        (10, queue.outcomes or queue.vhost),
         (9, queue.has_format_7_state),
         (8, queue.paused_groups is not None or queue.cleared),
         (7, queue.keys is not None),

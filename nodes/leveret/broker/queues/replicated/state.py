@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, cast
 
 from .admission import Presumed
 from .arrivals import ArrivalTimes
+from .balance import Totals
 from .deduplication import DeduplicationTable
 from .key_index import KeyIndex
 from .stream_state import StreamState
@@ -43,6 +44,7 @@ _CLEARED_POSITION: Final = 8
 _LABELS_POSITION: Final = 9
 _FORMAT_7_POSITION: Final = 10
 _PURGE_COUNTS_POSITION: Final = 11
+_BALANCE_POSITION: Final = 12
 
 _INVERTED_FLAGS: Final = b"\x01".ljust(256, b"\x00")
 
@@ -224,6 +226,7 @@ class QueueState:
         "moved_count",
         "next_sequence",
         "notes",
+        "outcomes",
         "paused_groups",
         "presumed",
         "purge_counts",
@@ -231,6 +234,7 @@ class QueueState:
         "size_bytes",
         "stream",
         "uid",
+        "vhost",
     )
 
     def __init__(self, uid: int) -> None:
@@ -239,6 +243,10 @@ class QueueState:
         """The sequence number that the next message gets."""
         self.live_count = 0
         """The number of live (not yet settled) messages, including unacknowledged ones."""
+        self.outcomes: dict[int, int] = {}
+        """How many messages were removed with each outcome (see `balance`)."""
+        self.vhost = ""
+        """The virtual host that inherits the totals. The catalog forgets a deleted queue's."""
         self.size_bytes = 0
         """The stored size of the live messages."""
         self.delivery_watermark = 1
@@ -393,10 +401,11 @@ class QueueState:
         chunks = self.stream.chunks.starting_at(sequence)
         return merge(self.live_from(sequence), chunks, key=itemgetter(0))
 
-    def settle(self, ranges: Iterable[Range]) -> list[Range]:
+    def settle(self, ranges: Iterable[Range], outcome: int) -> list[Range]:
         """Remove the messages in `ranges`, ignoring missing ones. Return the ranges removed.
 
-        A stream's chunk is removed as a whole, together with its first message.
+        Every message leaves through here, and is counted under `outcome`. A stream's chunk is
+        removed as a whole, together with its first message.
         """
         removed: list[Range] = []
         bytes_before = self.body_bytes
@@ -441,6 +450,10 @@ class QueueState:
         for low, high in removed:
             count += high - low + 1
         self.live_count -= count
+        if outcome in self.outcomes:
+            self.outcomes[outcome] += count
+        elif outcome and count:
+            self.outcomes[outcome] = count
         if self.exempt_count:
             # Most settled messages were held, and so exempt. The leader corrects any error.
             self.exempt_count = max(self.exempt_count - count, 0)
@@ -462,6 +475,10 @@ class QueueState:
             if self.keys is not None:
                 self.keys.sweep(count, self.first_sequence)
         return removed
+
+    def totals(self) -> Totals:
+        """Return how many messages the queue has received, still has, and has removed."""
+        return Totals(self.next_sequence - 1, self.live_count, tuple(sorted(self.outcomes.items())))
 
     @property
     def has_operator_state(self) -> bool:
@@ -790,6 +807,9 @@ class QueueState:
             wire += [*[None] * (_FORMAT_7_POSITION - len(wire)), fields]
         if self.purge_counts:
             wire += [*[None] * (_PURGE_COUNTS_POSITION - len(wire)), self.purge_counts]
+        if self.outcomes or self.vhost:
+            balance = self.vhost, sorted(self.outcomes.items())
+            wire += [*[None] * (_BALANCE_POSITION - len(wire)), balance]
         return wire
 
     @classmethod
@@ -802,7 +822,10 @@ class QueueState:
             None,
         )[:7]
         state = cls(cast("int", uid))
-        if len(wire) > _PURGE_COUNTS_POSITION:
+        if len(wire) > _BALANCE_POSITION:
+            state.vhost, outcomes = cast("Sequence[Any]", wire[_BALANCE_POSITION])
+            state.outcomes = dict(outcomes)
+        if len(wire) > _PURGE_COUNTS_POSITION and wire[_PURGE_COUNTS_POSITION] is not None:
             state.purge_counts = cast("tuple[tuple[str, int], ...]", wire[_PURGE_COUNTS_POSITION])
         if len(wire) > _FORMAT_7_POSITION and wire[_FORMAT_7_POSITION] is not None:
             fields = cast("Sequence[Any]", wire[_FORMAT_7_POSITION])

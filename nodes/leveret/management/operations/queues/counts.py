@@ -11,6 +11,7 @@ import trio
 from leveret.actors import paced, tell
 from leveret.broker.queues.messages import GetCounts, QueueFailed, QueueGone
 from leveret.broker.queues.protocol import QueueCounts
+from leveret.broker.queues.replicated.balance import Balance
 from leveret.catalog.model import CatalogModel, Queue
 from leveret.management.operations.access_rules import MONITORING
 from leveret.management.operations.context import NodeContext
@@ -47,6 +48,13 @@ class QueueCountsReport(msgspec.Struct, frozen=True, array_like=True):
     messages."""
     leaving: float = 0.0
     duplicates_dropped: int = 0
+    balance: Balance | None = None
+
+    @property
+    def messages(self) -> int:
+        """The number of ready and unacknowledged messages, and of waiting dead letters."""
+        waiting = self.balance.present_by_state.get("dead_letters", 0) if self.balance else 0
+        return self.ready + self.unacknowledged + waiting
 
 
 @operation(name="node count_queues", access=MONITORING)
@@ -123,7 +131,9 @@ def _build_report(context: NodeContext, uid: int, counts: QueueCounts) -> QueueC
     directory = context.directory
     state = directory.queue_state(uid)
     if state is None:  # the queue has never had a message
-        return QueueCountsReport(uid, counts.ready, counts.unacked, counts.consumers)
+        return QueueCountsReport(
+            uid, counts.ready, counts.unacked, counts.consumers, balance=Balance()
+        )
     queue = context.catalog.model.queue_by_uid(uid)
     rates = (0.0, 0.0, 0.0) if queue is None else context.queue_history.rates(queue)[1]
     return QueueCountsReport(
@@ -139,6 +149,7 @@ def _build_report(context: NodeContext, uid: int, counts: QueueCounts) -> QueueC
         max(rates[0], 0.0),
         max(rates[0] - rates[1] - rates[2], 0.0),
         state.duplicate_count,
+        directory.queue_balance(uid),
     )
 
 

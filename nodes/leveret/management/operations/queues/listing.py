@@ -16,6 +16,7 @@ import msgspec
 from leveret.amqp.system_queues import SystemKind
 from leveret.broker.policies.system_queues import LOSS_BY_KIND
 from leveret.broker.queues.messages import GetCounts, Purge
+from leveret.broker.queues.replicated.balance import Balance
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Exchange, Policy, Queue
 from leveret.management.operations.access_rules import (
@@ -92,6 +93,7 @@ COUNT_COLUMNS: Final = frozenset(
     {
         *("messages", "messages_ready", "messages_unacknowledged", "consumers", "message_bytes"),
         *("dead_letter_cycles", "duplicates_dropped", "state", "arrived", "arriving", "leaving"),
+        "balance",
     }
 )
 """The columns whose values come from the queues' leaders."""
@@ -165,6 +167,7 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
     leaving: float | None = None
     system: SystemKind | None = None
     """What a system queue holds. None for all other queues."""
+    balance: Balance | None = None
 
 
 class QueueKey(NamedTuple):
@@ -210,7 +213,7 @@ async def list_queues(
     Columns: name type messages messages_ready messages_unacknowledged consumers message_bytes
     state leader members online group durable auto_delete exclusive arguments policy
     operator_policy effective_policy_definition vhost arrived arriving leaving system
-    duplicates_dropped
+    duplicates_dropped balance
 
     The state is running, paused, crashed or down. Counts are empty while the queue has no leader.
     The members are the nodes with a replica of the queue. The column arrived counts the messages
@@ -275,12 +278,7 @@ async def rank_queues(
             key.counts = queue_counts
         if queue_counts is None:
             return -sign, key
-        count = (
-            queue_counts.ready + queue_counts.unacknowledged
-            if by == "messages"
-            else getattr(queue_counts, by)
-        )
-        return sign * count, key
+        return sign * getattr(queue_counts, by), key
 
     return [key for _, key in sorted(await map_cooperatively(queues, rank))]
 
@@ -348,7 +346,8 @@ def with_counts(info: QueueInfo, queue_counts: QueueCountsReport | None) -> Queu
         return info
     return msgspec.structs.replace(
         info,
-        messages=queue_counts.ready + queue_counts.unacknowledged,
+        balance=queue_counts.balance,
+        messages=queue_counts.messages,
         messages_ready=queue_counts.ready,
         messages_unacknowledged=queue_counts.unacknowledged,
         consumers=queue_counts.consumers,
@@ -710,6 +709,7 @@ def _counts_json(queue: QueueInfo, traffic: QueueTraffic | None) -> JsonObject:
     # Consumer capacity is the fraction of time in which no messages were waiting.
     capacity = idle_fraction if queue.consumers else 0.0
     return result | {
+        "balance": msgspec.to_builtins(queue.balance),
         "consumers": queue.consumers,
         "duplicates_dropped": queue.duplicates_dropped or 0,
         "consumer_capacity": capacity,

@@ -1,0 +1,113 @@
+"""A queue's balance: received = present + removed, by reason.
+
+Each command that removes messages carries an *outcome*: one number for the reason, and for what
+became of the messages. Commands before format 8 have none, and no replica counts them. So replicas
+agree, whenever each was upgraded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, Literal, NamedTuple, get_args
+
+import msgspec
+
+BALANCE_FORMAT: Final = 8
+
+Reason = Literal[
+    "unrecorded",
+    "acknowledged",
+    "auto_acknowledged",
+    "moved",
+    "retention",
+    "compacted",
+    "expired",
+    "maxlen",
+    "rejected",
+    "delivery_limit",
+    "purged",
+    "cancelled",
+    "deleted",
+    "damaged",
+]
+"""Why a message has left its queue. The positions are stored, so add new reasons at the end."""
+Fate = Literal["ended", "forwarded", "unroutable", "cycle"]
+"""Whether another queue took the message, or why none took its dead letter. Also stored."""
+
+_REASONS: Final[tuple[Reason, ...]] = get_args(Reason)
+_FATES: Final[tuple[Fate, ...]] = get_args(Fate)
+_FATES_MAX: Final = 8
+DROP_REASONS: Final = frozenset(_REASONS[_REASONS.index("expired") :])
+"""The reasons that destroy an unfinished message, unless another queue takes it."""
+
+
+def outcome_of(reason: Reason, fate: Fate = "ended", *, version: int = BALANCE_FORMAT) -> int:
+    """Return the outcome for a command, or 0 if the cluster's format `version` has none."""
+    if version < BALANCE_FORMAT:
+        return 0
+    return _REASONS.index(reason) * _FATES_MAX + _FATES.index(fate)
+
+
+ACKNOWLEDGED: Final = outcome_of("acknowledged")
+AUTO_ACKNOWLEDGED: Final = outcome_of("auto_acknowledged")
+
+
+class Balance(msgspec.Struct, frozen=True, kw_only=True):
+    """Where the messages of one or more queues are. The mappings leave out zeros.
+
+    removed: all messages that have left, by reason.
+    forwarded: those of them that another queue took.
+    dropped: those of them that were neither finished nor forwarded.
+    lost_dead_letters: those of the dropped that had a dead-letter exchange, by cause.
+    """
+
+    received: int = 0
+    present: int = 0
+    present_by_state: dict[str, int] = {}
+    removed: dict[str, int] = {}
+    forwarded: dict[str, int] = {}
+    dropped: dict[str, int] = {}
+    lost_dead_letters: dict[str, int] = {}
+
+
+class Totals(NamedTuple):
+    """The stored form of a balance. `outcomes` has sorted pairs of an outcome and its count."""
+
+    received: int = 0
+    present: int = 0
+    outcomes: tuple[tuple[int, int], ...] = ()
+
+    def plus(self, other: Totals) -> Totals:
+        """Return the sum of both."""
+        counts = dict(self.outcomes)
+        for outcome, count in other.outcomes:
+            counts[outcome] = counts.get(outcome, 0) + count
+        outcomes = tuple(sorted(counts.items()))
+        return Totals(self.received + other.received, self.present + other.present, outcomes)
+
+    def after_deletion(self) -> Totals:
+        """Return the totals once the present messages were deleted with their queue."""
+        if not self.present:
+            return self
+        return self.plus(Totals(0, -self.present, ((outcome_of("deleted"), self.present),)))
+
+    def to_balance(self, present_by_state: Mapping[str, int] | None = None) -> Balance:
+        """Return the totals with names for their outcomes."""
+        states = {name: count for name, count in (present_by_state or {}).items() if count}
+        balance = Balance(received=self.received, present=self.present, present_by_state=states)
+        for outcome, count in self.outcomes:
+            reason, fate = _REASONS[outcome // _FATES_MAX], _FATES[outcome % _FATES_MAX]
+            _add(balance.removed, reason, count)
+            if fate == "forwarded":
+                _add(balance.forwarded, reason, count)
+            elif reason in DROP_REASONS:
+                _add(balance.dropped, reason, count)
+                if fate != "ended":
+                    _add(balance.lost_dead_letters, fate, count)
+        if unrecorded := self.received - self.present - sum(balance.removed.values()):
+            balance.removed["unrecorded"] = unrecorded
+        return balance
+
+
+def _add(counts: dict[str, int], name: str, count: int) -> None:
+    counts[name] = counts.get(name, 0) + count
