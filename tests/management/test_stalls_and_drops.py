@@ -87,6 +87,8 @@ async def test_unfinished_work_is_listed_with_its_cause(autojump_clock) -> None:
         await site.queue("dead")
         await site.queue("wait", {"x-message-ttl": 1000, **dead_letters_to("dead")}, filled=1)
         await site.queue("celery.beat.farm")
+        await site.queue("retry", dead_letters_to("retry"), filled=1)
+        site.consume("retry", 1, requeue=False)
         paused = records.listing_exchange_name("trip", records.STATE_PAUSED)
         await site.channel.declare_exchange(paused, "fanout", internal=True)
         await site.queue(records.wakeup_queue_name("trip"), {"x-queue-type": "classic"}, filled=1)
@@ -95,6 +97,7 @@ async def test_unfinished_work_is_listed_with_its_cause(autojump_clock) -> None:
     assert set(found) == {
         *(("backlog", name) for name in ("alone", "stuck", "loop", "fetched", "slow", "full")),
         *(("no_scheduler", app) for app in ("shop", "farm")),
+        ("backlog", "retry"),
         ("queue_full", "full"),
         ("dead_letters", "dead"),
         ("waiting_runs", "trip"),
@@ -102,6 +105,51 @@ async def test_unfinished_work_is_listed_with_its_cause(autojump_clock) -> None:
     assert "has no consumer" in found["backlog", "alone"]
     assert "acknowledged none" in found["backlog", "stuck"]
     assert "has been requeued" in found["backlog", "loop"]
+
+
+async def test_drops_are_listed_for_a_while(autojump_clock) -> None:
+    lossy = {
+        "expired": {"x-message-ttl": 100},
+        "length limit": {"x-max-length": 0},
+        "rejected": {},
+        "delivery limit": {"x-queue-type": "quorum", "x-delivery-limit": 2},
+        "deleted automatically": {"x-expires": 2000},
+        "circle": {"x-message-ttl": 100, **dead_letters_to("circle")},
+        "missing": {"x-message-ttl": 100, **dead_letters_to("x", "absent")},
+    }
+    async with running() as site:
+        for name, arguments in lossy.items():
+            await site.queue(name, arguments, filled=3)
+        site.consume("rejected", requeue=False)
+        site.consume("delivery limit", requeue=True)
+        await site.queue("latest", {"x-max-length": 1}, filled=3)
+        await site.here.api.call("DELETE", "/api/queues/%2F/latest/contents")
+        for _ in range(5):
+            await site.channel.publish(b"", "typo", exchange="amq.direct")
+            await trio.sleep(1.5)
+        found = await site.problems(5)
+        assert ["dropped"] == await site.causes("expired")
+        await trio.sleep(600)
+        assert {} == await site.problems(5)
+
+    assert {("unroutable", "amq.direct"), *(("dropped", name) for name in lossy)} == set(found)
+    for name in lossy:
+        assert name in found["dropped", name].partition("dropped 3 messages")[2]
+
+
+async def test_a_restart_does_not_bring_back_old_drops(autojump_clock) -> None:
+    async with managed(3) as here:
+        async with connect(here.cluster.url) as connection, connection.channel() as channel:
+            await channel.declare_queue("q", arguments={"x-message-ttl": 1})
+            await channel.publish(b"", "q")
+        await trio.sleep(3)
+        assert "dropped" in [one["kind"] for one in await here.api.get("/api/problems")]
+        for step in here.cluster.kill, here.cluster.restart:
+            async with trio.open_nursery() as nursery:
+                for node in 1, 2, 3:
+                    nursery.start_soon(step, node)
+        await trio.sleep(35)
+        assert [] == await here.api.get("/api/problems")
 
 
 async def test_healthy_queues_are_never_listed(autojump_clock) -> None:

@@ -5,7 +5,7 @@ It also implements `QueueContext`, the services that queue actors need from thei
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -109,6 +109,7 @@ class ActorDirectory:
         "_supervisor",
         "_timers",
         "_wall_clock_ms",
+        "abandoned_queues",
         "accepts_confirmed_acks",
         "audit",
         "boot",
@@ -234,6 +235,8 @@ class ActorDirectory:
         """The routing state and counters of each running exchange actor."""
         self.deleted_exchanges: dict[str, ExchangeBalance] = {}
         """The totals of the deleted exchanges on this node, by virtual host."""
+        self.abandoned_queues: deque[tuple[Queue, int]] = deque(maxlen=1_000)
+        """The queues that deleted themselves with messages, until the list of problems looks."""
         self.audit = AuditTrail(catalog, node, wall_clock_ms)
         self.dropped_calls: Counter[int] = Counter()
         self.dead_letter_counts: Counter[DeadLetterReason] = Counter()
@@ -578,6 +581,10 @@ class ActorDirectory:
         """Delete a queue that is not used any more."""
         queue = self.catalog.model.queue_by_uid(uid)
         if queue is not None:
+            present = self.queue_balance(uid).present_by_state
+            count = present.get("ready", 0) + present.get("delayed", 0)
+            if count and uid not in self.system_queues:
+                self.abandoned_queues.append((queue, count))
             self.catalog.submit(DeleteQueue(queue.vhost, queue.name, uid), done)
         else:
             done(None)

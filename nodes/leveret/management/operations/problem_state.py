@@ -10,6 +10,9 @@ from typing import Literal, NamedTuple
 import msgspec
 import trio
 
+from leveret.broker.exchange import RoutingState
+from leveret.broker.queues.replicated.balance import Balance
+
 
 class Problem(msgspec.Struct):
     """Something that an operator must fix. `vhost` is empty for problems of nodes."""
@@ -55,12 +58,23 @@ class Progress:
     """A few earlier samples, the oldest first."""
     arrived_ms: int = 0
     finished_ms: int = 0
+    rejected: int = 0
+    """How many rejected messages the queue had dead-lettered at the latest search."""
+    rejected_in_a_row: int = 0
     consumed_ms: int = 0
     """When the queue last had a consumer."""
     active_ms: int = 0
     """When a message was last finished, or a client polled."""
     pause_ms: int = 0
     """The longest recent time for which messages waited between two such events."""
+
+
+class DropSeries(NamedTuple):
+    """The recent drops of a queue or an exchange, with the cause and time of the latest."""
+
+    messages: int
+    cause: str
+    last_ms: int
 
 
 class ProblemState:
@@ -72,6 +86,11 @@ class ProblemState:
         self.lock = trio.Lock()
         self.oldest: dict[int, OldestMessage] = {}
         self.progress: dict[int, Progress] = {}
+        self.balances: dict[int, Balance | None] = {}
+        """The balances that have drops. None means that another node led the queue."""
+        self.unroutable: dict[RoutingState, int] = {}
+        self.drops: dict[tuple[str, str, str], DropSeries] = {}
+        """The recent drops, by the key of their problem."""
         self.free_disk: deque[tuple[float, int]] = deque()
         """Recent pairs of trio's time and the free bytes."""
         self.counted_until: dict[int, int] = {}

@@ -18,9 +18,10 @@ from leveret.management.operations.problem_state import Problem
 from leveret.management.operations.rows import format_utc_time
 from leveret.management.operations.table import Principal
 
+from .drops import drop_problems
 from .nodes import certificate_problems, cluster_problems, resource_problems
 from .queues import queue_problems
-from .work import exchange_problems, link_problems, processor_problems, run_problems
+from .work import link_problems, processor_problems, run_problems
 
 log = logging.getLogger(__name__)
 
@@ -119,7 +120,7 @@ async def local_problems(context: NodeContext) -> list[Problem]:
 async def _vhost_problems(context: NodeContext) -> list[Problem]:
     """Return the oldest few problems of each kind in each virtual host."""
     found: list[Problem] = []
-    for check in (queue_problems, link_problems, processor_problems, exchange_problems):
+    for check in (queue_problems, link_problems, processor_problems, drop_problems):
         found += await check(context)
     async for vhost in paced(list(context.catalog.model.vhosts())):
         found += run_problems(context, vhost.name)

@@ -13,6 +13,7 @@ from leveret.broker.announcements.audit import Origin
 from leveret.broker.policies.system_queues import SCHEDULER_PREFIXES
 from leveret.broker.queues.actions.observe import QueueObservation, observe
 from leveret.broker.queues.leader.queue_leader import QueueLeader
+from leveret.broker.queues.replicated.balance import Balance
 from leveret.broker.queues.replicated.message_attributes import DELAY_HEADER
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.stream_arguments import is_stream
@@ -26,6 +27,7 @@ from leveret.management.operations.queues.counts import select_queues
 from leveret.storage import StorageError
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 
+from .drops import note_queue_drops
 from .stalls import ABSENCE_MAX_MS, AGE_MAX_MS, scheduler_problems, stall_problems, track_progress
 
 DROPS_SHOWN_MS: Final = 3_600_000
@@ -42,34 +44,43 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
     found: list[Problem] = []
     oldest: dict[int, OldestMessage] = {}
     counted_until, progress = {}, {}
+    balances: dict[int, Balance | None] = {}
+    # Balances are durable, so a restarted node first has to see what was dropped before.
+    is_starting = context.has_run_before and memory.searched_s == float("-inf")
     async for queue in paced(select_queues(context.catalog.model, None, None)):
         uid, kind = queue.uid, directory.system_queues.get(queue.uid)
         is_scheduler = kind is not None and queue.name.startswith(SCHEDULER_PREFIXES)
         if kind not in {None, "failed", "timers"} and not is_scheduler:
             continue
         state = directory.queue_state(uid) or QueueState(uid)
-        if directory.logs.is_leader_of(queue):
+        is_led, balance = directory.logs.is_leader_of(queue), state.totals().to_balance()
+        if not is_led or balance.dropped:
+            balances[uid] = balance if is_led else None
+        if is_led:
+            if not kind and not is_starting and (before := memory.balances.get(uid, Balance())):
+                note_queue_drops(context, queue, before, balance)
             found += _state_problems(context, queue, state)
             with suppress(StorageError):  # damaged data is a problem of its own
                 if head := _oldest_message(context, queue, state):
                     oldest[uid] = head
                 seen = _observe(context, queue, state)
                 progress[uid] = track_progress(
-                    memory.progress.get(uid), seen, seen.left, directory.now_ms()
+                    memory.progress.get(uid), seen, balance, directory.now_ms()
                 )
                 if is_scheduler:
                     found += scheduler_problems(queue, progress[uid])
                 elif kind == "failed":
                     found += _failure_problems(context, queue, state, head) if head else ()
-                elif state.live_count and not is_stream(queue):
+                elif (state.live_count or balance.forwarded) and not is_stream(queue):
                     found += stall_problems(context, queue, seen, progress[uid], head)
         if kind == "failed":
             counted_until[uid] = await _count_failures(context, queue, state)
     memory.oldest, memory.counted_until, memory.progress = oldest, counted_until, progress
-    return [*found, *_drop_problems(context)]
+    memory.balances = balances
+    return [*found, *_dropped_call_problems(context)]
 
 
-def _drop_problems(context: NodeContext) -> Iterator[Problem]:
+def _dropped_call_problems(context: NodeContext) -> Iterator[Problem]:
     """Report the failed calls that were dropped. The audit trail keeps the report for longer."""
     directory, recent = context.directory, context.problems.recent_drops
     audit, now_ms = directory.audit, directory.now_ms()

@@ -8,6 +8,7 @@ from typing import Final
 
 from leveret.broker.queues.actions.observe import QueueObservation
 from leveret.broker.queues.parking import PARKING_QUEUE
+from leveret.broker.queues.replicated.balance import DROP_REASONS, Balance
 from leveret.catalog.model import Queue
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.problem_state import FlowSample, OldestMessage, Problem, Progress
@@ -39,16 +40,22 @@ def is_inbox(queue: Queue) -> bool:
 
 
 def track_progress(
-    known: Progress | None, seen: QueueObservation, finished: int, now_ms: int
+    known: Progress | None, seen: QueueObservation, balance: Balance, now_ms: int
 ) -> Progress:
     """Add an observation to what is known about a queue."""
+    finished = sum(n for reason, n in balance.removed.items() if reason not in DROP_REASONS)
+    rejected = balance.forwarded.get("rejected", 0)
     now = FlowSample(now_ms, seen.arrived, finished, seen.ready + seen.held)
     if known is None or now_ms < known.latest.at_ms:
-        known = Progress(now_ms, FlowSample(now_ms, 0, 0, 0), (now,))
+        known = Progress(now_ms, FlowSample(now_ms, 0, 0, 0), (now,), rejected=rejected)
     if now.arrived != known.latest.arrived:
         known.arrived_ms = now_ms
     if now.finished != known.latest.finished:
         known.finished_ms = now_ms
+    known.rejected_in_a_row += rejected - known.rejected
+    known.rejected = rejected
+    if known.finished_ms == now_ms or now_ms - known.arrived_ms > AGE_MAX_MS:
+        known.rejected_in_a_row = 0
     if seen.consumers:
         known.consumed_ms = now_ms
     # A poll that keeps or returns its messages does no work.
@@ -76,7 +83,7 @@ def stall_problems(
         yield Problem(
             "queue_full", name, f'Queue "{name}" is full. {full.text}', full.remedy, vhost
         )
-    if seen.dead_letters or name == PARKING_QUEUE:
+    if seen.dead_letters or (name == PARKING_QUEUE and now.pending):
         count = seen.dead_letters or now.pending
         text = f'Queue "{name}" keeps dead letters that no other queue accepts: {count:,}.'
         remedy = "Check that their dead-letter exchange exists, and routes to a queue with room."
@@ -117,6 +124,8 @@ def _symptom(queue: Queue, seen: QueueObservation, progress: Progress, since_ms:
     samples, now = progress.samples, progress.latest
     if seen.requeues >= REQUEUES_MAX:
         return "delivers the same message again and again"
+    if progress.rejected_in_a_row >= REQUEUES_MAX:
+        return f"has had {progress.rejected_in_a_row:,} messages rejected, and none acknowledged"
     idle_ms = now.at_ms - max(since_ms, progress.active_ms)
     # Pollers and slow consumers have a rhythm of their own.
     patience_ms = max(STALL_MAX_MS, 2 * progress.pause_ms)

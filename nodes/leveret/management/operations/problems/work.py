@@ -1,9 +1,8 @@
-"""Problems of links, processors, workflows and exchanges."""
+"""Problems of links, processors and workflows."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
 
 from leveret.actors import paced
 from leveret.broker.routing.exchange_types import FEDERATION_FORMAT
@@ -14,8 +13,6 @@ from leveret.management.operations.problem_state import Problem
 from leveret.management.operations.processors import list_local_processors, processor_info
 from leveret.management.operations.workflows.runs import run_counts_by_state
 from leveret.processors import PARAMETER_COMPONENT
-
-UNROUTABLE_PER_S_MAX: Final = 1.0
 
 
 async def link_problems(context: NodeContext) -> list[Problem]:
@@ -64,18 +61,3 @@ def run_problems(context: NodeContext, vhost: str) -> Iterator[Problem]:
                 "the cause, and then resume or retry the runs.",
                 vhost,
             )
-
-
-async def exchange_problems(context: NodeContext) -> list[Problem]:
-    """Return the direct exchanges that drop messages. Topics without subscribers are normal."""
-    found = []
-    async for key, counts in paced(list(context.directory.routing_states.items())):
-        exchange = context.catalog.model.exchange(*key) if counts.unroutable else None
-        if exchange is not None and exchange.type == "direct":
-            totals = counts.publish_in, counts.publish_out, counts.unroutable
-            if (rate := context.exchange_rates.sample(key, *totals)[2]) > UNROUTABLE_PER_S_MAX:
-                name = exchange.name or "amq.default"
-                text = f'{rate:,.0f} messages per second to exchange "{name}" reach no queue.'
-                remedy = "Bind a queue with their routing key, or correct the publisher."
-                found.append(Problem("unroutable", name, text, remedy, exchange.vhost))
-    return found

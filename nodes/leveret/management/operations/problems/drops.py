@@ -1,0 +1,103 @@
+"""Answers the second question: is work being dropped that nobody asked to drop?"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from leveret.actors import paced
+from leveret.broker.arguments import decode_arguments
+from leveret.broker.queues.replicated.balance import Balance
+from leveret.broker.routing.exchange_types import DELAYED_TYPE_ARGUMENT, FEDERATION_UPSTREAM
+from leveret.catalog.model import Queue
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.problem_state import DropSeries, Problem
+from leveret.task_protocol.names import KEY_QUEUE_PREFIX, LEASE_EXCHANGE
+
+from .stalls import is_inbox
+
+SHOWN_MS: Final = 600_000
+"""A series of drops ends after this time without a drop."""
+UNROUTABLE_MIN: Final = 5
+"""Fewer unroutable messages are normal, such as replies to a client that has left."""
+_BROADCAST_TYPES: Final = ("topic", "fanout", "headers", FEDERATION_UPSTREAM)
+_KEEP_THEM: Final = "To keep such messages, set a dead-letter exchange."
+_CAUSES: Final = {
+    "unroutable": (
+        "its dead-letter exchange is missing, or routes them to no queue",
+        "Declare the exchange, and bind a queue to it.",
+    ),
+    "cycle": ("their dead letters went in a circle", "Correct the dead-letter exchanges."),
+    "expired": ("they expired", f"Add consumers, or raise the time to live. {_KEEP_THEM}"),
+    "maxlen": ("it was over its length limit", f"Add consumers, or raise the limit. {_KEEP_THEM}"),
+    "rejected": ("consumers rejected them", f"Fix the consumers. {_KEEP_THEM}"),
+    "delivery_limit": ("they reached the delivery limit", f"Fix the consumers. {_KEEP_THEM}"),
+    "abandoned": (
+        "it was deleted automatically when nobody used it",
+        "Declare it without auto-delete and without `x-expires`.",
+    ),
+}
+"""The cause and remedy of each drop that no operator ordered. The most specific come first."""
+
+
+def note_queue_drops(context: NodeContext, queue: Queue, before: Balance, now: Balance) -> None:
+    """Remember what a queue has dropped between two of its balances."""
+    if now.dropped == before.dropped:
+        return
+    old, new = ({**one.dropped, **one.lost_dead_letters} for one in (before, now))
+    counts = {cause: new.get(cause, 0) - old.get(cause, 0) for cause in _CAUSES}
+    if not any(counts[cause] for cause in now.lost_dead_letters) and (
+        is_inbox(queue) or context.directory.queue_features(queue).max_length == 1
+    ):
+        counts["expired"] = counts["maxlen"] = 0  # only the latest values are wanted
+    if (count := sum(counts.get(reason, 0) for reason in now.dropped)) > 0:
+        cause = next(cause for cause in counts if counts[cause] > 0)
+        _note(context, ("dropped", queue.vhost, queue.name), count, cause)
+
+
+async def drop_problems(context: NodeContext) -> list[Problem]:
+    """Return the queues and exchanges that have recently dropped messages on this node."""
+    directory, drops, found = context.directory, context.problems.drops, []
+    while directory.abandoned_queues:
+        queue, count = directory.abandoned_queues.popleft()
+        if not is_inbox(queue):
+            _note(context, ("dropped", queue.vhost, queue.name), count, "abandoned")
+    await _note_exchange_drops(context)
+    async for (kind, vhost, name), series in paced(list(drops.items())):
+        if directory.now_ms() - series.last_ms > SHOWN_MS or not context.catalog.model.vhost(vhost):
+            del drops[kind, vhost, name]
+            continue
+        messages = f"{series.messages:,} message{'s' * (series.messages > 1)}"
+        if kind == "dropped":
+            cause, remedy = _CAUSES[series.cause]
+            text = f'Queue "{name}" has dropped {messages}. Latest cause: {cause}.'
+        elif series.messages >= UNROUTABLE_MIN:
+            text = f'{messages} to exchange "{name}" reached no queue.'
+            remedy = "Declare or bind a queue for their routing key, or correct the publisher."
+        else:
+            continue
+        remedy += f" This entry disappears {SHOWN_MS // 60_000} minutes after the last drop."
+        found.append(Problem(kind, name, text, remedy, vhost))
+    return found
+
+
+async def _note_exchange_drops(context: NodeContext) -> None:
+    """Remember the unroutable messages, except for events without subscribers."""
+    totals = {}
+    async for (vhost, name), state in paced(list(context.directory.routing_states.items())):
+        # Programs use returned messages to find out whether a queue exists.
+        total = state.unroutable if name else state.balance.dropped
+        if not total or name in {KEY_QUEUE_PREFIX, LEASE_EXCHANGE} or name.endswith(".pidbox"):
+            continue
+        totals[state] = total
+        count = total - context.problems.unroutable.get(state, 0)
+        if count and (exchange := context.catalog.model.exchange(vhost, name)):
+            routing = decode_arguments(exchange.arguments).get(DELAYED_TYPE_ARGUMENT, exchange.type)
+            if routing not in _BROADCAST_TYPES:
+                _note(context, ("unroutable", vhost, name or "amq.default"), count, "")
+    context.problems.unroutable = totals
+
+
+def _note(context: NodeContext, key: tuple[str, str, str], count: int, cause: str) -> None:
+    drops = context.problems.drops
+    count += drops[key].messages if key in drops else 0
+    drops[key] = DropSeries(count, cause, context.directory.now_ms())
