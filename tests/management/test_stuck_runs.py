@@ -222,3 +222,28 @@ async def test_waiting_for_a_result_adds_nothing_to_a_sound_history(autojump_clo
         queues = [await api.get(f"/api/queues/%2F/workflow.reminder%2F{id_}") for id_ in "12"]
 
     assert queues[0]["messages"] == queues[1]["messages"]
+
+
+async def test_only_an_ordered_run_whose_start_was_purged_is_paused(autojump_clock) -> None:
+    app = App("bank", backend="rpc://", set_as_current=False)
+
+    @app.workflow(name="book", ordered_by="account", ordered_until_end=True)
+    async def book(flow, account):
+        await flow.sleep(3600 * account)
+
+    async def by_run() -> dict[str, str]:
+        return {run["run"]: run["state"].lower() for run in await here.api.get(RUNS)}
+
+    async with managed() as here:
+        app.conf.broker_url = here.cluster.url
+        async with app.open():
+            await book.start_async("lost", 0)
+        await remove(here.api, "workflow.book", "/contents")
+        async with worker(app, here.cluster.url):
+            for run in ("first", "second"):
+                await book.start_async(run, 1)
+            await trio.sleep(60)
+            assert {"lost": "paused", "first": "running", "second": "running"} == await by_run()
+            assert (await here.api.call("POST", f"{RUNS}/book/lost/resume", {})).status < 300
+            await trio.sleep(10)
+            assert "success" == (await by_run())["lost"]

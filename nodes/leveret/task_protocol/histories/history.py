@@ -93,6 +93,16 @@ class History:
             self.add(record)
 
     @property
+    def awaits_turn(self) -> bool:
+        """Whether the run has `ordered_by`, and must not begin before its start's wake-up."""
+        if self.start is None or not self.start.ordered_group or self.steps or self.restart_count:
+            return False
+        pause = self.pause_record
+        if self.may_be_listed and (pause is None or pause.name != records.STUCK_PAUSE_NAME):
+            return False
+        return all(event.kind != records.CANCEL for event in self.events)
+
+    @property
     def state(self) -> str:
         """The run's state: RUNNING, PAUSED, SUCCESS, FAILURE or CANCELLED."""
         if self.end_record is not None:

@@ -185,7 +185,7 @@ class WorkflowActivation:
             return await self._handle_missing_start()
         if history.end_record is not None:
             return await self._handle_finished_run(history.end_record)
-        if history.start.ordered_group and self._is_before_its_turn():
+        if history.awaits_turn and self._is_woken_early():
             return list(self._wakeups)  # the start's own wake-up follows, and finds their records
         if await self._time_out_if_due():
             return []  # the next activation reads the record
@@ -228,14 +228,9 @@ class WorkflowActivation:
         start = self._history.start
         return any(start and one.id == start.id and not one.after for one, _ in self._wakeups)
 
-    def _is_before_its_turn(self) -> bool:
-        """Return whether a run hasn't started, and only callers or the watchdog have woken it."""
-        history = self._history
+    def _is_woken_early(self) -> bool:
+        """Return whether only callers or the watchdog have woken the run."""
         early_kinds = {records.SIGNAL, records.WATCH, records.QUERY, records.TIMER}
-        if history.steps or history.restart_count or history.may_be_listed:
-            return False
-        if any(event.kind == records.CANCEL for event in history.events):
-            return False
         return all(wakeup.record.kind in early_kinds for wakeup in self._wakeups)
 
     @property

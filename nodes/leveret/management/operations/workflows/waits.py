@@ -23,6 +23,13 @@ class Waits(NamedTuple):
     """The ID and a description of each task that was sent, and hasn't reported its outcome."""
     children: tuple[tuple[str, str], ...] = ()
     """The history queue and a description of each such child run."""
+    group: str = ""
+    """The ordered group in which the run's start waits for its turn."""
+
+    @property
+    def needs_checks(self) -> bool:
+        """Whether the run waits for something that may get lost."""
+        return bool(self.tasks or self.children or self.group)
 
 
 NO_WAITS: Final = Waits()
@@ -38,6 +45,8 @@ def waits_of(history: History, last: Record, *, is_visited: bool) -> Waits:
     has_work = not is_visited and last.kind not in _KINDS_BEFORE_IDLE
     if history.pause_record is not None:
         return Waits((0,)) if has_work else NO_WAITS
+    if history.awaits_turn:
+        return Waits(group=history.start.ordered_group)
     open_steps = {
         step_id: first
         for step_id, first in history.steps.items()

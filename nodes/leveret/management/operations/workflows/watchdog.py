@@ -25,7 +25,8 @@ from leveret.catalog.commands import Bind, DeclareExchange, Unbind
 from leveret.catalog.model import Binding, Queue
 from leveret.management.operations.catalog_access import change_catalog_batch, read_catalog
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.queues.leaders import ask_queue_actor
+from leveret.management.operations.queues.leaders import ask_queue_actor, call_queue_leader
+from leveret.management.operations.queues.message_groups import GROUPS_LISTED_MAX, list_local_groups
 from leveret.management.operations.table import OperationError
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
@@ -65,6 +66,10 @@ _PURGED: Final = (
     "The run's history was deleted, for example by a purge, so the run cannot continue.\n"
     "Cancel the run. If you start it again with the same ID, it repeats all its steps."
 )
+_LOST_TURN: Final = (
+    "The run has lost its place among the runs of its ordered_by key, because the workflow's queue "
+    "was purged or deleted.\nResume the runs of this key in the order of their starts."
+)
 _NEVER_STARTED: Final = (
     "The run has a queue, but was never started.\nIts caller died while it was starting the run, "
     "or the queue was imported with definitions. Start the run again, or cancel it."
@@ -91,7 +96,7 @@ class _Watch:
     waits: Waits = NO_WAITS
     wake_at_ms: float = math.inf
     missing_since_ms: int = 0
-    """Since when the start record or a task has been missing, or 0."""
+    """Since when the start record, its wake-up or a task has been missing, or 0."""
     lost_task: tuple[str, str] | None = None
     """The ID and the description of that task."""
 
@@ -124,6 +129,7 @@ class RunWatchdog:
         self._to_pause, self._to_relist = {}, {}
         active = await self._find_waiting_runs()
         await self._check_children_and_tasks(active)
+        await self._check_turns(active)
         now_ms = self._directory.now_ms()
         overdue = defaultdict[tuple[str, str], list[tuple[Queue, _Watch]]](list)
         for queue, watch in active:
@@ -159,7 +165,7 @@ class RunWatchdog:
                     continue
             if not watch.is_read and trio.current_time() < read_until_s:
                 await self._read(queue, watch)
-            if watch.wake_at_ms <= now_ms or watch.waits.tasks or watch.waits.children:
+            if watch.wake_at_ms <= now_ms or watch.waits.needs_checks:
                 active.append((queue, watch))
         self._watches = watches
         return active
@@ -207,7 +213,7 @@ class RunWatchdog:
         else:
             watch.is_read = True
         watch.wake_at_ms = _next_wakeup_ms(waits, watch)
-        watch.waits = waits if waits.tasks or waits.children else NO_WAITS
+        watch.waits = waits if waits.needs_checks else NO_WAITS
 
     def _on_missing_start(self, queue: Queue, watch: _Watch) -> None:
         now_ms = self._directory.now_ms()
@@ -243,6 +249,33 @@ class RunWatchdog:
                     f"{lost[1]}, which is neither in a queue nor running.\nIts message may have "
                     f"expired, or been purged or dead-lettered. {_RETRY_OR_CANCEL}"
                 )
+
+    async def _check_turns(self, active: list[tuple[Queue, _Watch]]) -> None:
+        """Pause the ordered runs whose wake-ups are lost. New ones might come in another order."""
+        groups: dict[tuple[str, str], set[str] | None] = {}
+        async for queue, watch in paced(active):
+            if not watch.waits.group:
+                continue
+            if (key := (queue.vhost, queue.name.partition("/")[0])) not in groups:
+                groups[key] = await self._waiting_groups(*key)
+            waiting, now_ms = groups[key], self._directory.now_ms()
+            is_lost = waiting is not None and watch.waits.group not in waiting
+            watch.missing_since_ms = (watch.missing_since_ms or now_ms) if is_lost else 0
+            if is_lost and now_ms >= watch.missing_since_ms + MISSING_GRACE_MS:
+                self._to_pause[queue] = _LOST_TURN
+
+    async def _waiting_groups(self, vhost: str, name: str) -> set[str] | None:
+        """Return the groups that have messages in a queue, or None if that is unknown."""
+        context = self._context
+        if (queue := context.catalog.model.queue(vhost, name)) is None:
+            return set()
+        with trio.move_on_after(CHANGE_TIMEOUT_S), suppress(OperationError):
+            found = await call_queue_leader(
+                context, queue, list_local_groups, count=GROUPS_LISTED_MAX
+            )
+            if len(found) < GROUPS_LISTED_MAX:
+                return {one.group for one in found if one.messages}
+        return None
 
     async def _wake(self, vhost: str, name: str, runs: list[tuple[Queue, _Watch]]) -> None:
         """Send new wake-ups to the queue `name`, unless the old ones are probably waiting there."""
