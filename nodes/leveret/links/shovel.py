@@ -10,11 +10,13 @@ import trio
 import xxhash
 from msgspec.structs import replace
 
+from leveret.actors import tell
 from leveret.amqp import Properties
 from leveret.amqp.editing import HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long
 from leveret.broker.channels.positions import Position
+from leveret.broker.queues.messages import GetCounts
 from leveret.broker.stream_arguments import OFFSET_ARGUMENT
 from leveret.catalog.commands import ClearParameter, SetParameter
 from leveret.client.errors import ClientError, NotFound
@@ -113,7 +115,7 @@ class Shovel(Link):
         self._unchecked: Bookmark | None = None
         self._is_stream_replaced = False
         self._forwarded_at_save = 0
-        self._save_at_s = self._rebind_at_s = 0.0
+        self._save_at_s = self._rebind_at_s = self._renew_at_s = 0.0
         self._bookmark_due_s: float | None = None
 
     async def prepare_source(self, end: OpenEnd) -> Source:
@@ -317,10 +319,29 @@ class Shovel(Link):
         self.is_complete = self._remaining == 0 and not forwarder.unfinished
         if self.is_complete:
             self.wake()
+        wait_s = self._renew_destination()
         if self._definition.dest_demand_queue is None:
-            return POLL_INTERVAL_S
+            return wait_s
         await self._count_rivals(source)
-        return self.next_demand_poll_s(forwarder)
+        return min(wait_s, self.next_demand_poll_s(forwarder))
+
+    def _renew_destination(self) -> float:
+        """Keep a queue that is being moved from expiring. Return the longest time to wait.
+
+        The clients whose declarations would renew it may still be at the source.
+        """
+        shovel, directory, now_s = self._definition, self.services.directory, trio.current_time()
+        if not shovel.dest_keep_routing:
+            return POLL_INTERVAL_S
+        if now_s >= self._renew_at_s:
+            self._renew_at_s = now_s + POLL_INTERVAL_S
+            vhost = local_vhost(self.destination.uris[0]) or ""
+            queue = self._catalog.model.queue(vhost, shovel.dest_queue or "")
+            if queue and (expires_ms := directory.queue_features(queue).expires_ms):
+                self._renew_at_s = min(self._renew_at_s, now_s + expires_ms / 4_000)
+                if (ref := directory.queue(queue.uid)) is not None:
+                    tell(ref, GetCounts(is_use=True))
+        return self._renew_at_s - now_s
 
     async def _check_stream(self, source: Connection) -> None:
         """If the stream is no longer the one that the bookmark is in, start again at its start."""

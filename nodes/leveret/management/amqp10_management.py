@@ -184,7 +184,9 @@ class _RequestHandler:
             raise OperationError("malformed", "declare queue with empty name not allowed")
         known = await self._invoke(list_queues, vhost=self._vhost, names=[name], counts=False)
         fields.setdefault("durable", True)
-        await queues.declare_queue(self._channel, name, **fields)
+        queue, is_new = await queues.declare_queue(self._channel, name, **fields)
+        if not is_new:
+            await requests.fetch_queue_counts(self._channel, queue)
         info = await self._find_queue(name, with_counts=bool(known.rows))
         return ManagementResponse(200 if known.rows else 201, self._queue_body(info))
 

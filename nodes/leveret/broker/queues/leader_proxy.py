@@ -144,10 +144,10 @@ class LeaderProxy:
             if not request.id and self._context.cluster_format() >= PURGE_FORMAT:
                 # The time keeps IDs unique across restarts, which reset the numbers.
                 request.id = f"{self._node}.{number}.{self._context.now_ms()}"
-        elif request.includes_waiting:
-            request.includes_waiting = (
-                self._context.cluster_format() >= protocol.COUNT_WAITING_FORMAT
-            )
+        elif self._log.leader != self._node:  # an older leader knows fewer kinds of request
+            version = self._context.cluster_format()
+            request.includes_waiting &= version >= protocol.COUNT_WAITING_FORMAT
+            request.is_use |= version < protocol.PEEK_COUNTS_FORMAT
         if isinstance(request, Cancel):
             request.consumer.is_subscribed = False
         for leader_message in _encode_request(request, number):
@@ -493,7 +493,7 @@ def _encode_request(request: LeaderRequest, request_id: int) -> Iterator[protoco
         case GetCounts(includes_waiting=True):
             yield protocol.CountWaiting(request_id)
         case GetCounts():
-            yield protocol.GetCounts(request_id)
+            yield (protocol.GetCounts if request.is_use else protocol.PeekCounts)(request_id)
         case Purge() if request.id:
             yield protocol.PurgeWithId(request_id, request.id)
         case Purge():

@@ -364,14 +364,20 @@ class GetCounts(QueueRequest[QueueCounts]):
 
     If `matching` is given, only messages that match that consumer's selector count as ready.
     With `includes_waiting`, delayed messages and waiting dead letters count as ready, too.
+    Only a declaration sets `is_use`, which restarts the idle time of `x-expires`.
     """
 
     def __init__(
-        self, matching: LocalConsumer | None = None, *, includes_waiting: bool = False
+        self,
+        matching: LocalConsumer | None = None,
+        *,
+        includes_waiting: bool = False,
+        is_use: bool = False,
     ) -> None:
         super().__init__()
         self.includes_waiting = includes_waiting
         self.matching = matching
+        self.is_use = is_use
 
 
 class Purge(QueueRequest[int]):

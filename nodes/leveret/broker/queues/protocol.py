@@ -252,9 +252,19 @@ class Get(_WireMessage, frozen=True, tag="get"):
 
 
 class GetCounts(_WireMessage, frozen=True, tag="count"):
-    """Request the message and consumer counts. The reply is `QueueCounts`."""
+    """Request the message and consumer counts. The reply is `QueueCounts`.
+
+    This message counts as a use of the queue. Its subclasses don't.
+    """
 
     request: int
+
+
+class PeekCounts(GetCounts, frozen=True, tag="peek-count"):
+    """Requests the queue's counts for somebody who only looks."""
+
+
+PEEK_COUNTS_FORMAT: Final = 8
 
 
 class CountMatches(GetCounts, frozen=True, tag="matches"):
@@ -298,6 +308,7 @@ LeaderRequest = (
     | Cancel
     | Get
     | GetCounts
+    | PeekCounts
     | CountMatches
     | CountWaiting
     | Purge

@@ -265,7 +265,7 @@ async def request_unless_deleted(
 
 
 async def fetch_queue_counts(channel: ChannelState, queue: Queue) -> QueueCounts | None:
-    """Return a queue's message and consumer counts, or None if it was deleted.
+    """Count a declaration as a use of a queue. Return its counts, or None if it was deleted.
 
     If a replicated queue has no leader, return the local replica's count instead of failing. A
     program that declares all its queues at start-up can then still use its other queues.
@@ -283,7 +283,9 @@ async def fetch_queue_counts(channel: ChannelState, queue: Queue) -> QueueCounts
         8 * NO_LEADER_TIMEOUT_S,
     ):
         try:
-            return await request_from_leader(channel, queue, GetCounts(), within_s=within_s)
+            return await request_from_leader(
+                channel, queue, GetCounts(is_use=True), within_s=within_s
+            )
         except QueueGone:
             return None
         except errors.AmqpError as error:

@@ -659,7 +659,8 @@ class QueueLeader(Leader):
             case protocol.UndeliveredFrom() if message.term == self.trusted_handoff_term:
                 self.messages.ready.lower_watermark(message.first_undelivered)
             case protocol.GetCounts():
-                self.auto_deleter.last_used_ms = self._log.now_ms()
+                if type(message) is protocol.GetCounts:
+                    self.auto_deleter.last_used_ms = self._log.now_ms()
                 count = partial(self._handle_count, node, message)
                 if self._pending_requeues.is_any_pending:
                     # The log replies before it sends its effects, which `ready_count` needs.

@@ -77,9 +77,12 @@ async def count_local_queues(
         group = context.replicas.groups[queue.shard] if queue.shard else None
         if not (queue.home == local_node if group is None else group.is_leader):
             continue
-        # Don't start an actor just to count messages: 10,000 actors take 150 MB.
-        if is_rough or queue.uid not in directory.queue_actors:
-            state, unacked = directory.queue_state(queue.uid), directory.unacked_count(queue.uid)
+        # Don't start an actor just to count messages: 10,000 actors take 150 MB. For the same
+        # reason, don't keep the actor of an idle history from stopping.
+        unacked = directory.unacked_count(queue.uid)
+        is_idle_history = not unacked and directory.system_queues.get(queue.uid) == "history"
+        if is_rough or is_idle_history or queue.uid not in directory.queue_actors:
+            state = directory.queue_state(queue.uid)
             live = 0 if state is None else state.live_count
             counted[queue.uid] = QueueCounts(max(live - unacked, 0), unacked, 0)
             continue
