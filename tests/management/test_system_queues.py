@@ -7,8 +7,10 @@ from urllib.parse import quote
 import pytest
 import trio
 
+from leveret.amqp.system_queues import SYSTEM_ARGUMENT, system_mark
+from leveret.broker.connections import server_info
 from leveret.broker.policies.system_queues import kind_by_declaration
-from leveret.client import Properties, connect
+from leveret.client import Properties, PublishRefused, connect
 from leveret.tasks.calls.dynamic_schedule import schedule_queue
 from leveret.tasks.calls.planner import chord_parts_queue
 from leveret.testing.tasks import worker
@@ -152,4 +154,41 @@ def test_the_queues_of_chords_and_schedules_are_recognized() -> None:
         schedule_queue(Shop().app),
     ]
     found = [kind_by_declaration(queue.name, queue.arguments) for queue in declared]
-    assert ["chord", "chord", "schedule"] == found
+    unmarked = [
+        {k: v for k, v in one.arguments.items() if k != SYSTEM_ARGUMENT} for one in declared
+    ]
+    guessed = list(map(kind_by_declaration, (one.name for one in declared), unmarked))
+    assert ["chord", "chord", "schedule"] == found == guessed
+
+
+@pytest.mark.parametrize("bound", [{"system-max-length": 2}, {"system-max-length-bytes": 2_500}])
+@pytest.mark.parametrize("kind", ["classic", "quorum", "stream"])
+async def test_a_marked_queue_refuses_at_its_bound_and_drops_nothing(autojump_clock, kind, bound):
+    async with managed() as here, connect(here.cluster.url) as one, one.channel() as channel:
+        await trio.sleep(2)  # the cluster agrees on its format
+        await set_policy(here.api, {"max-length-bytes": 1})
+        await set_policy(here.api, bound, "operator-policies")
+        await channel.declare_queue("mine", arguments={"x-queue-type": kind, **system_mark("lock")})
+        await channel.declare_queue("mine", arguments={"x-queue-type": kind})  # an older worker
+        for headers in ({"x-delay": 1_000}, {}):
+            await channel.publish(bytes(1_000), "mine", properties=Properties(headers=headers))
+        with pytest.raises(PublishRefused):
+            await channel.publish(bytes(1_000), "mine")
+        await here.cluster.restart(1)
+        await trio.sleep(5)
+        assert 2 == (await here.api.get("/api/queues/%2F/mine"))["messages"]
+        assert [] == (await here.api.get("/api/definitions"))["queues"]
+
+
+@pytest.mark.parametrize("is_upgraded", [True, False])
+async def test_workers_mark_their_queues_once_all_nodes_know_the_mark(
+    autojump_clock, monkeypatch, is_upgraded
+) -> None:
+    if not is_upgraded:
+        monkeypatch.setattr(server_info, "SYSTEM_QUEUES_FORMAT", 1_000)
+    async with shop_on() as (shop, here):
+        await shop.start()
+        queues = [one for one in await here.api.get("/api/queues") if "system" in one]
+
+    assert {"history", "timers", "results"} <= {one["system"]["kind"] for one in queues}
+    assert {is_upgraded} == {SYSTEM_ARGUMENT in one["arguments"] for one in queues}

@@ -27,7 +27,6 @@ from .catalog_lease import CatalogLease
 from .connection_counts import ConnectionCounts
 from .direct_reply_to import ReplyRouter
 from .exchange import ExchangeActor, ExchangeBalance, RoutingState
-from .policies.system_queues import KINDS_WITHOUT_EXPIRY
 from .queues.expiry_override import effective_arguments
 from .queues.features import resolve_features
 from .queues.idle_reaper import IdleQueueReaper
@@ -635,11 +634,8 @@ class ActorDirectory:
             name=queue.name,
             auto_delete=queue.auto_delete,
             durability=self._durability,
-            # A limit would drop what a system queue must keep.
-            default_delivery_limit=-1
-            if self.system_queues.get(queue.uid)
-            else self._default_delivery_limit,
-            ignores_deadlines=self.system_queues.get(queue.uid) in KINDS_WITHOUT_EXPIRY,
+            default_delivery_limit=self._default_delivery_limit,
+            system_kind=self.system_queues.get(queue.uid),
         )
 
     def refresh_features(self, uid: int) -> None:

@@ -154,7 +154,7 @@ class ChannelDeclarations(ChannelRequests):
                 exclusive=exclusive,
                 auto_delete=auto_delete,
                 passive=passive,
-                arguments=dict(arguments or {}),
+                arguments=self._core.supported_arguments(arguments or {}),
             ),
             spec.QueueDeclareOk,
         )

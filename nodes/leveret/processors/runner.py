@@ -12,6 +12,7 @@ import msgspec
 import trio
 
 from leveret.actors import Actor, ActorStopped, tell
+from leveret.amqp.system_queues import system_mark
 from leveret.broker.announcements.event_exchange import (
     DECLARE_EVENT_EXCHANGE,
     EVENT_EXCHANGE,
@@ -168,6 +169,7 @@ class ProcessorRunner:
                             OWNER_ARGUMENT: parameter.name,
                             "x-max-length": 1,
                             "x-overflow": "drop-head",
+                            **system_mark("plan"),
                         }
                     )
                 )

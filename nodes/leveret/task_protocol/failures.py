@@ -9,12 +9,15 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import Final
 
+from leveret.amqp.system_queues import system_mark
+
 FAILED_QUEUE_PREFIX: Final = "celery.failed-calls."
 FAILED_QUEUE_ARGUMENTS: Final[dict[str, str | int]] = {
     "x-queue-type": "classic",
     "x-message-ttl": 30 * 86_400_000,
     "x-max-length": 1_000_000,
     "x-max-length-bytes": 1 << 30,
+    **system_mark("failed"),
 }
 FAILURE_HEADER: Final = "x-failure-argsrepr"
 """The header that describes the failure, as a JSON object. An error may quote arguments, and the

@@ -4,12 +4,18 @@ from __future__ import annotations
 
 from typing import Final
 
+from leveret.amqp.system_queues import system_mark
+
 RESULT_STREAM: Final = "celery.results"
 REQUEST_EXCHANGE: Final = "celery.pidbox"
 REPLY_EXCHANGE: Final = "reply.celery.pidbox"
 REVOCATION_STREAM: Final = "celery.revoked"
 """The stream that stores revoked task IDs for workers that start later."""
-REVOCATION_STREAM_ARGUMENTS: Final = {"x-queue-type": "stream", "x-max-age": "1D"}
+REVOCATION_STREAM_ARGUMENTS: Final = {
+    "x-queue-type": "stream",
+    "x-max-age": "1D",
+    **system_mark("results"),
+}
 """Revocations expire after a day, so a revoked task that is delivered later still runs."""
 CHORD_STREAM: Final = "celery.chords"
 """The stream with the layout of each chord that Celery has started. Its key is the group's ID."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import platform
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from leveret.amqp.system_queues import SYSTEM_QUEUES_FORMAT, SYSTEM_QUEUES_PROPERTY
 from leveret.broker.stream_keys import STREAM_KEYS_FORMAT
 
 if TYPE_CHECKING:
@@ -92,5 +93,6 @@ class ServerInfo:
             "cluster_name": self._cluster_name(),
             "cluster_addresses": addresses,
             "stream_keys": self._supports_format(STREAM_KEYS_FORMAT),
+            SYSTEM_QUEUES_PROPERTY: self._supports_format(SYSTEM_QUEUES_FORMAT),
         }
         return {**self._properties, **now}

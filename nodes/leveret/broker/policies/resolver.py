@@ -18,7 +18,12 @@ from leveret.broker.patterns import Pattern
 from leveret.catalog.model import CatalogModel, Exchange, Policy, Queue
 
 from .merge import EMPTY_DEFINITION, merge_policies
-from .system_queues import SystemQueues, is_retention_policy, without_harmful_settings
+from .system_queues import (
+    BOUND_SETTINGS,
+    SystemQueues,
+    is_retention_policy,
+    without_harmful_settings,
+)
 
 CACHED_ALTERNATES_MAX: Final = 16_384
 """The maximum number of cached alternate exchange lookups. The cache is cleared when it is full."""
@@ -107,6 +112,7 @@ class _CompiledPolicy:
             policy.definition, type=dict[str, object]
         )
         self._harmless_definition = without_harmful_settings(self.definition)
+        self.has_only_bounds = bool(self.definition) and self.definition.keys() <= {*BOUND_SETTINGS}
         self.pattern: Pattern | None
         try:
             self.pattern = Pattern(policy.pattern)
@@ -227,7 +233,7 @@ class PolicyResolver:
     def _first_match_for_queue(self, rules: list[_CompiledPolicy], queue: Queue) -> Policy | None:
         kind, is_system = "", queue.uid in self.system_queues.kinds
         for rule in rules:
-            if is_system and not rule.for_system_queue(queue):
+            if not rule.for_system_queue(queue) if is_system else rule.has_only_bounds:
                 continue
             if rule.kinds.isdisjoint(QUEUE_KINDS) or not rule.matches(queue.name):
                 continue

@@ -59,6 +59,8 @@ _HARMFUL_SETTINGS: Final = frozenset(
         *("stream-compact", "stream-delete-retention", "group-by", "group-limit", "group-rate"),
     }
 )
+BOUND_SETTINGS: Final = ("system-max-length", "system-max-length-bytes")
+"""The policy settings at which a system queue refuses messages. Other queues ignore them."""
 _STREAM_KINDS: Final[Mapping[str, SystemKind]] = {
     RESULT_STREAM: "results",
     REVOCATION_STREAM: "results",
@@ -67,7 +69,7 @@ _STREAM_KINDS: Final[Mapping[str, SystemKind]] = {
 _WORKFLOW_ARGUMENTS: Final = {"x-queue-type": "classic"}
 _LOCK_EXCHANGE: Final = KEY_QUEUE_PREFIX
 _CHORD_ARGUMENTS: Final = frozenset({"x-max-length", "x-overflow", "x-expires"})
-_PREFIXES: Final = (records.QUEUE_PREFIX, "celery.")
+_PREFIXES: Final = (records.QUEUE_PREFIX, "celery.", "processor.")
 _ENCODED_MARK: Final = SYSTEM_ARGUMENT.encode()
 _decode_cached: Final = lru_cache(maxsize=16)(decode_arguments)
 SCHEDULER_PREFIXES: Final = (BEAT_QUEUE_PREFIX, SCHEDULE_QUEUE_PREFIX)
@@ -114,6 +116,8 @@ def kind_by_declaration(name: str, arguments: Mapping[str, object]) -> SystemKin
         if arguments != _WORKFLOW_ARGUMENTS:
             return None
         return "history" if records.is_history_queue(name) else "timers"
+    if name == f"processor.{arguments.get('x-processor')}.plan":
+        return "plan"
     if arguments.get("x-queue-type") == "stream":
         return _STREAM_KINDS.get(name)
     prefix, _, rest = name.removeprefix("celery.").partition(".")

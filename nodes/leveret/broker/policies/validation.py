@@ -235,6 +235,10 @@ _SHARED_CHECKS: Final = {
     # Added after RabbitMQ 3.10.
     "consumer-timeout": _make_check(_is_int_at_least(0), "is not a valid consumer timeout"),
     "overflow": _make_check(_is_one_of(*OVERFLOW_MODES), "is not a valid overflow value"),
+    "system-max-length": _make_check(_is_int_at_least(0), "is not a valid maximum length"),
+    "system-max-length-bytes": _make_check(
+        _is_int_at_least(0), "is not a valid maximum length in bytes"
+    ),
     "target-group-size": _make_check(_is_int_at_least(1), "is not a valid target group size"),
     "trace": _make_check(_is_percentage, "is not a percentage of messages to trace, from 0 to 100"),
 }

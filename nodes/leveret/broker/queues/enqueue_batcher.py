@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from leveret.actors import tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX
+from leveret.amqp.system_queues import SYSTEM_QUEUES_FORMAT
 from leveret.consensus import UnknownReply
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.task_protocol.histories.records import is_history_queue
@@ -178,7 +179,12 @@ class EnqueueBatcher:
             is_always_traced = is_always_traced or batch.is_always_traced
         if is_always_traced or self._uid not in self._context.recorder.untraced_queues:
             self._context.recorder.on_published(self._uid, batches)
-        if features.stream is not None:
+        if features.bound and limit and self._context.cluster_format() >= SYSTEM_QUEUES_FORMAT:
+            own = None if features.stream else read_attributes(records, features)
+            command = machine.enqueue_bounded(
+                self._uid, records, publisher_ranges(batches), own, limit
+            )
+        elif features.stream is not None:
             command = machine.enqueue_stream(self._uid, records, publisher_ranges(batches))
         elif has_attributes:
             attributes = read_attributes(records, features)

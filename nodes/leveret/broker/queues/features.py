@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Literal, cast
 
+from leveret.amqp.system_queues import SystemKind
 from leveret.broker.arguments import is_valid_rate
 from leveret.broker.policies.merge import (
     EMPTY_DEFINITION,
@@ -14,6 +15,7 @@ from leveret.broker.policies.merge import (
     effective_string,
     stricter_limit,
 )
+from leveret.broker.policies.system_queues import BOUND_SETTINGS, KINDS_WITHOUT_EXPIRY
 from leveret.broker.stream_arguments import parse_duration_ms
 from leveret.consensus import Durability
 
@@ -115,6 +117,8 @@ class QueueFeatures:
     has_lossy_policy: bool = False
     """Whether a policy, which may change at any time, makes the queue remove something."""
     has_ttl_policy: bool = False
+    bound: LengthLimit | None = None
+    """The limit at which a system queue or stream refuses messages. All stored messages count."""
     # Derived values, precomputed because every batch of messages needs them.
     limit: LengthLimit | None = field(init=False, compare=False, repr=False)
     """The length limit, whatever the overflow mode. None if there is no limit."""
@@ -140,7 +144,11 @@ class QueueFeatures:
         derive = partial(object.__setattr__, self)
         derive("limit", limit)
         derive("drops_head", is_limited and drops_head)
-        derive("publish_limit", None if drops_head else limit)
+        publish_limit = None if drops_head else limit
+        if self.bound is not None:
+            count, size = map(stricter_limit, self.bound, publish_limit or (None, None))
+            publish_limit = count, size
+        derive("publish_limit", publish_limit)
         derive("needs_message_attributes", looks_into_messages)
 
     @property
@@ -167,7 +175,7 @@ def resolve_features(
     name: str,
     auto_delete: bool,
     durability: str = "synced",
-    ignores_deadlines: bool = False,
+    system_kind: SystemKind | None = None,
     default_delivery_limit: int = -1,
 ) -> QueueFeatures:
     """Return the features of a queue that was declared with the validated `arguments`.
@@ -176,6 +184,7 @@ def resolve_features(
     durability: the default if neither the arguments nor the policies set one.
     default_delivery_limit: likewise, but only for quorum queues. -1 means no limit.
     """
+    ignores_deadlines = system_kind in KINDS_WITHOUT_EXPIRY
     if not definition and (not arguments or arguments == _CLASSIC):
         return QueueFeatures(
             vhost,
@@ -192,6 +201,8 @@ def resolve_features(
         return effective_string(arguments, definition, key)
 
     has_lossy_policy = not _LOSSY_SETTINGS.isdisjoint(definition)
+    count, size = (effective_number({}, definition, key) for key in BOUND_SETTINGS)
+    bound = (count, size) if system_kind and (count, size) != (None, None) else None
     if arguments.get("x-queue-type") == "stream":
         tombstone_ms = number("x-stream-delete-retention")
         return QueueFeatures(
@@ -199,6 +210,7 @@ def resolve_features(
             name=name,
             durability=Durability.parse(text("x-durability") or durability),
             has_lossy_policy=has_lossy_policy,
+            bound=bound,
             stream=Retention(
                 max_age_ms=stricter_limit(
                     parse_duration_ms(str(arguments.get("x-max-age", ""))),
@@ -212,7 +224,7 @@ def resolve_features(
         )
     limit = number("x-delivery-limit")
     if limit is None and arguments.get("x-queue-type") == "quorum":
-        limit = default_delivery_limit
+        limit = -1 if system_kind else default_delivery_limit
     overflow = cast("Overflow", text("x-overflow") or "drop-head")
     return QueueFeatures(
         vhost=vhost,
@@ -225,6 +237,7 @@ def resolve_features(
         max_length=number("x-max-length"),
         max_length_bytes=number("x-max-length-bytes"),
         overflow=overflow,
+        bound=bound,
         dead_letter_exchange=text("x-dead-letter-exchange"),
         dead_letter_routing_key=text("x-dead-letter-routing-key"),
         # As in RabbitMQ, at-least-once needs reject-publish: a queue that drops messages can't

@@ -18,6 +18,7 @@ from leveret.amqp import Method, Properties, spec
 from leveret.amqp.events import Ack, ContentReceived
 from leveret.amqp.fields import Table, Value, encode_shortstr
 from leveret.amqp.frames import encode_content
+from leveret.amqp.system_queues import SYSTEM_ARGUMENT
 from leveret.client.errors import (
     ChannelClosed,
     ClientError,
@@ -134,6 +135,13 @@ class ChannelCore:
         if call.error is None:
             self.is_open = True
             self.opened.succeed(None)
+
+    def supported_arguments(self, arguments: Mapping[str, Value]) -> dict[str, Value]:
+        """Return a copy of a queue's arguments, without those that would confuse the broker."""
+        supported = dict(arguments)
+        if not self._wire.knows_system_queues:
+            supported.pop(SYSTEM_ARGUMENT, None)
+        return supported
 
     def on_connection_lost(self, error: ClientError) -> None:
         """Handle a lost connection or channel: keep the repeatable calls, and fail the others."""
@@ -362,7 +370,10 @@ class ChannelCore:
         if declare is not None:
             assert isinstance(pending, DeclaringPublish)
             pending.declaration = spec.QueueDeclare(
-                queue=routing_key, durable=True, nowait=True, arguments=dict(declare)
+                queue=routing_key,
+                durable=True,
+                nowait=True,
+                arguments=self.supported_arguments(declare),
             )
             if self.settlements.is_channel_open:
                 self._wire.write(self.number, pending.declaration)

@@ -27,6 +27,7 @@ from leveret.amqp.events import (
 from leveret.amqp.fields import Table, Value
 from leveret.amqp.frames import HEARTBEAT
 from leveret.amqp.states import ConnectionState
+from leveret.amqp.system_queues import SYSTEM_QUEUES_PROPERTY
 from leveret.client.errors import (
     AuthenticationRefused,
     ChannelClosed,
@@ -492,6 +493,7 @@ class ConnectionCore:
         known = capabilities if isinstance(capabilities, dict) else {}
         removes_duplicates = known.get("publisher_deduplication") is True
         self.wire.broker_deduplicates = self.wire.is_robust and removes_duplicates
+        self.wire.knows_system_queues = start.server_properties.get(SYSTEM_QUEUES_PROPERTY) is True
         self.wire.broker_releases = known.get("release") is True
         # Without another node to go to, waiting for this one is the quickest way back.
         nodes = start.server_properties.get("cluster_addresses")

@@ -41,6 +41,7 @@ class Wire:
         """The maximum number of body bytes in one frame."""
         self.body_size_max = MESSAGE_SIZE_MAX
         """The largest body that the broker is known to accept, in bytes."""
+        self.knows_system_queues = False
         self.broker_releases = False
         self.broker_deduplicates = False
         """Whether the broker detects resent messages by their sequence numbers, and drops

@@ -300,6 +300,11 @@ class StreamConnection(OneChannelConnection[None]):
     async def _declare_publisher(self, request: frames.DeclarePublisher) -> WorkCallback:
         _check_reference_length(request.reference)
         queue = await self._request_handler.find_stream(request.stream, "write")
+        if self.services.directory.queue_features(queue).bound:  # chunks would bypass it
+            raise RequestRefused(
+                ResponseCode.PRECONDITION_FAILED,
+                "this system stream has a bound; publish to it over AMQP",
+            )
         if request.publisher in self.publishers:
             raise RequestRefused(
                 ResponseCode.PRECONDITION_FAILED,

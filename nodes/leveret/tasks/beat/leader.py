@@ -23,6 +23,7 @@ from uuid import NAMESPACE_OID, uuid5
 
 import trio
 
+from leveret.amqp.system_queues import system_mark
 from leveret.client import ClientError
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
@@ -174,7 +175,9 @@ class Beat:
 
     async def run(self, transport: AsyncTransport) -> None:
         """Wait to become the active scheduler, then send due tasks until cancelled."""
-        lock = Queue(f"{BEAT_QUEUE_PREFIX}{self.app.main or 'default'}")
+        lock = Queue(
+            f"{BEAT_QUEUE_PREFIX}{self.app.main or 'default'}", queue_arguments=system_mark("lock")
+        )
         await transport.declare(lock)  # without the permission, fail at once
         while True:
             async with trio.open_nursery() as nursery:

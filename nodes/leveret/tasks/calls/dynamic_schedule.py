@@ -11,6 +11,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, Final
 
+from leveret.amqp.system_queues import system_mark
 from leveret.client import Message, Properties
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
@@ -33,7 +34,9 @@ QUERY_TTL_MS: Final = 10_000
 
 def schedule_queue(app: SignatureApp) -> Queue:
     """Return the queue that stores an app's dynamic schedule entries."""
-    return Queue(f"{SCHEDULE_QUEUE_PREFIX}{app.main or 'default'}")
+    return Queue(
+        f"{SCHEDULE_QUEUE_PREFIX}{app.main or 'default'}", queue_arguments=system_mark("schedule")
+    )
 
 
 def schedule_batch(

@@ -13,6 +13,7 @@ from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, TypeAlias, TypeVar
 
+from leveret.amqp.system_queues import system_mark
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX
 from leveret.tasks.canvas import (
@@ -343,7 +344,7 @@ def chord_parts_queue(group_id: str, size: int | None, expires_s: float | None) 
     If the size is known, the queue has room for all results but one, so the worker whose result is
     refused knows that it is the last.
     """
-    arguments: dict[str, Any] = {}
+    arguments: dict[str, Any] = system_mark("chord")
     if size is not None:
         arguments |= {"x-max-length": size - 1, "x-overflow": "reject-publish"}
     if expires_s:

@@ -13,6 +13,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 from uuid import uuid4
 
+from leveret.amqp.system_queues import system_mark
 from leveret.client import Properties
 from leveret.client.core.message import BaseMessage
 from leveret.task_protocol.ids import new_id, process_tag, timestamp_of
@@ -86,7 +87,8 @@ def choose_result_queue(conf: Configuration, *, supports_result_stream: bool) ->
 def stream_queue(name: str, retention_s: float | None) -> Queue:
     """Return a stream. As in Celery, a retention of None or 0 keeps its messages forever."""
     max_age = {"x-max-age": f"{max(int(retention_s), 1)}s"} if retention_s else {}
-    return Queue(name, queue_arguments={"x-queue-type": "stream", **max_age})
+    mark = system_mark("results" if name == RESULT_STREAM else "chord")
+    return Queue(name, queue_arguments={"x-queue-type": "stream", **max_age, **mark})
 
 
 def probe_properties() -> Properties:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import Any, Final
 
+from leveret.amqp.system_queues import system_mark
 from leveret.client import NotFound, PreconditionFailed, Properties, Queue
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.tasks.exceptions import ImproperlyConfigured
@@ -107,6 +108,7 @@ def declare_key_queue(
         "x-expires": idle_ms,
         "x-dead-letter-exchange": KEY_QUEUE_PREFIX,
         _OWNER_ARGUMENT: _short_hash(id_),
+        **system_mark("lock"),
         **({"x-compare": True} if check_only else {}),
     }
     options = {"name": key, "passive": check_only, "arguments": arguments}

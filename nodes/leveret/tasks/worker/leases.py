@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from leveret.amqp import spec
+from leveret.amqp.system_queues import system_mark
 from leveret.client import ClientError, Properties, Unroutable
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import LEASE_EXCHANGE
@@ -222,7 +223,9 @@ async def _hold_lease_queue(channel: Channel, task_status: trio.TaskStatus[str])
     """
     name = f"celery.worker.{new_id()}"
     await channel.declare_exchange(LEASE_EXCHANGE)
-    await channel.declare_queue(name, arguments={"x-expires": int(LEASE_EXPIRY_S * 1000)})
+    await channel.declare_queue(
+        name, arguments={"x-expires": int(LEASE_EXPIRY_S * 1000), **system_mark("lock")}
+    )
     async with channel.consume(name, no_ack=True) as probes:
         task_status.started(name)
         async for _ in probes:

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
+from leveret.amqp.system_queues import system_mark
 from leveret.client import (
     ClientError,
     ConnectionClosed,
@@ -432,6 +433,7 @@ def _find_or_create_permit_queue(name: str, limit: ClusterLimit) -> KeyOperation
         "x-queue-type": "classic",
         "x-expires": 2 * limit.idle_expiry_ms,
         "x-max-length": limit.permits,
+        **system_mark("permits"),
     }
     (yield "declare_queue", {"name": queue, "arguments": arguments}).forget()
     permit = ("", queue, Properties(delivery_mode=2), b"", True)

@@ -6,6 +6,7 @@ from functools import lru_cache
 from typing import Final
 
 from leveret.amqp.fields import Value
+from leveret.amqp.system_queues import system_mark
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
 from leveret.task_protocol.histories import records
@@ -19,6 +20,7 @@ from leveret.tasks.routing import Queue
 _QUEUE_ARGUMENTS: Final = {"x-queue-type": "classic"}
 """The arguments of history and wake-up queues, which must be classic queues regardless of the
 vhost's default type."""
+_HISTORY_ARGUMENTS: Final = _QUEUE_ARGUMENTS | system_mark("history")
 _RECORD_KIND_BY_STATE: Final = {
     states.SUCCESS: records.STEP_DONE,
     states.RETRY: records.ATTEMPT_FAILED,
@@ -34,7 +36,10 @@ def now_ms() -> int:
 @lru_cache(maxsize=1024)
 def wakeup_queue(workflow: str) -> Queue:
     """Return the queue of wake-up messages, which tell workers to continue a workflow's runs."""
-    return Queue(records.wakeup_queue_name(workflow), queue_arguments=_QUEUE_ARGUMENTS)
+    return Queue(
+        records.wakeup_queue_name(workflow),
+        queue_arguments=_QUEUE_ARGUMENTS | system_mark("timers"),
+    )
 
 
 def set_record_value(record: Record, value: object, serializer: str) -> Record:
@@ -60,7 +65,7 @@ def history_and_wakeup_message(record: Record, run: str, **headers: Value) -> Ou
     """
     queue = wakeup_queue(records.split_history_queue_name(run)[0])
     properties = record.properties(now_ms(), run=run, CC=[queue.name], **headers)
-    declare = _QUEUE_ARGUMENTS if record.kind == records.START else None
+    declare = _HISTORY_ARGUMENTS if record.kind == records.START else None
     return OutgoingMessage("", run, properties, record.body, queue, declare)
 
 

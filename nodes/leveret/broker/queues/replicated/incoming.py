@@ -57,19 +57,28 @@ class IncomingMessages:
         self._append_spans(queue, new)
 
     def append_until_full(
-        self, queue: QueueState, publisher_ranges: Iterable[PublisherRange], limit: LengthLimit
+        self,
+        queue: QueueState,
+        publisher_ranges: Iterable[PublisherRange],
+        limit: LengthLimit,
+        *,
+        counts_all: bool = False,
     ) -> int:
         """Append messages until the queue is full. Return how many were stored or were duplicates.
 
         Appending stops at the first message that doesn't fit, so that later ones can't overtake it.
-        From format 7 on, `admit` replaces this.
+        From format 7 on, `admit` replaces this, unless delayed and delivered messages count too.
         """
         bodies = self.attributes.get("body")
         done = 0
         for origin in publisher_ranges:
             for number in range(origin.first, origin.stop):
                 body = 0 if bodies is None else bodies[done]
-                if _is_full(queue, limit, body):
+                if (
+                    _exceeds(limit, queue.live_count + 1, queue.size_bytes + self._sizes[done])
+                    if counts_all
+                    else _is_full(queue, limit, body)
+                ):
                     return done
                 single = [PublisherRange(origin.publisher, number, number + 1)]
                 for _ in self._new_spans(queue, single):
@@ -161,6 +170,10 @@ class IncomingMessages:
                 {attribute: column[start:stop] for attribute, column in self.attributes.items()},
             )
             passed = start
+
+
+def _exceeds(limit: LengthLimit, *totals: int) -> bool:
+    return any(most is not None and total > most for most, total in zip(limit, totals, strict=True))
 
 
 def _is_full(queue: QueueState, limit: LengthLimit, body_bytes: int) -> bool:

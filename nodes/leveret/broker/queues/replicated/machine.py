@@ -301,6 +301,24 @@ def enqueue_with_attributes(
     return _encode_enqueue(ENQUEUE_ATTRIBUTES, uid, records, *origins, attributes.to_wire(), limit)
 
 
+def enqueue_bounded(
+    uid: int,
+    records: Sequence[bytes],
+    publisher_ranges: Iterable[PublisherRange],
+    attributes: MessageAttributes | None,
+    bound: LengthLimit,
+) -> Command:
+    """Return the command that appends `records` until all stored messages reach `bound`.
+
+    attributes: None for a stream.
+    """
+    origins = _pack_publisher_ranges(publisher_ranges)
+    operation, wire = (
+        (ENQUEUE_STREAM, None) if attributes is None else (ENQUEUE_ATTRIBUTES, attributes.to_wire())
+    )
+    return _encode_enqueue(operation, uid, records, *origins, wire, bound, None, 0, True)
+
+
 def admit(
     uid: int,
     records: Sequence[bytes],
@@ -604,6 +622,7 @@ class ShardMachine:
         limit: LengthLimit | None = None,
         kinds: Kinds | None = None,
         term: int = 0,
+        counts_all: bool = False,  # noqa: FBT001, FBT002 - a field of the command
     ) -> object:
         """Append the messages that aren't duplicates, and that fit."""
         index, offset, timestamp_ms = origin
@@ -626,7 +645,8 @@ class ShardMachine:
         if limit is None:
             incoming.append_to(queue, ranges)
         elif kinds is None:
-            if (taken := incoming.append_until_full(queue, ranges, limit)) < len(sizes):
+            taken = incoming.append_until_full(queue, ranges, limit, counts_all=counts_all)
+            if taken < len(sizes):
                 reply = full_reply(taken)
         elif refused := incoming.admit(queue, ranges, limit, kinds, term):
             reply, taken = ("refused", tuple(refused)), taken - len(refused)
@@ -638,7 +658,7 @@ class ShardMachine:
     def _enqueue_stream(self, queue: QueueState, origin: _Origin, *fields: Any) -> object:  # noqa: ANN401
         first = queue.next_sequence
         reply = self._enqueue_checked(queue, origin, *fields)
-        if reply == OK:
+        if reply != INVALID:
             if queue.arrivals is None:
                 queue.arrivals = ArrivalTimes()
             if queue.next_sequence > first:
