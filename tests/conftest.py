@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import zlib
 from collections.abc import Iterator
 
 import pytest
@@ -15,6 +16,12 @@ from trio._core import _run as trio_run
 from trio.testing import MockClock
 
 from tests.support import durations
+
+# Of the scenarios in these folders, a seeded part also runs in an operated cluster.
+FOLDERS = tuple(
+    f"tests/{one}/" for one in ("tasks", "protocols/mqtt", "protocols/stomp", "processors", "links")
+)
+SEED, ONE_IN = 1, 12
 
 # No deadline: nothing here judges by time, and machines are shared. In CI the draws are the same
 # each time, so that a commit is judged and not its luck; at home each run looks elsewhere.
@@ -95,3 +102,30 @@ def pytest_runtest_makereport():
         (name, text.encode(errors="backslashreplace").decode()) for name, text in report.sections
     ]
     return report
+
+
+@pytest.fixture
+def operated(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    from tests.support.operated import operate  # noqa: PLC0415 - most tests need no HTTP API
+
+    yield from operate(monkeypatch)
+
+
+@pytest.fixture(autouse=True)
+def _surroundings(request: pytest.FixtureRequest) -> None:
+    if getattr(request, "param", None) == "operated":
+        request.getfixturevalue("operated")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    test = metafunc.definition
+    if (
+        test.nodeid.startswith(FOLDERS)
+        and "autojump_clock" in metafunc.fixturenames
+        and not any(map(test.get_closest_marker, ("unwatched", "soak", "smoke")))
+    ):
+        is_chosen = zlib.crc32(test.name.encode(), SEED) % ONE_IN == 0
+        if is_chosen or metafunc.config.getoption("--soak"):
+            second = pytest.param("operated", marks=() if is_chosen else pytest.mark.soak)
+            metafunc.parametrize("_surroundings", ["plain", second], indirect=True)
