@@ -235,7 +235,8 @@ class AckHandler:
         if self.shared_prefetch is not None:
             for unacked in messages:
                 self.shared_prefetch.on_settled(unacked)
-        if outcome == "ack":
+        if outcome in ("ack", "auto ack"):
+            pending = self._pending_acks if outcome == "ack" else self._pending_auto_acks
             self._counters.acknowledged += len(messages)
             self._counts.acknowledged += len(messages)
             queues = self._counters.queues
@@ -243,7 +244,7 @@ class AckHandler:
                 sequences = list(map(_sequence_of, group))
                 queues[uid].acknowledged += len(sequences)
                 if consumer.stream is None:
-                    self._pending_acks.setdefault(uid, []).extend(sequences)
+                    pending.setdefault(uid, []).extend(sequences)
                 else:
                     self._pending_stream_acks.setdefault(consumer, (uid, []))[1].extend(sequences)
             return

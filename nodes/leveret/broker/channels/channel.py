@@ -113,7 +113,7 @@ class Channel(ChannelState):
         if self._is_operation_running:
             self._add_to_backlog(partial(self.settle, tag, outcome))
             return
-        if outcome != "ack":
+        if outcome not in ("ack", "auto ack"):
             self.publish_handler.flush_batch()
         self.ack_handler.settle([(tag, False)], outcome)
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from .unacked import UnackedMessage
 
 
-AckOutcome = Literal["ack", "reject", "requeue", "release", "marked release"]
+AckOutcome = Literal["ack", "auto ack", "reject", "requeue", "release", "marked release"]
 """How the client settles a delivered message."""
 
 

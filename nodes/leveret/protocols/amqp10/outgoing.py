@@ -232,7 +232,7 @@ class OutgoingHandler:
         tags = self.tags_to_ack.copy()
         self.tags_to_ack.clear()
         for tag in tags:
-            self.settle(tag, "ack")
+            self.settle(tag, "auto ack")
 
     def settle(self, tag: int, ack_outcome: AckOutcome) -> None:
         """Acknowledge, reject or requeue one message."""

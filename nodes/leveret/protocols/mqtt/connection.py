@@ -134,7 +134,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
                 [],
             )
             for tag in tags:
-                self._settle_delivery(tag)
+                self._settle_delivery(tag, "auto ack")
         return super().flush()
 
     @property
