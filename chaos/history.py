@@ -171,6 +171,24 @@ class Depth:
 
 
 @dataclass(frozen=True, slots=True)
+class Balance:
+    """A drained queue's balance, as `node` reports it.
+
+    phase: "drained" or "restarted", as in `Depth`.
+    received: None if the node didn't answer.
+    removed: the number of messages that have left, by reason.
+    """
+
+    t: float
+    phase: str
+    node: int
+    queue: str
+    received: int | None = None
+    present: int = 0
+    removed: dict[str, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
 class Operation:
     """A client's declaration, deletion or lookup of a named object, such as a queue.
 
@@ -253,6 +271,7 @@ Event = (
     | CaughtUp
     | Held
     | Depth
+    | Balance
     | Operation
     | Fault
     | Recovered

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from chaos.checkers import cluster, growth, messages, queues
+from chaos.checkers.balance import check_balances
 from chaos.checkers.confirm_gaps import (
     ConfirmGap,
     check_confirm_gaps,
@@ -156,6 +157,7 @@ def check_history(
             events, queues=single_active_queues, grace_s=limits.grace_s
         ),
         *cluster.check_queues_empty(events),
+        *check_balances(events),
         *cluster.check_recovery(events, within_s=limits.recovery_s),
         *cluster.check_replicas(events),
         *check_confirm_gaps(events, node_count=node_count, within_s=limits.silence_s),

@@ -303,6 +303,7 @@ class ChaosRun:
             await trio.sleep(1.0)
             clients.is_consuming = False
         await probes.record_depths(clients, "drained", within_s=DEPTH_TIMEOUT_S)
+        await probes.record_balances(clients, "drained")
         self.failures += await probes.record_replica_states(clients)
 
     async def _kill_and_recheck(self, cluster: ProcessCluster) -> None:
@@ -314,6 +315,7 @@ class ChaosRun:
         if problem is not None:
             self.failures.append(f"no service after all nodes were killed: {problem}")
         await probes.record_depths(self.clients, "restarted", within_s=DEPTH_TIMEOUT_S)
+        await probes.record_balances(self.clients, "restarted")
 
 
 def check_run(plan: RunPlan, events: Sequence[Event], failures: Sequence[str]) -> Verdict:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 from msgspec.structs import replace
 
@@ -256,17 +256,37 @@ class _Generator:
                 *[keep_writing] * is_race,
             ],
         )
+        declared_via = rng.choice(("amqp", "amqp", "amqp10", "stomp"))
+        if not is_race:
+            steps += self._ending(arguments, names, is_durable=is_durable)
         return Script(
             arguments,
             steps,
             self._nodes,
             is_durable,
-            rng.choice(("amqp", "amqp", "amqp10", "stomp")),
+            declared_via,
             "customer" if "group-by" in used else "x-message-group",
             is_race,
             detour_length=rng.choice((0, 1, 3)) if is_retry_loop else 0,
             seed=self._seed,
         )
+
+    def _ending(
+        self, arguments: Settings, names: Sequence[str], *, is_durable: bool
+    ) -> tuple[Step, ...]:
+        """Return sequences that chance seldom draws: use some state, disturb it, use it again."""
+
+        def answer(outcome: Literal["reject", "requeue"]) -> list[Step]:
+            message = Message(next(self._ids), group_limit=self._group_limit)
+            return [Publish((message,)), Get(), *(Settle(x, outcome, 0) for x in (*names, "get"))]
+
+        steps: list[Step] = []
+        if "dead-letter-exchange" in arguments and self._rng.random() < 0.3:
+            steps += (*answer("reject"), SetTarget("missing"), *answer("reject"))
+        if is_durable and self._rng.random() < 0.5:
+            steps += (*answer("requeue"), *self._some([Pause()], 0.3))
+            steps += (Fault("kill-all", after_snapshot=True), Get())
+        return tuple(steps)
 
     def stream_script(self) -> Script:
         rng = self._rng

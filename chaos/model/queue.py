@@ -10,9 +10,9 @@ from __future__ import annotations
 import itertools
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from chaos.model.observations import (
     CLOCK_TOLERANCE_MS,
@@ -89,6 +89,9 @@ class QueueModel:
         """Whether the dead-letter queue is "open", "full" or "missing"."""
         self.stuck: list[tuple[Message, str]] = []
         """The dead letters that wait for their target, each with its reason."""
+        self.received_count = 0
+        self.removed, self.forwarded = Counter[str](), Counter[str]()
+        """By reason, how many messages have left, and how many of those another queue took."""
         self.is_paused = False
         self.paused_groups: set[str] = set()
         self._active: Consumer | None = None
@@ -167,11 +170,13 @@ class QueueModel:
             largest = sorted({*counted, *unsure}, key=lambda one: -one.size)[:count]
             fits = not self._exceeds_limit([*largest, message])
             require(not fits, f"message {message.id} was refused, although it fits")
-            if overflow == "reject-publish-dlx" and self.target == "open":  # It isn't stored.
-                self._dead_letter(message, "maxlen")
+            has_target = "dead-letter-exchange" in self.settings and self.target == "open"
+            if overflow == "reject-publish-dlx" and has_target:  # It isn't stored.
+                self._require_forwarded(message, "maxlen")
         return is_accepted
 
     def _enqueue(self, message: Message) -> None:
+        self.received_count += 1
         ttls = (message.ttl_ms, self.settings.get("message-ttl"))
         ttl_ms = min((ttl for ttl in ttls if ttl is not None), default=math.inf)
         due_ms = self.now_ms + message.delay_ms
@@ -244,12 +249,14 @@ class QueueModel:
 
     def _dead_letter(self, message: Message, reason: str) -> None:
         """Forward a message. Keep it while its target refuses it, or is missing but must get it."""
-        if "dead-letter-exchange" not in self.settings:
-            return
-        if self.target == "open":
-            self._require_forwarded(message, reason)
-        elif self.target == "full" or self._is_at_least_once:
-            self.stuck.append((message, reason))
+        if "dead-letter-exchange" in self.settings:
+            if self.target == "open":
+                self._require_forwarded(message, reason)
+                self.forwarded[reason] += 1
+            elif self.target == "full" or self._is_at_least_once:
+                self.stuck.append((message, reason))
+                return
+        self.removed[reason] += 1
 
     @property
     def _is_at_least_once(self) -> bool:
@@ -371,7 +378,9 @@ class QueueModel:
             self._uncovered.add(self._group(entry.message))
         consumer.credit -= 1
         self._last_delivery_ms = delivery.at_ms
-        if not consumer.no_ack:
+        if consumer.no_ack:
+            self.removed["auto_acknowledged"] += 1
+        else:
             consumer.held[entry] = delivery.at_ms
         if "group-rate" in self.settings and (group := self._group(entry.message)):
             self._next_start_ms[group] = delivery.at_ms + int(1000 / self.settings["group-rate"])
@@ -413,12 +422,14 @@ class QueueModel:
     def ack(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
         for entry in entries:
             del consumer.held[entry]
+        self.removed["acknowledged"] += len(entries)
         self._serve()
 
     def reject(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
         for entry in entries:
             self._dead_letter(entry.message, "rejected")
-        self.ack(consumer, entries)
+            del consumer.held[entry]
+        self._serve()
 
     def requeue(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
         self._take_back(consumer, entries, "returned")
@@ -547,8 +558,35 @@ class QueueModel:
         """Check the number of messages in `queue.declare-ok`."""
         require(reported == len(self.ready()), f"{reported} are ready, not {len(self.ready())}")
 
+    def check_balance(self, reported: Mapping[str, Any]) -> None:
+        """Check the queue's balance, in the form that the HTTP API uses."""
+        states = Counter("delayed" if one.is_delayed else "ready" for one in self.waiting)
+        states["unacknowledged"] = sum(len(one.held) for one in self.consumers.values())
+        states["dead_letters"] = len(self.stuck)
+        unforwarded = self.removed - self.forwarded
+        expected = {
+            "received": self.received_count,
+            "present": states.total(),
+            "present_by_state": +states,
+            "removed": +self.removed,
+            "forwarded": +self.forwarded,
+            "dropped": {why: n for why, n in unforwarded.items() if "acknowledged" not in why},
+        }
+        for name, value in expected.items():
+            require(
+                reported[name] == value, f"the balance has {name} {reported[name]}, not {value}"
+            )
+
+    def delete(self) -> None:
+        """Delete the queue with all that it has."""
+        self.removed["deleted"] = self.received_count - self.removed.total()
+        self.waiting, self.stuck, self.consumers = [], [], {}
+
     def purge(self, reported: int) -> None:
-        self._discard(self.ready(), reported)
+        """Remove the ready messages, and the dead letters that wait."""
+        stuck, self.stuck = self.stuck, []
+        self.removed["purged"] += len(stuck)
+        self._discard(self.ready(), reported - len(stuck), "purged")
 
     def purge_group(self, group: str, reported: int) -> None:
         """Remove a group's ready messages, and a delayed retry that holds the group up."""
@@ -559,20 +597,22 @@ class QueueModel:
             if self._group(one.message) == group
             and (not one.is_delayed or (is_ordered and (one.return_count or one.message.is_retry)))
         ]
-        self._discard(entries, reported)
+        self._discard(entries, reported, "purged")
 
     def cancel_delayed(self, reported: int) -> None:
-        self._discard([entry for entry in self.waiting if entry.is_delayed], reported)
+        self._discard([entry for entry in self.waiting if entry.is_delayed], reported, "cancelled")
 
     def move_away(self, count: int, reported: int) -> None:
         moved = self.ready()[:count]
         for entry in moved:
             self._require_forwarded(entry.message, "moved")
-        self._discard(moved, reported)
+        self.forwarded["moved"] += len(moved)
+        self._discard(moved, reported, "moved")
 
-    def _discard(self, entries: Sequence[Entry], reported: int) -> None:
+    def _discard(self, entries: Sequence[Entry], reported: int, reason: str) -> None:
         require(reported == len(entries), f"{reported} were removed, not {len(entries)}")
         self.waiting = [entry for entry in self.waiting if entry not in entries]
+        self.removed[reason] += len(entries)
         self._serve()
 
     def set_paused(self, group: str | None, *, is_paused: bool) -> None:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from itertools import pairwise
+from itertools import combinations, pairwise
 from typing import Any, Final
 
 from chaos.model.observations import CLOCK_TOLERANCE_MS, Delivery, Message, Settings, require
@@ -20,6 +20,9 @@ IN_FLIGHT_MS: Final = 300
 """An event can affect the messages and answers that were sent this long before or after it."""
 RECOVERY_MS: Final = 8_000
 """A cluster has recovered from a crash after this time."""
+DELETED: Final = "deleted by an operator"
+DROPPED_IN_DETOUR: Final = "dropped in the detour"
+EXPIRED_AFTER_MOVE: Final = "expired after its move"
 
 
 @dataclass(eq=False)
@@ -46,10 +49,6 @@ class Life:
     deaths: list[tuple[int, str]] = field(default_factory=list)
     """When it arrived in another queue, and why."""
 
-    @property
-    def ending_count(self) -> int:
-        return len(self.deaths) + sum(one.answer in {"ack", "none"} for one in self.attempts)
-
 
 class RaceModel:
     """The record of a race, and the rules for it."""
@@ -65,20 +64,23 @@ class RaceModel:
         self.leader_moves_ms: list[int] = []
         self.departures_ms: list[int] = []
         """When consumers were cancelled or lost their connections."""
+        self.left_ms: dict[str, int] = {}
+        """When each consumer lost its connection."""
         self.removed_count: float = 0
         """How many messages operators have deleted. It is infinite if one of them doesn't know."""
-        self.move_count_max = 0
-        """How many messages operators have asked to move to another queue."""
         self.target_states: set[str] = set()
-        self.has_no_ack_consumer = False
+        self.no_ack_consumers: set[str] = set()
 
-    def check(self) -> None:
-        """Check the record of a queue that has drained."""
+    def check(self, balance: Mapping[str, Any], later_drops: Mapping[str, int]) -> None:
+        """Check the record of a queue that has drained.
+
+        later_drops: how many of its forwarded messages the neighbouring queues have dropped.
+        """
         for life in self.lives.values():
             self._check_admission(life)
             self._check_deaths(life)
             self._check_deliveries(life)
-        self._check_losses()
+        self._check_balance(balance, later_drops)
         self._check_holders()
         self._check_order()
         self._check_ordered_groups()
@@ -132,7 +134,9 @@ class RaceModel:
 
     def _check_admission(self, life: Life) -> None:
         name = f"message {life.message.id}"
-        if life.is_accepted is False and not self.crashes_ms:
+        if life.is_accepted is False and not self._is_near(
+            self.crashes_ms, life.sent_ms - RECOVERY_MS, life.sent_ms
+        ):
             may_refuse = set(self._values("overflow")) - {"drop-head"}
             require(may_refuse or life.publisher.startswith("rollback"), f"{name} was refused")
             require(not life.attempts or self._is_cyclic, f"{name} was refused, but delivered")
@@ -144,11 +148,22 @@ class RaceModel:
             if reason == "expired":
                 earliest_ms = life.sent_ms + life.message.delay_ms + self._ttl_ms(life)
                 require(at_ms >= earliest_ms - CLOCK_TOLERANCE_MS, f"{name} expired too early")
-        # A dead letter may arrive twice if a node fails.
-        is_excused = bool(self.crashes_ms) or any(
-            self._is_disturbed(one.ended_ms, one.ended_ms) for one in life.attempts
-        )
-        require(life.ending_count <= 1 or is_excused, f"{name} ended twice: {life}")
+        for _, may_be_forgotten in sorted(self._endings(life))[:-1]:
+            require(may_be_forgotten or self._may_be_copied(life), f"{name} ended twice: {life}")
+
+    def _endings(self, life: Life) -> Iterator[tuple[int, bool]]:
+        """Yield when each ending began, and whether a fault may have kept it out of the log."""
+        for one in life.attempts:
+            if one.answer in {"ack", "none"}:
+                yield one.delivery.at_ms, self._may_be_unheard(one)
+        for at_ms, _ in life.deaths:  # A crash also delays the consumer of the dead letters.
+            since_ms = max(life.sent_ms, at_ms - RECOVERY_MS)
+            yield at_ms, self._is_near(self.crashes_ms, since_ms, at_ms)
+
+    def _may_be_unheard(self, attempt: Attempt) -> bool:
+        """Return whether a node crashed or the consumer left before its answer was stored."""
+        has_left = self.left_ms.get(attempt.consumer, math.inf) <= attempt.ended_ms + IN_FLIGHT_MS
+        return has_left or self._is_near(self.crashes_ms, attempt.delivery.at_ms, attempt.ended_ms)
 
     def _check_deliveries(self, life: Life) -> None:
         name, message = f"message {life.message.id}", life.message
@@ -160,7 +175,7 @@ class RaceModel:
         is_calm = not self._is_near(self.leader_moves_ms, life.sent_ms, first.at_ms)
         if is_calm and not self._is_disturbed(life.sent_ms, first.at_ms):
             require(not first.is_redelivered, f"{name} is flagged as redelivered for no reason")
-            if message.ttl_ms is not None and not (self._is_cyclic or self.crashes_ms):
+            if message.ttl_ms is not None and not self._is_cyclic:
                 latest_ms = earliest_ms + message.ttl_ms + IN_FLIGHT_MS
                 require(first.at_ms <= latest_ms, f"{name} came after its time to live")
         for earlier, later in pairwise(life.attempts):
@@ -170,47 +185,77 @@ class RaceModel:
             is_flagged = again.is_redelivered is not False
             require(is_flagged or self._may_be_copied(life), f"{name} came again without the flag")
             is_returned = earlier.answer == "requeue" and earlier.ended_ms <= again.at_ms
-            since_ms = earlier.delivery.at_ms
             require(
-                is_returned
-                or self._is_disturbed(since_ms, again.at_ms)
-                or self._may_be_copied(life),
+                is_returned or self._may_be_unheard(earlier) or self._may_be_copied(life),
                 f"{name} came again for no reason: {life}",
             )
-        if "delivery-limit" in self.arguments and not (self._is_cyclic or self.crashes_ms):
-            is_within = len(life.attempts) <= self.arguments["delivery-limit"] + 1
-            require(is_within or self.leader_moves_ms, f"{name} came more often than its limit")
+        if "delivery-limit" in self.arguments and not (
+            self._is_cyclic or self._may_be_copied(life)
+        ):
+            changes_ms = self.crashes_ms + self.leader_moves_ms
+            counted = sum(
+                not self._is_near(changes_ms, one.delivery.at_ms, one.ended_ms)
+                for one in life.attempts[:-1]
+            )
+            require(counted <= self.arguments["delivery-limit"], f"{name} came beyond its limit")
 
     def _may_be_copied(self, life: Life) -> bool:
         """Return whether the queue may have got the message twice, as a dead letter."""
         is_dead_letter = self._is_cyclic or life.publisher.startswith("dead-letter")
-        return is_dead_letter and bool(self.crashes_ms)
+        return is_dead_letter and self._is_near(self.crashes_ms, life.sent_ms, math.inf)
 
-    def _check_losses(self) -> None:
-        """Check that only operators have made confirmed messages vanish."""
+    def _fates(self, life: Life) -> set[str]:
+        """Return the lines of the balance in which the message may have ended."""
+        fates = {f"forwarded as {reason}" for _, reason in life.deaths}
+        answers = {one.answer for one in life.attempts}
+        fates |= {"acknowledged"} if "ack" in answers else set()
+        fates |= {"auto_acknowledged"} if "none" in answers else set()
+        if not all(may_be_forgotten for _, may_be_forgotten in self._endings(life)):
+            return fates
+        # It may have left without any client seeing it.
         arguments = self.arguments
         is_kept = arguments.get("dead-letter-strategy") == "at-least-once"
         is_kept &= arguments.get("overflow") == "reject-publish"
-        drops = "dead-letter-exchange" not in arguments or (
+        if "dead-letter-exchange" not in arguments or (
             "missing" in self.target_states and not is_kept
-        )
-        silent = {"expired", "maxlen", "delivery_limit"} if drops or self._is_cyclic else set()
-        silent |= {"rejected"} if drops else set()
-        if self.has_no_ack_consumer and (self.departures_ms or self.crashes_ms):
-            return
-        gone = [one for one in self.lives.values() if not one.ending_count]
-        lost = [
-            one.message.id
-            for one in gone
-            if one.is_accepted and silent.isdisjoint(self._reasons(one))
-        ]
-        # A moved message may expire in its destination, whose consumer a crash has disconnected.
-        mortal = sum(self.lives[one].message.ttl_ms is not None for one in lost)
-        expired = min(mortal, self.move_count_max) if self.crashes_ms else 0
-        require(len(lost) <= self.removed_count + expired, f"confirmed messages are lost: {lost}")
-        if self.removed_count < math.inf and not (self.crashes_ms or self.leader_moves_ms):
-            is_true = self.removed_count <= len(gone) or self.departures_ms
-            require(is_true, f"{self.removed_count} were deleted, but only {len(gone)} are gone")
+        ):
+            fates.update(self._reasons(life))
+        if self._is_cyclic and (reasons := {*self._reasons(life)} - {"rejected"}):
+            fates |= {*reasons, DROPPED_IN_DETOUR}
+        if any(self.left_ms.get(name, -1) >= life.sent_ms for name in self.no_ack_consumers):
+            fates.add("auto_acknowledged")
+        if life.message.ttl_ms is not None:
+            fates.add(EXPIRED_AFTER_MOVE)
+        return fates | {DELETED}
+
+    def _check_balance(self, balance: Mapping[str, Any], later_drops: Mapping[str, int]) -> None:
+        """Check that the messages and the balance's counts can be paired off."""
+        removed, forwarded = Counter[str](balance["removed"]), Counter[str](balance["forwarded"])
+        is_even = balance["received"] == removed.total() and not balance["present"]
+        require(is_even and forwarded <= removed, f"the balance doesn't add up: {balance}")
+        counts = removed - forwarded
+        for reason, count in forwarded.items():
+            if reason == "moved" or not self._is_cyclic:  # Otherwise, it has come back.
+                counts[f"forwarded as {reason}"] = count
+        deleted = counts[DELETED] = sum(counts.pop(reason, 0) for reason in ("purged", "cancelled"))
+        is_true = self.removed_count in {deleted, math.inf}
+        require(is_true, f"operators deleted {self.removed_count}, but the balance is {balance}")
+        counts.update(later_drops)
+        counts["forwarded as moved"] -= counts[EXPIRED_AFTER_MOVE]
+        lines = sorted(+counts)
+        fates = {life: self._fates(life).intersection(lines) for life in self.lives.values()}
+        stored = [life for life in fates if life.is_accepted or life.attempts]
+        has_copies = any(map(self._may_be_copied, fates))
+        # By Hall's theorem, a pairing exists if each set of lines passes both tests.
+        for size in range(len(lines) + 1):
+            for some in map(set, combinations(lines, size)):
+                total = sum(counts[line] for line in some)
+                ids = [life.message.id for life in stored if fates[life] <= some]
+                require(
+                    len(ids) <= total, f"the balance explains only {total} of the messages {ids}"
+                )
+                most = sum(not some.isdisjoint(possible) for possible in fates.values())
+                require(total <= most or has_copies, f"at most {most} left as {some}: {balance}")
 
     def _check_holders(self) -> None:
         """Check that no consumer and no group ever holds more than its limit."""

@@ -9,10 +9,11 @@ from __future__ import annotations
 import itertools
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
 import trio
+from msgspec.structs import asdict
 
 from chaos.model.clients import (
     CLIENTS,
@@ -21,7 +22,6 @@ from chaos.model.clients import (
     Amqp10Client,
     AmqpClient,
     Client,
-    Disconnected,
     StompClient,
     StreamProtocolClient,
     now_ms,
@@ -29,13 +29,12 @@ from chaos.model.clients import (
 from chaos.model.observations import Observations, Settings, Undecidable, Violation, require
 from chaos.model.steps import Fault, Pause, Publish, Remove, Script, Step
 from chaos.simulation.maintenance import move_leaders
-from chaos.simulation.process import CURRENT_PROCESS
 from chaos.simulation.upgrades import agreed_formats
 from chaos.simulation.world import SimulatedCluster, wait_until
 from leveret.amqp import spec
 from leveret.consensus import NEWEST_FORMAT
 from leveret.management.operations import policies
-from leveret.management.operations.queues import actions, message_groups
+from leveret.management.operations.queues import actions, listing, message_groups
 from leveret.management.operations.table import OperationError
 from leveret.transport import NodeId
 
@@ -73,6 +72,7 @@ class Run(ABC):
         self._clients: dict[str, Client] = {}
         self._last_input_s = 0.0
         self._term = 0
+        self._may_target_be_full = False
         self._spare_ids = itertools.count(30_000)
 
     @abstractmethod
@@ -194,16 +194,12 @@ class Run(ABC):
 
     async def _operate(self, operation: Any, **arguments: object) -> Any:  # noqa: ANN401
         """Run one of the operations of `leveret ctl`."""
-        node = self._world.nodes[0]
-        process = self._world.hosts[node].process
-        if process is None or process.cluster_rpc is None:
-            raise Disconnected("the operator's node is down")
-        token = CURRENT_PROCESS.set(process)
-        try:
-            call: Callable[..., Awaitable[Any]] = process.cluster_rpc.call
-            return await call(node, operation, timeout_s=10, vhost="/", **arguments)
-        finally:
-            CURRENT_PROCESS.reset(token)
+        return await self._world.operate(self._world.nodes[0], operation, **arguments)
+
+    async def _balance(self, queue: str = QUEUE) -> dict[str, Any]:
+        (row,) = (await self._operate(listing.list_queues, names=[queue])).rows
+        require(row.balance, f"{queue} has no balance")
+        return asdict(row.balance)
 
     async def _set_policy(self, definition: Settings, queue: str = QUEUE) -> None:
         text = json.dumps({"trace": 0, **definition})
@@ -219,12 +215,15 @@ class Run(ABC):
         }
         if state == "missing":
             await client.call(spec.QueueUnbind(**binding), spec.QueueUnbindOk)
-        limit = {"max-length": 0, "overflow": "reject-publish"}
         if is_full:  # A consumer with room would make room.
+            self._may_target_be_full = True
             await self._operate(actions.pause_queue, queue=DEAD_LETTER_QUEUE)
-        await self._set_policy(limit if is_full else {}, DEAD_LETTER_QUEUE)
-        if not is_full:
+            limit = {"max-length": 0, "overflow": "reject-publish"}
+            await self._set_policy(limit, DEAD_LETTER_QUEUE)
+        elif self._may_target_be_full:  # A needless policy would clear the cached routes.
+            await self._set_policy({}, DEAD_LETTER_QUEUE)
             await self._operate(actions.resume_queue, queue=DEAD_LETTER_QUEUE)
+            self._may_target_be_full = False
         if state != "missing":
             await client.call(spec.QueueBind(**binding), spec.QueueBindOk)
 
@@ -335,6 +334,9 @@ class Run(ABC):
     async def _inject(self, fault: Fault) -> None:
         """Cause a fault, and wait until the cluster has recovered."""
         world, victims = self._world, self._victims(fault)
+        for node in victims if fault.after_snapshot else ():
+            if replicas := world.replicas(node):
+                await replicas.save_snapshots()
         if fault.kind == "move-leader":
             move_leaders(world, next(n for n in world.nodes if n != world.leader(SHARD)))
         for node in victims:

@@ -6,10 +6,10 @@ import math
 from typing import Final
 
 import trio
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from chaos.model.clients import CLIENTS, QUEUE, Amqp10Client, AmqpClient, MqttClient, now_ms
-from chaos.model.observations import Undecidable, require
+from chaos.model.observations import Message, Undecidable, require
 from chaos.model.queue import Consumer, QueueModel
 from chaos.model.run import DEAD_LETTER_QUEUE, FAULT_S, Run
 from chaos.model.steps import (
@@ -30,6 +30,7 @@ from chaos.model.steps import (
 )
 from chaos.simulation.world import SimulatedCluster
 from leveret.amqp import Method, spec
+from leveret.management.operations.balance import vhost_balance
 
 STEP_MS: Final = 350
 """A step starts only if no timer fires within this time."""
@@ -110,6 +111,7 @@ class QueueRun(Run):
         await self._pass_time(0)
         self._seen.require_nothing_left()
         self._model.count(await self._count())
+        self._model.check_balance(await self._balance())
 
     async def _drain(self) -> None:
         model = self._model
@@ -128,9 +130,20 @@ class QueueRun(Run):
                 await self._take_step(Wait(int(timers[0][0]) - now_ms()))
             else:
                 require(not model.waiting, "the model itself doesn't drain")
+                await self._delete()
                 return
             await self._check()
         raise Undecidable
+
+    async def _delete(self) -> None:
+        """Delete the queue with a message in it. Its virtual host must keep its balance."""
+        if self._model.received_count:  # Otherwise, a shrunk script would hide its publish here.
+            await self._take_step(Publish((Message(next(self._spare_ids), delay_ms=60_000),)))
+        client = await self._client(AmqpClient, "admin")
+        await client.call(spec.QueueDelete(queue=QUEUE), spec.QueueDeleteOk)
+        await self._wait_until_quiet()
+        self._model.delete()
+        self._model.check_balance(asdict((await self._operate(vhost_balance)).deleted_queues))
 
     # Clients
 

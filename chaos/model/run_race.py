@@ -13,8 +13,15 @@ import trio
 
 from chaos.model.clients import CLIENTS, QUEUE, AmqpClient, Client, Disconnected, now_ms
 from chaos.model.observations import Violation, require
-from chaos.model.race import RECOVERY_MS, Attempt, Life, RaceModel
-from chaos.model.run import DEAD_LETTER_QUEUE, MOVED_QUEUE, SHARD, Run
+from chaos.model.race import (
+    DROPPED_IN_DETOUR,
+    EXPIRED_AFTER_MOVE,
+    RECOVERY_MS,
+    Attempt,
+    Life,
+    RaceModel,
+)
+from chaos.model.run import DEAD_LETTER_QUEUE, DETOUR_QUEUE, MOVED_QUEUE, SHARD, Run
 from chaos.model.steps import (
     Consume,
     Fault,
@@ -154,7 +161,8 @@ class RaceRun(Run):
         if step.name in self._consumers and not self._consumers[step.name].is_closed:
             return
         name = f"{step.name}.{next(self._spare_ids)}"
-        self._model.has_no_ack_consumer |= step.no_ack
+        if step.no_ack:
+            self._model.no_ack_consumers.add(name)
         self._model.prefetch[name] = 0 if step.no_ack else step.prefetch
         client = await self._client(CLIENTS.get(step.via, AmqpClient), name, step.node)
         self._consumers[step.name] = client
@@ -193,6 +201,7 @@ class RaceRun(Run):
         if client in self._consumers.values() and not self._may_fail(now_ms()):
             self._problems.append(Violation(f"{client.name} has lost its connection"))
         self._model.departures_ms.append(now_ms())
+        self._model.left_ms[client.name] = now_ms()
         for one in attempts:
             one.ended_ms = min(one.ended_ms, now_ms())
 
@@ -231,7 +240,6 @@ class RaceRun(Run):
             case Pause() if step.group is None or has_groups:
                 await self._pause(step)
             case Remove() if step.how != "purge-group" or has_groups:
-                model.move_count_max += step.count if step.how == "move" else 0
                 count = await self._remove(step)
                 model.removed_count += 0 if step.how == "move" else count
 
@@ -241,9 +249,16 @@ class RaceRun(Run):
             self._model.crashes_ms.append(now_ms())
             for node in self._victims(fault):
                 world.kill(node)
+            self._start("collector", self._collect_again, fault)
         elif len(world.nodes) > 1:
             self._model.leader_moves_ms.append(now_ms())
             move_leaders(world, next(node for node in world.nodes if node != leader))
+
+    async def _collect_again(self, _: Fault) -> None:
+        """Reconnect soon after a crash, so that a dead letter's arrival says when it died."""
+        await wait_until(lambda: self._world.are_all_serving, within_s=RECOVERY_MS / 1000)
+        for queue in (DEAD_LETTER_QUEUE, MOVED_QUEUE):
+            await self._collect(queue)
 
     # The end
 
@@ -272,7 +287,14 @@ class RaceRun(Run):
             model.lives[id_].is_accepted = is_accepted
         for (dead_id, reason), times_ms in self._seen.dead_letters.items():
             model.lives[dead_id or 0].deaths += ((at_ms, reason) for at_ms in times_ms)
-        model.check()
+        later_drops = {
+            line: sum((await self._balance(queue))["dropped"].values())
+            for line, queue in (
+                (DROPPED_IN_DETOUR, DETOUR_QUEUE),
+                (EXPIRED_AFTER_MOVE, MOVED_QUEUE),
+            )
+        }
+        model.check(await self._balance(), later_drops)
 
     async def _wait_until_empty(self) -> None:
         fewest, progress_ms, pause_s = (math.inf, math.inf), now_ms(), 0.2

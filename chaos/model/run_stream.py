@@ -86,6 +86,10 @@ class StreamRun(Run):
         for step in (Pause(is_paused=False), Read("all"), Read("keys", prefix="")):
             await self._take_step(step)
             await self._check()
+        balance, count = await self._balance(), len(self._model.records)
+        reasons = ("retention", "compacted", "purged")
+        explained = balance["present"] + sum(balance["removed"].get(one, 0) for one in reasons)
+        require(balance["received"] == explained == count, f"{count} were written: {balance}")
 
     async def _publish_burst(self, step: Publish) -> None:
         self._model.now_ms, _ = await self._publish(step)

@@ -161,9 +161,13 @@ class Remove(Step, frozen=True):
 
 
 class Fault(Step, frozen=True):
-    """Move the queue's leader, or kill and restart some nodes."""
+    """Move the queue's leader, or kill and restart some nodes.
+
+    after_snapshot: the nodes save snapshots first, so that they restart from those.
+    """
 
     kind: Literal["move-leader", "kill-leader", "kill-follower", "kill-all"]
+    after_snapshot: bool = False
 
 
 class Script(msgspec.Struct, frozen=True, repr_omit_defaults=True):

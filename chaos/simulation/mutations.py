@@ -76,6 +76,7 @@ _GROUP_SCHEDULER_TARGET: Final = "leveret.broker.queues.leader.groups:GroupSched
 _ENQUEUE_BATCHER_TARGET: Final = "leveret.broker.queues.enqueue_batcher:EnqueueBatcher."
 _STREAM_LEADER_TARGET: Final = "leveret.broker.queues.leader.stream_leader:StreamLeader."
 _REPLICATED_PACKAGE: Final = "leveret.broker.queues.replicated."
+_BALANCE_TARGET: Final = "leveret.broker.queues.replicated.balance:Totals."
 _ROUTE_VERIFIER_TARGET: Final = "leveret.broker.route_verifier:RouteVerifier."
 _STORAGE_PACKAGE: Final = "leveret.storage."
 _REPAIR_PACKAGE: Final = "leveret.consensus.repair."
@@ -660,6 +661,64 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ),
         simulator="model",
         needs="SetTarget dead-letter-exchange max-length",
+    ),
+    "snapshot-forgets-returns": Mutation(
+        "a snapshot forgets the delivery counts",
+        SourceEdit(_REPLICATED_PACKAGE + "state:QueueState.from_wire", "dict(returns)", "{}"),
+        simulator="model",
+        needs="delivery-limit requeue Fault",
+    ),
+    "snapshot-forgets-pause": Mutation(
+        "a snapshot forgets that a queue is paused",
+        SourceEdit(_REPLICATED_PACKAGE + "state:QueueState.to_wire", "self.is_paused,", "False,"),
+        simulator="model",
+        needs="Pause Settle Fault",
+    ),
+    "unbind-keeps-route": Mutation(
+        "an exchange keeps its cached routes when a binding is deleted",
+        SourceEdit(
+            "leveret.broker.routing.router:RouterRegistry._on_binding_changed",
+            "router.clear_cache()",
+            "is_present and router.clear_cache()",
+        ),
+        simulator="model",
+        needs="SetTarget dead-letter-exchange reject",
+    ),
+    "snapshot-revives": Mutation(
+        "a snapshot forgets which messages of a block have left",
+        SourceEdit(_REPLICATED_PACKAGE + "state:_block_from_wire", "dead is not None", "False"),
+        simulator="model",
+        needs="Settle Fault",
+    ),
+    "no-ack-counted-as-ack": Mutation(
+        "the balance counts a message that needed no acknowledgement as acknowledged",
+        SourceEdit(
+            _BALANCE_TARGET + "to_balance",
+            "balance.removed, reason,",
+            "balance.removed, reason.removeprefix('auto_'),",
+        ),
+        simulator="model",
+        needs="Settle",
+    ),
+    "lost-letter-forwarded": Mutation(
+        "the balance counts a dead letter that no queue took as forwarded",
+        SourceEdit(
+            _QUEUES_PACKAGE + "leader.dead_letterer:complete_dead_letter",
+            "outcome_of(letter.reason, letter.fate)",
+            "outcome_of(letter.reason, 'forwarded')",
+        ),
+        simulator="model",
+        needs="SetTarget dead-letter-exchange reject",
+    ),
+    "deletion-not-counted": Mutation(
+        "the balance doesn't count the messages that are deleted with their queue",
+        SourceEdit(_BALANCE_TARGET + "after_deletion", "not self.present", "True"),
+        simulator="model",
+        needs="Settle",
+    ),
+    "snapshot-forgets-balance": Mutation(
+        "a snapshot forgets why messages have left",
+        SourceEdit(_REPLICATED_PACKAGE + "state:QueueState.from_wire", "dict(outcomes)", "{}"),
     ),
     "removed-too-early": Mutation(
         "a node is removed, and so stops, while groups still count on it",

@@ -16,10 +16,11 @@ from typing import Final
 import trio
 
 from chaos.checkers import cluster, messages
+from chaos.checkers.balance import check_balances
 from chaos.checkers.linearizability import check_linearizable
 from chaos.checkers.redeliveries import check_maintenance_redeliveries
 from chaos.checkers.streams import check_streams
-from chaos.history import Deliver, Event, Fault, History, Publish, Replica, count_messages
+from chaos.history import Balance, Deliver, Event, Fault, History, Publish, Replica, count_messages
 from chaos.simulation import gray_failures, node_removal, replica_moves
 from chaos.simulation import maintenance as planned_work
 from chaos.simulation.amqp10 import Amqp10Clients
@@ -306,7 +307,8 @@ def simulate(
         *check_history(
             _without_written_queue(history.events)
             if plan.may_lose_written_messages
-            else history.events
+            else history.events,
+            is_upgraded=bool(plan.release_installs),
         )
     ]
     if plan.maintenance:
@@ -322,12 +324,12 @@ def _without_written_queue(events: Sequence[Event]) -> list[Event]:
     for event in events:
         if isinstance(event, Publish):
             kept.append(replace(event, queues=tuple(q for q in event.queues if q != WRITTEN_QUEUE)))
-        elif not (isinstance(event, Deliver) and event.queue == WRITTEN_QUEUE):
+        elif not (isinstance(event, Deliver | Balance) and event.queue == WRITTEN_QUEUE):
             kept.append(event)
     return kept
 
 
-def check_history(events: Sequence[Event]) -> Iterator[str]:
+def check_history(events: Sequence[Event], *, is_upgraded: bool = False) -> Iterator[str]:
     """Yield the violations that the checkers find in a history."""
     yield from messages.check_lost(events)
     yield from messages.check_refused(events)
@@ -336,6 +338,7 @@ def check_history(events: Sequence[Event]) -> Iterator[str]:
     yield from messages.check_order(events, single_consumers=SINGLE_CONSUMER_QUEUES)
     yield from check_streams(events)
     yield from cluster.check_queues_empty(events)
+    yield from check_balances(events, is_upgraded=is_upgraded)
     yield from cluster.check_recovery(events, within_s=RECOVERY_TIMEOUT_S)
     yield from cluster.check_replicas(events)
     yield from check_linearizable(events)
@@ -443,6 +446,7 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
     if problems := problems or [*stream_protocol.problems, *stream_keys.problems]:
         return problems
     await clients.record_depths("drained", within_s=DEPTH_TIMEOUT_S)
+    await clients.record_balances("drained")
     if stream is not None:
         await stream.read_all("drained")
     if plan.placement is not None:
@@ -458,6 +462,7 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
     if not await _wait_all_serving(world, within_s=START_TIMEOUT_S):
         return [*problems, "the cluster does not serve clients after it was killed whole"]
     await clients.record_depths("restarted", within_s=DEPTH_TIMEOUT_S)
+    await clients.record_balances("restarted")
     if stream is not None:
         await stream.read_all("restarted")
     await stream_protocol.check_stream()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -31,8 +32,10 @@ from chaos.simulation.client import ChannelClosed, ConfirmTracker, ConnectionLos
 from chaos.simulation.network import CLIENT_ADDRESS_PREFIX
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess
 from chaos.simulation.world import AMQP_PORT, SimulatedCluster
+from chaos.workloads.balances import fetch_balances
 from leveret.amqp import ContentReceived, MethodReceived, spec
 from leveret.amqp.fields import Value
+from leveret.management.operations.queues import listing
 from leveret.transport import NodeId
 
 QUEUES: Final = ("q0", "q1")
@@ -170,6 +173,14 @@ class SimulatedClients:
             for queue in QUEUES:
                 count = -1 if depths is None else depths[queue]
                 self.history.add(Depth(trio.current_time(), phase, node, queue, count))
+
+    async def record_balances(self, phase: str) -> None:
+        """Record each drained queue's balance as one of the nodes reports it."""
+        node = self.world.rng(phase).choice(self.world.nodes)
+        list_queues = partial(self.world.operate, node, listing.list_queues, names=list(QUEUES))
+        self.history.events += await fetch_balances(
+            list_queues, QUEUES, t=trio.current_time(), phase=phase, node=node
+        )
 
     async def probe_recovery(
         self, node: NodeId, queue: str, *, since_s: float, within_s: float

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -10,6 +11,7 @@ import trio
 
 from chaos.history import Depth, Level, MessageId, Outcome, Publish, Recovered, Replica
 from chaos.process_cluster import NodeProcess
+from chaos.workloads.balances import QueueList, fetch_balances
 from chaos.workloads.clients import (
     APPLICATIONS_EXCHANGE,
     FANOUT_EXCHANGE,
@@ -103,6 +105,16 @@ async def _record_node_depths(
     for queue in clients.queues:
         count = -1 if depths is None else depths[queue]
         clients.history.add(Depth(clients.now(), phase, node.number, queue, count))
+
+
+async def record_balances(clients: ClientContext, phase: str) -> None:
+    """Record each drained queue's balance as each node reports it."""
+    for node in clients.cluster.nodes if clients.cluster.is_leveret else ():
+        list_queues = partial(call_node, node.folder, "list_queues", QueueList, vhost="/")
+        for event in await fetch_balances(
+            list_queues, clients.queues, t=clients.now(), phase=phase, node=node.number
+        ):
+            clients.history.add(event)
 
 
 async def probe_recovery(clients: ClientContext, *, since_s: float, within_s: float) -> None:

@@ -423,6 +423,15 @@ FAULTS_OF_THE_PAST = {
     "a burst that arrives before its leader overflows one by one": replace(
         generate_script(2_422_735), steps=generate_script(2_422_735).steps[:1]
     ),
+    **{
+        f"the balance doesn't count {step} as acknowledging": script(
+            {}, burst(2), Wait(100), step, Wait(100), is_race=isinstance(step, Consume)
+        )
+        for step in (
+            Get(no_ack=True),
+            *(Consume("c", 9, no_ack=True, via=via) for via in ("amqp10", "mqtt")),
+        )
+    },
     "STOMP declares groups": script(
         {"group-by": "customer", "group-limit": 1, "group-rate": 0.6}, declared_via="stomp"
     ),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from chaos.checkers.balance import check_balances
 from chaos.checkers.confirm_gaps import check_confirm_gaps, longest_gaps
 from chaos.checkers.queues import (
     check_exclusive_queues,
@@ -11,6 +12,7 @@ from chaos.checkers.queues import (
     check_single_active_consumers,
 )
 from chaos.history import (
+    Balance,
     Deliver,
     Depth,
     Ended,
@@ -61,6 +63,26 @@ def test_a_message_too_few_or_too_many_is_found_by_the_depth(count: int) -> None
 def test_an_acknowledgement_of_a_broken_session_may_be_lost_but_no_more_than_it() -> None:
     assert [] == list(check_message_counts(books(count=3, ended=False)))
     assert 1 == len(list(check_message_counts(books(count=4, ended=False))))
+
+
+@pytest.mark.parametrize(
+    ("received", "present", "removed", "is_right"),
+    [
+        (2, 0, {"acknowledged": 2}, True),
+        (3, 0, {"acknowledged": 3}, False),
+        (2, 0, {"acknowledged": 1}, False),
+        (2, 1, {"acknowledged": 1}, False),
+        (2, 0, {"acknowledged": 1, "unrecorded": 1}, False),
+        (None, 0, {}, False),
+    ],
+)
+def test_a_balance_counts_each_message_once(
+    received: int | None, present: int, removed: dict[str, int], *, is_right: bool
+) -> None:
+    events = [*consumed(FIRST, 1), *consumed(FIRST, 2, session="c.2"), *consumed(SECOND, 3)]
+    events.append(Balance(4, "drained", 1, "q", received, present, removed))
+
+    assert any(check_balances(events)) != is_right
 
 
 def test_a_returned_message_is_not_in_the_queue() -> None:
