@@ -720,6 +720,15 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a snapshot forgets why messages have left",
         SourceEdit(_REPLICATED_PACKAGE + "state:QueueState.from_wire", "dict(outcomes)", "{}"),
     ),
+    "repeated-ack-counted": Mutation(
+        "the balance counts the acknowledgement of a message that has already left",
+        SourceEdit(
+            _REPLICATED_PACKAGE + "state:QueueState.settle",
+            "self.outcomes[outcome] += count",
+            "self.outcomes[outcome] += count or 1",
+        ),
+        simulator=SCRIPTED,
+    ),
     "removed-too-early": Mutation(
         "a node is removed, and so stops, while groups still count on it",
         SourceEdit(

@@ -28,6 +28,7 @@ from leveret.broker.queues.features import Retention
 from leveret.broker.queues.leader.consumer import Consumer
 from leveret.broker.queues.leader.dispatch import Dispatcher
 from leveret.broker.queues.leader.tracker import MessageTracker
+from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.consensus.config import EngineConfig
 from leveret.consensus.messages import VoteGranted, VoteRequest
@@ -235,6 +236,21 @@ def test_a_snapshot_says_that_message_groups_are_on() -> None:
 
     with mutated("groups-forgotten"):
         assert run_at_once(QueueState.from_wire(state.to_wire())).paused_groups is None
+
+
+def removed_by_two_acks() -> dict[str, int]:
+    state = QueueState(1)
+    state.append(1, 0, array("I", [10] * 2))
+    for _ in range(2):
+        state.settle([(1, 1)], ACKNOWLEDGED)
+    return state.totals().to_balance().removed
+
+
+def test_a_message_that_two_consumers_acknowledge_counts_once() -> None:
+    assert removed_by_two_acks() == {"acknowledged": 1}
+
+    with mutated("repeated-ack-counted"):
+        assert removed_by_two_acks()["acknowledged"] == 2
 
 
 def test_a_reader_never_holds_more_than_its_prefetch_whoever_leads() -> None:
