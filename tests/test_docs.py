@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ast
 import io
+import json
 import re
 import shlex
 import subprocess
@@ -48,6 +49,11 @@ CONVERSATIONS = (
     "docs/reference/events.md",
 )
 """Pages whose programs run one behind the other against a broker that the test starts."""
+REAL_PROBLEMS = {
+    "docs/tutorial/first-program.md": {("backlog", "numbers")},
+    "docs/guides/client.md": {("backlog", "guide")},
+}
+"""These pages leave messages in a queue that nobody reads."""
 
 
 def name(path: Path) -> str:
@@ -294,8 +300,16 @@ def test_the_programs_of_a_page_print_what_it_says(page: str, tmp_path: Path) ->
     broker.start()
     try:
         run_programs(ROOT / page, tmp_path, broker, arguments)
+        assert set() == listed_problems(tmp_path) - REAL_PROBLEMS.get(page, set())
     finally:
         assert broker.stop() == 0
+
+
+def listed_problems(folder: Path) -> set[tuple[str, str]]:
+    """Return the problems of the node in `folder`, except those of the machine."""
+    command = [sys.executable, "-m", "leveret.cli.main", "ctl", "list_problems", "--json"]
+    listed = json.loads(subprocess.check_output([*command, "--data-dir", str(folder / "data")]))
+    return {(one["kind"], one["subject"]) for one in listed if one["vhost"]}
 
 
 def run_programs(
@@ -387,6 +401,7 @@ def test_the_guide_to_tasks_has_programs_that_run(
                 printed[program] = run_program(block, tmp_path, numbers)
         plugin = ["-p", "no:leveret", "-p", "leveret.pytest_plugin"]
         subprocess.run([sys.executable, "-m", "pytest", "-q", *plugin], check=True, timeout=120)
+        assert set() == listed_problems(tmp_path)
     finally:
         worker.stop()
         assert broker.stop() == 0
@@ -423,6 +438,7 @@ def test_the_guide_to_tasks_has_a_django_project_that_works(
         worker.launch()
         buy = "from orders.buying import buy; print(buy().get(timeout=30))"
         bought = subprocess.run([*manage, "shell", "-c", buy], stdout=subprocess.PIPE, check=True)
+        assert set() == listed_problems(tmp_path)
     finally:
         worker.stop()
         assert broker.stop() == 0

@@ -81,6 +81,9 @@ async def test_unfinished_work_is_listed_with_its_cause(autojump_clock) -> None:
         site.consume("stuck", 3_600, prefetch=0)
         site.consume("loop", 1, requeue=True)
         await site.channel.get("fetched")
+        await site.queue("half", every_s=2)
+        site.consume("half", 3_600)
+        site.consume("half")
         await site.queue("slow", every_s=1)
         site.consume("slow", 5, prefetch=0)
         await site.queue("full", {"x-max-length": 1, "x-overflow": "reject-publish"}, filled=1)
@@ -98,6 +101,7 @@ async def test_unfinished_work_is_listed_with_its_cause(autojump_clock) -> None:
         *(("backlog", name) for name in ("alone", "stuck", "loop", "fetched", "slow", "full")),
         *(("no_scheduler", app) for app in ("shop", "farm")),
         ("backlog", "retry"),
+        ("backlog", "half"),
         ("queue_full", "full"),
         ("dead_letters", "dead"),
         ("waiting_runs", "trip"),
@@ -168,6 +172,9 @@ async def test_healthy_queues_are_never_listed(autojump_clock) -> None:
         site.consume("shrinking", 5)
         await site.queue("eta", filled=1, headers={"task": "mail", "eta": "2100-01-01T00:00:00"})
         site.consume("eta", 3_600)
+        await site.queue("batch", filled=1)
+        batch = site.channel.consume("batch", arguments={"x-consumer-timeout": 0})
+        await anext(batch)
         await site.queue("unused", {"x-expires": 100_000})
         site.repeat(20, partial(site.channel.publish, b"", "news", exchange="amq.topic"))
 

@@ -158,15 +158,17 @@ def _observe(context: NodeContext, queue: Queue, state: QueueState) -> QueueObse
     if queue.uid in context.directory.system_queues:  # a wake-up is held while its run works
         return seen._replace(held=0, oldest_ms=0, requeues=0)
     held_ms = context.directory.now_ms() - seen.oldest_ms
-    if seen.oldest_ms and held_ms > ABSENCE_MAX_MS and not seen.ready:
-        consumers = leader.dispatcher.consumers.values()
-        sequence = min(next(iter(one.held_messages)) for one in consumers if one.held_messages)
+    if not seen.oldest_ms or held_ms <= ABSENCE_MAX_MS or seen.ready:
+        return seen
+    holders = [one for one in leader.dispatcher.consumers.values() if one.held_messages]
+    # A consumer without a timeout, such as an aggregate, keeps messages on purpose.
+    is_intended = all(one.timeout_ms == 0 for one in holders)
+    stored = _read(context, queue, min(next(iter(one.held_messages)) for one in holders))
+    if stored and header_text(stored[0].header, "task"):
         # Tasks may run for a while, and Celery's workers hold a task until its ETA.
-        if (stored := _read(context, queue, sequence)) and header_text(stored[0].header, "task"):
-            has_eta = header_text(stored[0].header, "eta") not in {"", "None"}
-            if has_eta or held_ms < AGE_MAX_MS:
-                return seen._replace(held=0, most_held=0, oldest_ms=0)
-    return seen
+        has_eta = header_text(stored[0].header, "eta") not in {"", "None"}
+        is_intended = has_eta or held_ms < AGE_MAX_MS
+    return seen._replace(held=0, most_held=0, oldest_ms=0) if is_intended else seen
 
 
 def _failure_problems(

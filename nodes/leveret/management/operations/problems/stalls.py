@@ -147,7 +147,8 @@ def _symptom(queue: Queue, seen: QueueObservation, progress: Progress, since_ms:
     # A busy queue always has a few seconds of messages in passing.
     if is_growing and growth >= max(GROWTH_MIN, (now.arrived - samples[0].arrived) // 20):
         return "gets more messages than it finishes"
-    if growth >= 0 and age_ms > AGE_MAX_MS:
+    is_overtaken = not seen.ready and now.finished - samples[0].finished > seen.held
+    if growth >= 0 and age_ms > (patience_ms if is_overtaken else AGE_MAX_MS):
         return f"has a message that has waited for {_duration(age_ms)}"
     return ""
 
