@@ -74,6 +74,9 @@ async def test_a_worker_takes_messages_that_are_no_tasks(app, leveret_worker, au
             )
         await app._async_transport.channel.publish(b"no type", "orders")
         await trio.sleep(5)
+        channel = app._async_transport.channel
+        kept = await channel.declare_queue("celery.failed-calls.orders", passive=True)
+        assert kept.message_count == 2
 
     # What a callback could not handle comes once more.
     expected = [("again", False), ("again", True), ("bad", False), ("bad", True), (7, False)]

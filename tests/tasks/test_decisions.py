@@ -74,7 +74,6 @@ STRICT = {"acks_on_failure": False, "acks_on_timeout": False}
         (FAILED, {"acks_on_timeout": False}, Settlement.ACK),
         (FAILED, {"acks_on_failure": False}, Settlement.REJECT),
         (FAILED, {**STRICT, "is_acknowledged": True}, Settlement.ACK),
-        (FAILED, {"is_registered": False}, Settlement.REJECT),
         (TIMED_OUT, {}, Settlement.ACK),
         (TIMED_OUT, {"acks_on_failure": False}, Settlement.ACK),
         (TIMED_OUT, {"acks_on_timeout": False}, Settlement.REQUEUE),

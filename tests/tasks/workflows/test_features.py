@@ -288,6 +288,8 @@ async def test_messages_of_a_topic_become_signals(
             await channel.publish(body, key, exchange="amq.topic", properties=properties)
 
         assert ["hay", "oats"] == await run
+        kept = await channel.declare_queue("celery.failed-calls.scans", passive=True)
+        assert kept.message_count == 2
     assert 2 == sum("rejected a message from the queue scans" in line for line in caplog.messages)
 
 

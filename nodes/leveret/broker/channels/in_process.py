@@ -223,7 +223,7 @@ class InProcessChannel(Actor[object]):
             epoch=next(_publish_ids),
             exchange=exchange,
             routing_key=routing_key,
-            mandatory=False,
+            mandatory=not exchange,  # The caller keeps what a missing queue can't take.
             first_confirm=1,
             publisher_sequence=sequence,
         )
@@ -353,7 +353,8 @@ class InProcessChannel(Actor[object]):
                 channel.publish_handler.on_batch_complete(message)
                 channel.publish_handler.write_confirms()
             case BatchReturned():
-                channel.publish_handler.on_returned(message.batch)
+                if message.batch.channel != _NODE_CHANNEL:
+                    channel.publish_handler.on_returned(message.batch)
             case Deliver() if message.consumer is self._node_consumer:
                 self._held_sequences |= dict.fromkeys(message.sequences)
                 self.on_deliveries(message)

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
 
-from leveret.client import AlreadySettled, ChannelClosed
+from leveret.client import ChannelClosed
 from leveret.tasks.bootsteps import Blueprint, ConsumerStep, Delivery
 from leveret.tasks.compat.worker_internals import check_worker_internals
 from leveret.tasks.endpoint.async_transport import declare_bound_queue
+from leveret.tasks.endpoint.failed_messages import give_up
 from leveret.tasks.exceptions import ContentDisallowed, InvalidTaskError
 from leveret.tasks.protocol import serialization
 
 from . import thread_pool
 
 if TYPE_CHECKING:
-    from leveret.client import Channel, Message
+    from leveret.client import Channel
     from leveret.tasks.app import App
     from leveret.tasks.bootsteps import Consumer, Step
     from leveret.tasks.routing import Queue
@@ -105,18 +105,19 @@ async def _consume_queue(app: App, consumer: Consumer, queue: Queue, channel: Ch
                 error,
                 extra={"queue": queue.name},
             )
-            await message.reject()
+            await give_up(channel, queue.name, message, "ConsumerStep", error)
             continue
-        await _call_callbacks(consumer, message, payload)
-
-
-async def _call_callbacks(consumer: Consumer, message: Message, payload: object) -> None:
-    delivery = Delivery(message, payload)
-    try:
-        for callback in consumer.callbacks:
-            await thread_pool.run_sync_in_thread(partial(callback, payload, delivery))
-    except (Exception, SystemExit):
-        # As with tasks, requeue the message once, and reject it if it fails again.
-        log.exception("a message callback in one of your ConsumerStep classes raised an exception")
-        with suppress(AlreadySettled):
-            await message.reject(requeue=not message.redelivered)
+        delivery = Delivery(message, payload)
+        try:
+            for callback in consumer.callbacks:
+                await thread_pool.run_sync_in_thread(partial(callback, payload, delivery))
+        except (Exception, SystemExit) as error:
+            log.exception(
+                "a message callback in one of your ConsumerStep classes raised an exception"
+            )
+            if message.is_settled:
+                continue
+            if message.redelivered:
+                await give_up(channel, queue.name, message, "ConsumerStep", error)
+            else:
+                await message.reject(requeue=True)

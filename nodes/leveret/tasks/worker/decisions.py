@@ -103,7 +103,6 @@ class Settlement(Enum):
 class SettlementFacts:
     """The options of a task that has ended, and the state of its message."""
 
-    is_registered: bool = True
     is_acknowledged: bool = False
     """Whether the message was acknowledged before the task started."""
     acks_on_failure: bool = True
@@ -114,8 +113,6 @@ def decide_settlement(outcome: TaskOutcome, facts: SettlementFacts) -> Settlemen
     """Return how to settle the message of a task that has ended with `outcome`."""
     if facts.is_acknowledged:
         return Settlement.ACK
-    if not facts.is_registered:
-        return Settlement.REJECT
     if outcome.state == states.REJECTED:
         return Settlement.REQUEUE if outcome.value.requeue else Settlement.REJECT
     if not outcome.is_failure:

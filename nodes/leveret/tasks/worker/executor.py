@@ -160,14 +160,16 @@ class TaskExecutor:
 
     async def _refuse(self, delivery: Message, queue: str, error: Exception) -> None:
         """Fail a message that this worker can't process. Keep it, because another one may."""
-        headers = delivery.headers
+        headers, is_kept = delivery.headers, False
         try:
             if headers.get("task") and headers.get("id"):
                 unread = Request(str(headers["task"]), str(headers["id"]))
                 unread.reply_to = delivery.properties.reply_to
                 route = {"exchange": delivery.exchange, "routing_key": delivery.routing_key}
                 unread.delivery_info = {"queue": queue, **route}
-                await self._failed_calls.keep(unread, TaskOutcome(states.FAILURE, error), delivery)
+                is_kept = await self._failed_calls.keep(
+                    unread, TaskOutcome(states.FAILURE, error), delivery
+                )
         except ClientError as reason:
             log.warning("could not keep a failed call, so it returns to its queue: %s", reason)
             with suppress(RequeueMessage):
@@ -179,7 +181,7 @@ class TaskExecutor:
             await self._finalizer.report_unreadable(delivery.properties, error)
         except (ClientError, TypeError, ValueError) as reason:  # its headers are untrusted
             log.warning("could not tell a caller that its task has failed: %s", reason)
-        await delivery.reject()
+        await self._failed_calls.remove_original(queue, delivery, is_kept=is_kept)
 
     async def _handle_delivery(self, delivery: Message, queue: str) -> None:
         try:
@@ -287,11 +289,11 @@ class TaskExecutor:
             "task %s is not registered in this worker: add its module to the app's include=[…]",
             _name(request),
         )
-        await self._failed_calls.keep(request, failed, delivery)
-        settlement = decide_settlement(failed, SettlementFacts(is_registered=False))
+        is_kept = await self._failed_calls.keep(request, failed, delivery)
         await self._unique_keys.release(request.headers, request.id)
         await self._finalizer.finalize(request, None, failed, is_rejected=True)
-        await self._settle(request, delivery, settlement)
+        queue = request.delivery_info["queue"]
+        await self._failed_calls.remove_original(queue, delivery, is_kept=is_kept)
 
     # Whether it runs
 

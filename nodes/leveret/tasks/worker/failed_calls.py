@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from copy import copy
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
@@ -61,8 +62,10 @@ class FailedCallKeeper:
         *,
         has_run: bool = False,
         is_rejected: bool = True,
-    ) -> None:
-        """Store a failed call. If it would vanish otherwise, wait until the broker accepts it.
+    ) -> bool:
+        """Store a failed call, and return whether it was stored.
+
+        If it would vanish otherwise, wait until the broker accepts it.
 
         Raises:
             ClientError: it isn't stored, so it must be requeued.
@@ -74,7 +77,7 @@ class FailedCallKeeper:
         is_reported = has_run and self._is_reported(request)
         # A workflow's history has its steps, and other brokers have no tools for kept calls.
         if not is_wanted or is_step(request) or (is_reported and not self._deduplicates):
-            return
+            return False
         queue, delay_s = request.delivery_info["queue"], RETRY_DELAY_MIN_S
         while refusal := await self._try_to_store(request, outcome, delivery):
             stays = (
@@ -96,10 +99,19 @@ class FailedCallKeeper:
                 refusal,
             )
             if not stays:
-                return
+                return False
             # A requeue would run the task again, and use up its delivery limit.
             await self._held_messages.hold_for(delay_s)
             delay_s = min(2 * delay_s, RETRY_DELAY_MAX_S)
+        return True
+
+    async def remove_original(self, queue: str, delivery: Message, *, is_kept: bool) -> None:
+        """Reject a failed call, unless the broker would then count a kept call as dropped."""
+        with suppress(ClientError):
+            if is_kept and await is_dead_lettered(self._task_channel, queue, delivery) is False:
+                await delivery.ack()
+        if not delivery.is_settled:
+            await delivery.reject()
 
     @property
     def _deduplicates(self) -> bool:

@@ -8,12 +8,13 @@ from typing import Final, NamedTuple
 
 import trio
 
-from leveret.client import Message, MessageTooLarge, NotFound
+from leveret.client import Channel, Message, MessageTooLarge, NotFound
 from leveret.client.errors import is_transient
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.ids import new_id
 from leveret.tasks.endpoint.async_transport import AsyncTransport
+from leveret.tasks.endpoint.failed_messages import give_up
 from leveret.tasks.routing import Queue
 
 from . import messages
@@ -54,11 +55,15 @@ async def forward_as_signals(
 
         nursery.start_soon(cancel_when_stopped)
         async for message in deliveries:
-            await _forward_message(message, source, serializer, transport)
+            await _forward_message(channel, message, source, serializer, transport)
 
 
 async def _forward_message(
-    message: Message, source: SignalSource, serializer: str, transport: AsyncTransport
+    consuming: Channel,
+    message: Message,
+    source: SignalSource,
+    serializer: str,
+    transport: AsyncTransport,
 ) -> None:
     problem: Exception | None = None
     try:
@@ -96,4 +101,4 @@ async def _forward_message(
             source.queue.name,
             problem,
         )
-        await message.reject()
+        await give_up(consuming, source.queue.name, message, source.workflow, problem)
