@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
     from leveret.tasks.worker import Worker
     from leveret.testing import Broker, Cluster, blocking
+    from leveret.testing.drops import DropCheck
 
 _ANY_LOOP_FIXTURES: Final = frozenset({"leveret_broker", "leveret_cluster", "leveret_worker"})
 
@@ -132,6 +133,21 @@ def leveret_deliver_twice() -> Iterator[None]:
 
     with deliver_twice():
         yield
+
+
+@pytest.fixture
+def leveret_drops() -> Iterator[DropCheck]:
+    """Fails the test if a broker drops a message that wasn't declared with `expect`."""
+    from leveret.testing.drops import check_drops  # noqa: PLC0415 - see above
+
+    with check_drops() as check:
+        yield check
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Set up the check for drops before the brokers, in whatever order a test names them."""
+    if "leveret_drops" in metafunc.fixturenames:
+        metafunc.fixturenames.sort(key=lambda name: name != "leveret_drops")
 
 
 @pytest.fixture

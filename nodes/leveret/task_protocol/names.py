@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from leveret.amqp.system_queues import system_mark
+
+from .ids import UUID_PATTERN
 
 RESULT_STREAM: Final = "celery.results"
 REQUEST_EXCHANGE: Final = "celery.pidbox"
@@ -25,3 +28,17 @@ LEASE_EXCHANGE: Final = "celery.running"
 KEY_QUEUE_PREFIX: Final = "celery.unique."
 BEAT_QUEUE_PREFIX: Final = "celery.beat."
 SCHEDULE_QUEUE_PREFIX: Final = "celery.periodic."
+FRAMEWORK_NAMES: Final = re.compile(
+    r"celeryev(\..*)?|.*\.pidbox|amq\.(rabbitmq\.reply-to|leveret).*"
+    r"|celery\.(results|revoked|running|chords|(chord|unique|limit|beat|periodic|probe|worker)\..*)"
+)
+"""The queues and exchanges of replies, events and remote control, which aren't the user's work."""
+_BROKER_NAMES: Final = re.compile(r"amq\.rabbitmq\..*|processor\..*\.plan")
+
+
+def is_bookkeeping(name: str) -> bool:
+    """Return whether a queue or exchange carries only messages that nobody has to read.
+
+    A caller's queue for `rpc://` results is named by a UUID.
+    """
+    return any(one.fullmatch(name) for one in (FRAMEWORK_NAMES, _BROKER_NAMES, UUID_PATTERN))

@@ -1,0 +1,150 @@
+"""Fails a test in which a broker drops a message that the test doesn't expect to lose."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from fnmatch import fnmatchcase
+from typing import Any, Final
+from unittest.mock import patch
+
+from leveret.broker.clients.services import BrokerServices
+from leveret.broker.directory import ActorDirectory
+from leveret.broker.exchange import RoutingState
+from leveret.broker.policies.system_queues import declared_kind
+from leveret.broker.publishing.batch import PublishBatch
+from leveret.broker.queues.leader import settler
+from leveret.broker.queues.replicated import balance
+from leveret.broker.queues.replicated.state import QueueState
+from leveret.catalog.commands import Deleted, Event
+from leveret.catalog.model import Queue
+from leveret.server import boot
+from leveret.server.consensus_stack import ConsensusStack
+from leveret.task_protocol.names import is_bookkeeping
+
+from .network import Host
+
+# ruff: noqa: SLF001, ANN401 - production code has no hooks for tests
+
+__all__ = ["DropCheck", "check_drops"]
+
+_REASONS: Final = sorted({*balance.DROP_REASONS, "unroutable"})
+
+
+@contextmanager
+def check_drops() -> Iterator[DropCheck]:
+    """Watch the brokers that start in a `with` block. They must also stop in it.
+
+    Raises:
+        AssertionError: at the block's end, if the dropped messages aren't the expected ones.
+    """
+    check = DropCheck()
+    with check._watching_queues(), check._watching_exchanges():
+        yield check
+    check._verify()
+
+
+class DropCheck:
+    """The drops that a test expects. Create it with `check_drops`."""
+
+    def __init__(self) -> None:
+        self._expected: list[tuple[str, str, int | None]] = []
+        self._clusters = defaultdict[object, _ClusterQueues](_ClusterQueues)
+        self._unroutable = Counter[tuple[str, str]]()
+
+    def expect(self, reason: str, name: str = "*", *, count: int | None = None) -> None:
+        """Declare that messages may be dropped.
+
+        - `reason`: a reason from a queue's balance, such as `expired`, or `unroutable`.
+        - `name`: the queue, with `*` as a wildcard. For `unroutable`, it is the exchange, or the
+          routing key at the default exchange.
+        - `count`: the exact number of messages. By default, any number is right, even 0.
+        """
+        if reason not in _REASONS:
+            raise ValueError(f"{reason!r} is no reason for a drop: use {', '.join(_REASONS)}")
+        self._expected.append((reason, name, count))
+
+    @contextmanager
+    def _watching_queues(self) -> Iterator[None]:
+        build = boot._build_services
+
+        def build_and_watch(stack: ConsensusStack, *arguments: Any) -> BrokerServices:
+            host = stack.environment.peer_sockets
+            cluster = self._clusters[host._network if isinstance(host, Host) else None]
+            # Subscribe before the broker does, because it forgets a deleted queue's state.
+            stack.catalog.on_change(lambda event: cluster.on_event(services.directory, event))
+            services = build(stack, *arguments)
+            cluster.directories.append(services.directory)
+            return services
+
+        with (
+            patch.object(boot, "_build_services", build_and_watch),
+            # A new cluster would only begin to count with its first upgrade, a moment later.
+            patch.object(balance, "BALANCE_FORMAT", 0),
+            patch.object(settler, "BALANCE_FORMAT", 0),
+        ):
+            yield
+
+    @contextmanager
+    def _watching_exchanges(self) -> Iterator[None]:
+        complete = RoutingState.complete_unroutable
+
+        def complete_and_count(state: RoutingState, batch: PublishBatch) -> None:
+            name, before = batch.exchange or batch.routing_key, state.balance.dropped
+            complete(state, batch)
+            self._unroutable["unroutable", name] += state.balance.dropped - before
+
+        with patch.object(RoutingState, "complete_unroutable", complete_and_count):
+            yield
+
+    def _verify(self) -> None:
+        drops = sum((one.count_drops() for one in self._clusters.values()), +self._unroutable)
+        self._clusters.clear()
+        unexpected, errors = {key for key in drops if not is_bookkeeping(key[1])}, []
+        for reason, pattern, count in self._expected:
+            keys = {key for key in drops if key[0] == reason and fnmatchcase(key[1], pattern)}
+            found = sum(drops[key] for key in keys if not is_bookkeeping(key[1]))
+            unexpected -= keys
+            if count not in {None, found}:
+                errors.append(f"{reason} at {pattern!r}: {found}, but the test expects {count}")
+        errors += [f"{reason} at {name!r}: {drops[reason, name]}" for reason, name in unexpected]
+        if errors:
+            raise AssertionError(
+                f"the dropped messages aren't the expected ones ({'; '.join(sorted(errors))}). "
+                "Declare each intended drop with expect(reason, name)"
+            )
+
+
+class _ClusterQueues:
+    """The queues that one cluster has had, on every node and across restarts."""
+
+    def __init__(self) -> None:
+        self.directories: list[ActorDirectory] = []
+        self._replicas: dict[int, tuple[Queue, list[QueueState]]] = {}
+        self._deleted: set[int] = set()
+
+    def on_event(self, directory: ActorDirectory, event: Event) -> None:
+        match event:
+            case Deleted(Queue() as queue):
+                self._deleted.add(queue.uid)
+                self._keep_replica(directory, queue)
+
+    def _keep_replica(self, directory: ActorDirectory, queue: Queue) -> None:
+        state = directory.logs.state(queue)
+        if state is not None and declared_kind(queue) in {None, "failed", "delayed"}:
+            self._replicas.setdefault(queue.uid, (queue, []))[1].append(state)
+
+    def count_drops(self) -> Counter[tuple[str, str]]:
+        """Return the number of dropped messages, by reason and queue."""
+        for directory in self.directories:
+            model = directory.catalog.model
+            for queue in filter(None, map(model.queue_by_uid, model.queue_uids())):
+                self._keep_replica(directory, queue)
+        drops = Counter[tuple[str, str]]()
+        for uid, (queue, states) in self._replicas.items():
+            newest = max(states, key=lambda one: (one.next_sequence, -one.live_count)).totals()
+            totals = newest.after_deletion() if uid in self._deleted else newest
+            for reason, count in totals.to_balance().dropped.items():
+                drops[reason, queue.name] += count
+        return drops
