@@ -20,6 +20,7 @@ from tests.client.brokers import (
     rabbitmq_target,
 )
 from tests.client.fake_broker import FakeCluster
+from tests.support.drops import no_unexpected_drops  # noqa: F401 - a fixture
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -349,6 +349,7 @@ def test_a_message_that_waits_for_its_next_attempt_returns_at_the_end(
     assert (ours.statistics().held, ours.statistics().retried) == (0, 0)
 
 
+@pytest.mark.drops("rejected", "q")
 def test_a_handler_may_settle_its_message_itself(connection: Connection, channel: Channel) -> None:
     def handle(value: object, message: Message) -> None:
         message.reject()
@@ -362,6 +363,7 @@ def test_a_handler_may_settle_its_message_itself(connection: Connection, channel
     assert left(channel) == []
 
 
+@pytest.mark.drops("deleted", "q")
 def test_a_queue_that_is_deleted_ends_the_run(connection: Connection, channel: Channel) -> None:
     def handle(value: object, message: Message) -> None:
         message.ack()

@@ -2,6 +2,8 @@
 
 import time
 
+import pytest
+
 from leveret.client import Properties, connect
 from tests.client import loops
 
@@ -43,6 +45,7 @@ async def test_threads_publish_between_the_messages_of_the_loop(leveret_blocking
     assert short == [body for body in bodies if body != long]
 
 
+@pytest.mark.drops("unroutable", "nowhere")
 async def test_nothing_leaves_by_a_channel_that_is_closed(leveret_blocking_broker):
     async with connect(leveret_blocking_broker.url) as connection:
         async with connection.channel(confirms=False) as channel:

@@ -21,6 +21,7 @@ async def replace_queue(cluster: Site, name: str, **arguments: object) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 3, 5], ids=["shorter", "as long", "longer"])
+@pytest.mark.drops("deleted", "log", count=3)
 async def test_a_stream_that_is_declared_again_is_read_from_its_start(count: int) -> None:
     async with site(queues=("out",)) as here:
         await here.declare("log", x_queue_type="stream")
@@ -59,6 +60,7 @@ async def test_a_queue_that_is_declared_again_has_no_repeats(is_durable: bool) -
             await there.brokers.restart(1)
 
 
+@pytest.mark.drops("unroutable", "events", count=1)
 async def test_a_shovel_follows_changes_of_its_key_and_of_its_exchange() -> None:
     async with site(queues=("out",)) as here, here.client.channel() as channel:
         await channel.declare_exchange("events", "topic")

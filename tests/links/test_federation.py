@@ -17,6 +17,7 @@ def upstream_keys(upstream: Site) -> list[str]:
     return sorted(one.routing_key for one in bindings if one.kind == "exchange")
 
 
+@pytest.mark.drops("unroutable", "amq.topic", count=1)
 async def test_only_wanted_messages_cross_and_they_wait_while_the_link_is_down() -> None:
     async with site(1) as here, site(2) as there:
         await here.declare("red", "amq.topic", "red.#")

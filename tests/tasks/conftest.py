@@ -2,6 +2,7 @@ import pytest
 
 from leveret.tasks import App
 from leveret.tasks.app import base
+from tests.support.drops import no_unexpected_drops  # noqa: F401 - a fixture
 
 
 @pytest.fixture(autouse=True)

@@ -308,6 +308,8 @@ def test_times_of_events_are_right_in_summer_time(monkeypatch, zone):
         time.tzset()
 
 
+@pytest.mark.drops("deleted", "amq.gen-*")
+@pytest.mark.drops("unroutable", "seen")
 async def test_monitors_see_other_names_and_what_was_revoked_before_it_ran(
     app, leveret_worker, autojump_clock
 ):

@@ -41,6 +41,7 @@ def interrupt_at(point, call, error):
 
 
 @pytest.mark.parametrize("kind", ["delay", "group"])
+@pytest.mark.drops("purged", "later")
 def test_tasks_are_sent_after_an_interruption(url, kind):
     app = App("farm", broker=url, backend="rpc://", set_as_current=False)
     mail = app.task(name="mail", shared=False)(lambda: None)
@@ -74,6 +75,7 @@ def test_results_arrive_after_an_interruption(url, is_first_use):
 
 
 @pytest.mark.parametrize("kind", ["publish", "publisher", "declare", "get", "consume", "channel"])
+@pytest.mark.drops("purged", "later")
 def test_a_channel_works_after_an_interruption(url, kind):
     with connect(url, timeout_s=20) as connection:
         channel = connection.channel()

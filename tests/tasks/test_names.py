@@ -261,6 +261,7 @@ def test_a_worker_in_a_thread_and_a_task_that_is_aborted(leveret_blocking_broker
         assert result.successful()
 
 
+@pytest.mark.drops("maxlen", "news")
 def test_a_connection_as_kombus(leveret_blocking_broker):
     news = Queue("news", Exchange("press"), routing_key="news", message_ttl=60, max_length=2)
     with Connection(leveret_blocking_broker.url) as connection:

@@ -33,6 +33,7 @@ def farm(leveret_blocking_broker):
         yield app
 
 
+@pytest.mark.drops("purged", "news")
 def test_queues_and_exchanges_work_through_a_channel(farm):
     press = Exchange("press", "topic")
     news = Queue("news", press, routing_key="news.#", no_declare=False)

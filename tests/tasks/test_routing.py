@@ -79,6 +79,8 @@ def test_what_is_no_route_is_refused_in_words(app):
 
 
 @pytest.mark.parametrize("library", [kombu.common, leveret.tasks])
+@pytest.mark.drops("deleted", "bcast.*")
+@pytest.mark.drops("unroutable", "all")
 async def test_a_broadcast_runs_in_every_worker(leveret_broker, autojump_clock, library):
     runs = []
 

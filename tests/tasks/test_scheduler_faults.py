@@ -81,6 +81,8 @@ async def test_a_scheduler_starts_though_another_consumer_has_taken_its_marker(
 
 @pytest.mark.parametrize("action", ["delete_queue", "purge_queue"])
 @pytest.mark.parametrize("queue", [LOCK, SCHEDULE, "celery"])
+@pytest.mark.drops("deleted", "celery")
+@pytest.mark.drops("purged", "celery")
 async def test_ticks_go_on_after_an_operator_empties_a_queue(
     leveret_broker, autojump_clock, monkeypatch, action, queue
 ):

@@ -110,6 +110,7 @@ async def test_a_limit_of_time_reaches_hooks_and_handlers(
     assert "task_failure" in dict(heard)
 
 
+@pytest.mark.drops("rejected", "celery", count=1)
 async def test_what_does_not_run_is_told(app, leveret_worker, heard, autojump_clock):
     @app.task
     async def add():

@@ -254,6 +254,7 @@ async def test_a_key_does_not_outlive_a_worker_that_had_acknowledged_its_task(
     assert 1 == len(runs)
 
 
+@pytest.mark.drops("purged", "celery")
 async def test_a_call_that_is_refused_leaves_no_key(app, leveret_broker, autojump_clock):
     full = {"x-max-length": 1, "x-overflow": "reject-publish"}
     app.conf.task_queues = [RoutedQueue("celery", queue_arguments=full)]

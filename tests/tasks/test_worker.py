@@ -171,6 +171,7 @@ async def test_a_value_without_a_form_is_a_failure(app, leveret_worker):
             await (await odd.send())
 
 
+@pytest.mark.drops("rejected", "celery", count=1)
 async def test_an_ignored_task_has_no_state_and_a_rejected_one_has_failed(
     app, leveret_worker, autojump_clock
 ):
