@@ -7,6 +7,8 @@ from typing import Literal, TypeVar
 import msgspec
 import pytest
 
+from leveret.amqp.fields import encode_table
+from leveret.amqp.system_queues import system_mark
 from leveret.catalog import commands as c
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import (
@@ -582,3 +584,19 @@ def test_a_format_is_agreed_on_once_and_what_each_member_runs_is_kept(
     assert (1, None) == (again.model.format, again.model.node_version(1))
     outcome(machine, c.RemoveNode(2))
     assert machine.model.node_version(2) is None
+
+
+def test_a_delayed_exchange_has_a_queue_from_format_8_on(machine: CatalogMachine) -> None:
+    do(machine, c.DeclareExchange("/", "x", "x-delayed-message", True, False, False, NO_ARGUMENTS))
+    reply(machine, c.UpgradeFormat(7, ()))
+    assert not machine.model.queues("/")
+
+    reply(machine, c.UpgradeFormat(8, ()))
+
+    (queue,) = machine.model.queues("/")
+    assert queue.shard
+    assert encode_table(system_mark("delayed")) == queue.arguments
+    clean_up = c.DeleteDelayQueue("/", "amq.delayed.x", queue.uid)
+    assert "in_use" == outcome(machine, clean_up)
+    do(machine, c.DeleteExchange("/", "x", False))
+    assert "deleted" == outcome(machine, clean_up)

@@ -47,6 +47,12 @@ ODD = [
 ]
 EXPIRING = [exchange("x"), queue("a", message_ttl=0, dead_letter_exchange="dead"), bind("a")]
 STREAM = [exchange("x"), queue("a", queue_type="stream"), bind("a")]
+LATER = [
+    spec.ExchangeDeclare(
+        exchange="d", type="x-delayed-message", arguments={"x-delayed-type": "fanout"}
+    ),
+    spec.ExchangeBind(destination="d", source="x"),
+]
 # What exists, what changes behind the node's back, and what the queues must have in the end.
 CHANGES = {
     "first queue": ([exchange("x")], A[1:], {"a": BODIES}),
@@ -57,6 +63,8 @@ CHANGES = {
     "one of two": ([exchange("x", "x-random"), *A[1:]], [B, bind("b")], {"a b": len(BODIES)}),
     "dead letters": ([*EXPIRING, exchange("dead")], [B, bind("b", "dead")], {"b": BODIES}),
     "their exchange": (EXPIRING, [exchange("dead"), B, bind("b", "dead")], {"b": BODIES}),
+    "delayed": ([exchange("x"), *LATER], [B, bind("b", "d")], {"b": BODIES}),
+    "delayed anew": ([exchange("x")], [*LATER, B, bind("b", "d")], {"b": BODIES}),
     "length": ([*A, policy(max_length=5)], [CLEAR], {"a": BODIES}),
     "bytes": ([*A, policy(max_length_bytes=5)], [CLEAR], {"a": BODIES}),
     "ttl": ([*A, policy(message_ttl=100)], [CLEAR], {"a": BODIES}),
@@ -96,7 +104,7 @@ def catalogs(monkeypatch):
 
 def run(catalogs, change: str, *, leads_queues: bool = True, is_transaction: bool = False) -> dict:
     existing, changed, expected = CHANGES[change]
-    found = {}
+    found, delay = {}, {"x-delay": 100} if "delayed" in change else {}
 
     async def main(world) -> None:
         leader, *others = await start(world)
@@ -116,7 +124,9 @@ def run(catalogs, change: str, *, leads_queues: bool = True, is_transaction: boo
             content = partial(publisher._protocol.send_content, 1, method)
             await publisher._send(
                 b"".join(
-                    content(Properties(headers={"odd": int(one) % 2}).encode(len(one)), one)
+                    content(
+                        Properties(headers={"odd": int(one) % 2, **delay}).encode(len(one)), one
+                    )
                     for one in bodies
                 )
             )

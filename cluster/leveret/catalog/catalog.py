@@ -15,12 +15,14 @@ from leveret.catalog.commands import (
     AsUser,
     Command,
     CommandResult,
+    DeclareExchange,
     Event,
     Refusal,
     Restored,
     adapt_to_format,
     encode,
 )
+from leveret.catalog.delay_queues import DELAY_QUEUE_FORMAT, DELAYED_MESSAGE
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import Binding, CatalogModel, Entity
 from leveret.catalog.quorum_reads import QuorumReads
@@ -190,6 +192,8 @@ class Catalog:
         means that some member runs an older release, so only the first such command waits.
         """
         needed = adapt_to_format(command, NEWEST_FORMAT).required_format
+        if isinstance(command, DeclareExchange) and command.type == DELAYED_MESSAGE:
+            needed = DELAY_QUEUE_FORMAT
         if self._may_wait_for_format and needed > command.required_format:
             await require_task()
             with trio.move_on_after(FORMAT_UPGRADE_TIMEOUT_S):

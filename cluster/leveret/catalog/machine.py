@@ -18,6 +18,14 @@ from msgspec.structs import astuple
 
 from leveret.actors.pacing import Steps, run_at_once
 from leveret.catalog import commands as c
+from leveret.catalog.delay_queues import (
+    DELAY_QUEUE_ARGUMENTS,
+    DELAY_QUEUE_FORMAT,
+    DELAY_QUEUE_PREFIX,
+    DELAYED_MESSAGE,
+    delaying_exchange,
+    is_needed_by_exchange,
+)
 from leveret.catalog.model import (
     EMPTY_TABLE,
     NO_LIMIT,
@@ -87,6 +95,7 @@ class CatalogMachine:
             c.DeclareQueueOnPreferredShards: self._declare_queue,
             c.DeclareAutoDeleteQueue: self._declare_queue,
             c.DeleteQueue: self._delete_queue,
+            c.DeleteDelayQueue: self._delete_queue,
             c.RegisterNode: self._register_node,
             c.AdmitNode: self._admit_node,
             c.RemoveNode: self._remove_node,
@@ -285,6 +294,10 @@ class CatalogMachine:
         if command.format <= self.model.format:
             return c.CommandResult("exists", None)
         self.model.format = command.format
+        for vhost in sorted(one.name for one in self.model.vhosts()):
+            delayed = (one for one in self.model.exchanges(vhost) if one.type == DELAYED_MESSAGE)
+            for name in sorted(one.name for one in delayed):
+                self._add_delay_queue(vhost, name)
         for version in command.programs:
             if self.model.node(version.node) is not None:
                 self.model.put_node_version(version)
@@ -468,7 +481,22 @@ class CatalogMachine:
         exchange = Exchange(*astuple(command))
         self.model.add_exchange(exchange)
         self._events.append(c.Created(exchange))
+        if exchange.type == DELAYED_MESSAGE:
+            self._add_delay_queue(exchange.vhost, exchange.name)
         return c.CommandResult("created", exchange)
+
+    def _add_delay_queue(self, vhost: str, exchange: str) -> None:
+        model, name = self.model, DELAY_QUEUE_PREFIX + exchange
+        if (
+            model.cluster is not None
+            and model.format >= DELAY_QUEUE_FORMAT
+            and len(name.encode()) <= 255
+            and model.queue(vhost, name) is None
+        ):
+            uid, shard = model.next_queue_uid, self._pick_shard(model.cluster, ())
+            self._add_queue(
+                Queue(uid, vhost, name, True, False, False, DELAY_QUEUE_ARGUMENTS, shard, 0, 0, 0)
+            )
 
     def _delete_exchange(self, command: c.DeleteExchange) -> Steps[c.Reply]:
         if command.name in PREDECLARED_NAMES:
@@ -487,7 +515,8 @@ class CatalogMachine:
         if self.model.exchange(vhost, source) is None:
             return c.Refusal("not_found", "exchange", source, vhost)
         if command.kind == "queue":
-            if self.model.queue(vhost, destination) is None:
+            queue = self.model.queue(vhost, destination)
+            if queue is None or delaying_exchange(queue):  # A binding could form an endless loop.
                 return c.Refusal("not_found", "queue", destination, vhost)
         elif self.model.exchange(vhost, destination) is None:
             return c.Refusal("not_found", "exchange", destination, vhost)
@@ -569,12 +598,10 @@ class CatalogMachine:
         # behaviour.
         is_transient = command.auto_delete and not isinstance(command, c.DeclareAutoDeleteQueue)
         if command.durable and not command.exclusive and not is_transient:
-            shards = range(1, cluster.shards + 1)
-            loads = [len(self.model.queues_in_shard(node_id)) for node_id in shards]
             preferred_shards = (
                 command.shards if isinstance(command, c.DeclareQueueOnPreferredShards) else ()
             )
-            shard = pick_shard(loads, preferred_shards)
+            shard = self._pick_shard(cluster, preferred_shards)
         queue = Queue(
             uid=self.model.next_queue_uid,
             vhost=command.vhost,
@@ -588,6 +615,13 @@ class CatalogMachine:
             boot=0 if shard else command.boot,
             owner=command.owner if command.exclusive else 0,
         )
+        return self._add_queue(queue)
+
+    def _pick_shard(self, cluster: Cluster, preferred: tuple[int, ...]) -> int:
+        shards = range(1, cluster.shards + 1)
+        return pick_shard([len(self.model.queues_in_shard(one)) for one in shards], preferred)
+
+    def _add_queue(self, queue: Queue) -> c.Reply:
         self.model.next_queue_uid += 1
         self.model.add_queue(queue)
         self._events.append(c.Created(queue))
@@ -597,7 +631,13 @@ class CatalogMachine:
         queue = self.model.queue(command.vhost, command.name)
         if queue is None or queue.uid != command.uid:
             return c.CommandResult("absent", None)
-        yield from self._drop_queue(queue)
+        if not is_needed_by_exchange(self.model, queue):
+            yield from self._drop_queue(queue)
+        elif isinstance(command, c.DeleteDelayQueue):
+            return c.Refusal("in_use", "queue", queue.name, queue.vhost)
+        else:
+            run_at_once(self._drop_queue(queue))  # No message may be routed in between.
+            self._add_delay_queue(queue.vhost, queue.name.removeprefix(DELAY_QUEUE_PREFIX))
         return c.CommandResult("deleted", queue)
 
     def _drop_queue(self, queue: Queue) -> Steps[None]:

@@ -32,6 +32,7 @@ sparse entries; read requests with a term; counts that include delayed messages;
 paused replicas on full disks; announced pauses; attachments of frames.
 8: balances; released messages; receipts for requeues;
 counts that are no use of a queue; marked and bounded system queues;
+the delay queues of exchanges;
 leases; nodes compare their clocks; quorum reads of the catalog.
 """
 

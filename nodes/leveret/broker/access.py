@@ -39,6 +39,7 @@ from leveret.broker.passwords import (
 from leveret.broker.patterns import Pattern
 from leveret.catalog import Catalog, CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import RehashPassword
+from leveret.catalog.delay_queues import DELAY_QUEUE_PREFIX
 from leveret.catalog.model import CatalogModel, PasswordHash, Permission, TopicPermission, User
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 
@@ -396,6 +397,8 @@ class AccessControl:
             name = "amq.default"
         elif kind == "queue" and FAILED_QUEUE_PREFIX in name:
             name = name.removeprefix(FAILED_QUEUE_PREFIX)  # failed calls belong to their queue
+        elif kind == "queue" and name.startswith(DELAY_QUEUE_PREFIX):
+            kind, name = "exchange", name.removeprefix(DELAY_QUEUE_PREFIX)
         if not isinstance(user, str):
             if user.rules is not None:
                 _check_outside_user(user, Question(kind, vhost, name, right))

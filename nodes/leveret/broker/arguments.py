@@ -12,11 +12,12 @@ from typing import Final
 
 from leveret.amqp import errors
 from leveret.amqp.fields import Long, Timestamp, TypedInt, Value, decode_table
+from leveret.catalog.delay_queues import DELAYED_MESSAGE
 
 from . import stream_arguments
+from .routing.delays import DURATION_MAX_MS
 from .routing.exchange_types import (
     CONSISTENT_HASH,
-    DELAYED_MESSAGE,
     DELAYED_TYPE_ARGUMENT,
     EXCHANGE_TYPES,
     FEDERATION_UPSTREAM,
@@ -32,7 +33,6 @@ QUEUE_MODES: Final = frozenset({"default", "lazy"})
 QUEUE_VERSIONS: Final = frozenset({1, 2})
 DEAD_LETTER_STRATEGIES: Final = frozenset({"at-most-once", "at-least-once"})
 DURABILITY_MODES: Final = frozenset({"synced", "written"})
-EXPIRES_MAX_MS: Final = 2**32 - 1
 LEADER_LOCATORS: Final = frozenset({"client-local", "balanced", "random", "least-leaders"})
 
 
@@ -61,7 +61,7 @@ def _check_positive(value: object) -> str | None:
 
 def _check_expires(value: object) -> str | None:
     problem = _check_positive(value)
-    if problem is None and int(value) > EXPIRES_MAX_MS:  # type: ignore[call-overload]
+    if problem is None and int(value) > DURATION_MAX_MS:  # type: ignore[call-overload]
         return f"{{value_too_large,{value:d}}}"
     return problem
 
@@ -275,7 +275,7 @@ def check_exchange_declaration(exchange_type: str, arguments: Mapping[str, objec
         AmqpError: 406 if the type is unknown, or a delayed or hash exchange has bad arguments.
     """
     if exchange_type == DELAYED_MESSAGE:
-        if arguments.get(DELAYED_TYPE_ARGUMENT) not in EXCHANGE_TYPES:
+        if effective_type(exchange_type, arguments) not in EXCHANGE_TYPES:
             raise errors.precondition_failed(
                 f"Invalid argument, '{DELAYED_TYPE_ARGUMENT}' must be an existing exchange type"
             )

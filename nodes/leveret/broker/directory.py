@@ -14,7 +14,8 @@ from leveret.actors.pacing import PacedQueue
 from leveret.broker.announcements.audit import AuditTrail
 from leveret.broker.queues.interfaces import LeaderStatus
 from leveret.broker.queues.logs.spill import SpillStore
-from leveret.catalog.commands import DeleteQueue
+from leveret.catalog.commands import DeleteDelayQueue, DeleteQueue
+from leveret.catalog.delay_queues import delaying_exchange, is_needed_by_exchange
 from leveret.catalog.model import Queue
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.transport import NodeId, Peers
@@ -28,7 +29,7 @@ from .connection_counts import ConnectionCounts
 from .direct_reply_to import ReplyRouter
 from .exchange import ExchangeActor, ExchangeBalance, RoutingState
 from .queues.expiry_override import effective_arguments
-from .queues.features import resolve_features
+from .queues.features import as_delay_queue, resolve_features
 from .queues.idle_reaper import IdleQueueReaper
 from .queues.interfaces import MoveDestination, QueueActorState
 from .queues.logs.last_messages import LastMessageReader
@@ -576,6 +577,13 @@ class ActorDirectory:
         is_in_same_log = queue.shard != 0 and queue.shard == origin.shard
         return MoveDestination(uid, ref, self.queue_features(queue), is_in_same_log)
 
+    def is_delay_queue_needed(self, uid: int) -> bool:
+        """Return whether a delay queue has messages, or its exchange exists."""
+        queue, state = self.catalog.model.queue_by_uid(uid), self.queue_state(uid)
+        return bool(state and state.live_count) or (
+            queue is not None and is_needed_by_exchange(self.catalog.model, queue)
+        )
+
     def delete_queue(self, uid: int, done: Callable[[object], None]) -> None:
         """Delete a queue that is not used any more."""
         queue = self.catalog.model.queue_by_uid(uid)
@@ -584,7 +592,8 @@ class ActorDirectory:
             count = present.get("ready", 0) + present.get("delayed", 0)
             if count and uid not in self.system_queues:
                 self.abandoned_queues.append((queue, count))
-            self.catalog.submit(DeleteQueue(queue.vhost, queue.name, uid), done)
+            command = DeleteDelayQueue if delaying_exchange(queue) else DeleteQueue
+            self.catalog.submit(command(queue.vhost, queue.name, uid), done)
         else:
             done(None)
 
@@ -627,7 +636,7 @@ class ActorDirectory:
 
     def queue_features(self, queue: Queue) -> QueueFeatures:
         """Return the features that a queue gets from its arguments and policies."""
-        return resolve_features(
+        features = resolve_features(
             effective_arguments(self.catalog.model, queue),
             self.policies.queue_definition(queue),
             vhost=queue.vhost,
@@ -637,6 +646,8 @@ class ActorDirectory:
             default_delivery_limit=self._default_delivery_limit,
             system_kind=self.system_queues.get(queue.uid),
         )
+        exchange = delaying_exchange(queue)
+        return features if exchange is None else as_delay_queue(features, exchange)
 
     def refresh_features(self, uid: int) -> None:
         """Work out a running queue's features again, and wake its actor if they have changed."""

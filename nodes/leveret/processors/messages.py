@@ -16,7 +16,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Value
 from leveret.amqp.json_tables import table_to_json
 from leveret.amqp.properties import Properties
-from leveret.broker.queues.replicated.message_attributes import DELAY_HEADER
+from leveret.broker.routing.delays import DELAY_HEADER
 
 from .expressions import Expression, Template
 

@@ -54,7 +54,7 @@ def problem_of(
         ('{"dead-letter-strategy":"x"}', '<<"x">> is not a valid dead letter strategy'),
         ('{"alternate-exchange":1}', "1 is not a valid alternate exchange name"),
         ('{"overflow":"x"}', '<<"x">> is not a valid overflow value'),
-        ('{"delivery-limit":-2}', "-2 is not a valid delivery limit"),
+        ('{"delivery-limit":true}', "true is not a valid delivery limit"),
         ('{"queue-mode":1}', "1 is not a valid queue-mode value"),
         ('{"queue-version":"2"}', '<<"2">> is not a valid queue-version value'),
         ('{"queue-leader-locator":"x"}', '<<"x">> is not a valid queue leader locator value'),

@@ -12,12 +12,12 @@ from leveret.amqp.delivery import Record, encode_record
 from leveret.amqp.fields import Value
 from leveret.broker.queues.features import DEFAULT_FEATURES
 from leveret.broker.queues.replicated.message_attributes import (
-    DURATION_MAX_MS,
     mark_delay_elapsed,
     parse_expiration,
     read_attributes,
     read_delay,
 )
+from leveret.broker.routing.delays import DURATION_MAX_MS
 
 YEAR_MS = 31_536_000_000
 

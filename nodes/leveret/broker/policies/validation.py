@@ -220,8 +220,10 @@ def _make_check(is_valid: Callable[[object], bool], problem: str) -> Callable[[o
 
 
 _SHARED_CHECKS: Final = {
-    # RabbitMQ 4 has a default delivery limit, and -1 turns it off.
-    "delivery-limit": _make_check(_is_int_at_least(-1), "is not a valid delivery limit"),
+    # RabbitMQ 4 has a default delivery limit, and a negative one turns it off.
+    "delivery-limit": _make_check(
+        _is_int_at_least(-POLICY_NUMBER_MAX), "is not a valid delivery limit"
+    ),
     "expires": _make_check(_is_int_at_least(1), "is not a valid queue expiry"),
     "max-in-memory-bytes": _make_check(
         _is_int_at_least(0), "is not a valid maximum memory in bytes"

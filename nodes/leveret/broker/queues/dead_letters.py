@@ -7,6 +7,7 @@ wrote there are discarded, because they could fake or hide a cycle.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final, Literal, NamedTuple, cast
 
 from leveret.actors import Ref
@@ -15,13 +16,18 @@ from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long, Timestamp, Value, truncate_shortstr
 from leveret.broker.publishing.batch import ConnectionMessage, PublishBatch
+from leveret.broker.publishing.publisher_sequence import PublisherSequence
+from leveret.broker.routing.delays import DELAY_HEADER
 
 from .features import QueueFeatures
 from .group_headers import FIRST_HEADER
 from .replicated.balance import Fate
-from .replicated.message_attributes import DELAY_HEADER, read_delay_or_none
+from .replicated.deduplication import RANGES_PER_PUBLISHER_MAX
+from .replicated.message_attributes import mark_delay_elapsed, read_delay_or_none
 
 DeadLetterReason = Literal["rejected", "expired", "maxlen", "delivery_limit"]
+
+_DUE_BLOCK_SIZE: Final = RANGES_PER_PUBLISHER_MAX // 2
 
 REJECTED: Final = "rejected"
 
@@ -66,6 +72,7 @@ class DeadLetter(PublishBatch):
         owner: object = None,
         stored_in: frozenset[str] = frozenset(),
         has_waited: bool = False,
+        due_ms: int = 0,
     ) -> None:
         """Build the dead letter for message `sequence` of queue `source`.
 
@@ -74,6 +81,7 @@ class DeadLetter(PublishBatch):
         owner: the object that counts this dead letter as in flight.
         stored_in: queues that already stored it in an earlier attempt.
         has_waited: whether an earlier attempt has failed.
+        due_ms: when the message became due, if it was delayed.
         """
         record = Record(data)
         exchange = features.dead_letter_exchange
@@ -88,15 +96,26 @@ class DeadLetter(PublishBatch):
             mandatory=False,
             first_confirm=0,
         )
-        header, self.cc_keys, self.excluded_queues, has_death_history, self.past_queues = (
-            _add_death_history(record, features, reason, now_s)
-        )
-        # Names in a queue's arguments may be longer than a delivery allows.
-        route = encode_route(truncate_shortstr(exchange), truncate_shortstr(self.routing_key))
-        dead = encode_record(route, header, record.body, is_dead_letter=has_death_history)
+        self.past_queues: tuple[Value, ...] = ()
+        if features.is_delay_queue and sequence is not None:
+            # The message hasn't failed, so it keeps its route and its TTL, and gets no history.
+            dead, self.excluded_queues = mark_delay_elapsed(data), frozenset()
+            self.has_attributes = True
+            with suppress(AmqpError):
+                self.cc_keys = _cc_keys(HeaderEditor(record.header))
+            arrival_ms = due_ms - (read_delay_or_none(record.header) or 0)
+            self.publisher_sequence = _due_message_number(source, sequence, arrival_ms)
+        else:
+            header, self.cc_keys, self.excluded_queues, has_death_history, self.past_queues = (
+                _add_death_history(record, features, reason, now_s)
+            )
+            # Names in a queue's arguments may be longer than a delivery allows.
+            route = encode_route(truncate_shortstr(exchange), truncate_shortstr(self.routing_key))
+            dead = encode_record(route, header, record.body, is_dead_letter=has_death_history)
+            self.is_always_traced = True
         self.records.append(dead)
         self.size_bytes = len(dead)
-        self.is_sent = self.is_always_traced = self.needs_verification = True
+        self.is_sent = self.needs_verification = True
         self.cycle_count = 0
         """The number of destination queues that were skipped because of a cycle."""
         self.is_unroutable = False
@@ -164,10 +183,12 @@ class DeadLetterCopy(PublishBatch):
             routing_key=letter.routing_key,
             mandatory=False,
             first_confirm=0,
+            publisher_sequence=letter.publisher_sequence,
         )
+        self.has_attributes = letter.has_attributes
         self.records = letter.records
         self.size_bytes = letter.size_bytes
-        self.is_always_traced = self.needs_verification = True
+        self.is_always_traced, self.needs_verification = letter.is_always_traced, True
         self.pending_queue_count = 1
         self.dead_letter = letter
         self.queue = queue
@@ -182,6 +203,17 @@ class DeadLetterCopy(PublishBatch):
         """Report the outcome to the dead letter."""
         self.is_stored = self.is_stored and not self.is_refused
         self.dead_letter.on_copy_done(self)
+
+
+def _due_message_number(source: int, sequence: int, arrival_ms: int) -> PublisherSequence:
+    """Return the number by which a queue recognizes a due message that a new leader sends again.
+
+    Messages become due in any order, so a publisher ID covers only as many as a queue can tell
+    apart. The arrival time is included because a rolled-back queue reuses its sequence numbers.
+    """
+    block, position = divmod(sequence, _DUE_BLOCK_SIZE)
+    number = max(arrival_ms, 0) // 1000 * _DUE_BLOCK_SIZE + position
+    return PublisherSequence(f"delay {source} {block}", number)
 
 
 def adopt_death_history(data: bytes) -> bytes:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, Literal, cast
 
@@ -26,6 +26,9 @@ RETRY_DELAY_MAX_MS: Final = 10 * 365 * 86_400_000
 
 DELETE_RETENTION_MS: Final = 86_400_000
 """The default time for which a stream keeps a tombstone: one day, as in Kafka."""
+
+DELAY_QUEUE_EXPIRES_MS: Final = 10_000
+"""How often a delay queue checks whether it is empty, and its exchange was deleted."""
 
 LengthLimit = tuple[int | None, int | None]
 """A queue's maximum number of messages and total body size. None means no limit."""
@@ -96,6 +99,8 @@ class QueueFeatures:
     dead_letter_routing_key: str | None = None
     dead_letters_at_least_once: bool = False
     """Whether dead letters are kept until some queue accepts them."""
+    is_delay_queue: bool = False
+    """Whether the queue belongs to a delayed-message exchange, which gets its due messages."""
     max_priority: int = 0
     single_active_consumer: bool = False
     tracks_delivery_count: bool = False
@@ -261,6 +266,18 @@ def resolve_features(
             number("x-group-limit"),
             (arguments.get("x-group-rate"), definition.get("group-rate")),
         ),
+    )
+
+
+def as_delay_queue(features: QueueFeatures, exchange: str) -> QueueFeatures:
+    """Let each message expire when it is due, so that it takes the way of a dead letter."""
+    return replace(
+        features,
+        is_delay_queue=True,
+        message_ttl_ms=0,
+        ignores_deadlines=False,
+        dead_letter_exchange=exchange,
+        expires_ms=DELAY_QUEUE_EXPIRES_MS,
     )
 
 

@@ -189,6 +189,9 @@ class QueueContext(Protocol):
     def is_congested(self, node: int) -> bool:
         """Return whether the link to a node is so backed up that deliveries should wait."""
 
+    def is_delay_queue_needed(self, uid: int) -> bool:
+        """Return whether a delay queue has messages, or its exchange exists."""
+
     def delete_queue(self, uid: int, done: Callable[[object], None]) -> None:
         """Delete an unused queue, then call `done`."""
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from leveret.catalog.delay_queues import DELAYED_MESSAGE
+
 CONSISTENT_HASH: Final = "x-consistent-hash"
 MODULUS_HASH: Final = "x-modulus-hash"
 RANDOM: Final = "x-random"
@@ -14,11 +16,8 @@ EXCHANGE_TYPES: Final = frozenset(
     {"direct", "fanout", "headers", "topic", CONSISTENT_HASH, MODULUS_HASH, RANDOM, LOCAL_RANDOM}
 )
 
-DELAYED_MESSAGE: Final = "x-delayed-message"
-"""The type of a delayed-message exchange, which routes like the type in `x-delayed-type`.
-
-Delayed messages wait in their destination queues, not in the exchange."""
 DELAYED_TYPE_ARGUMENT: Final = "x-delayed-type"
+"""The argument that names the type by which a delayed-message exchange routes."""
 
 FEDERATION_UPSTREAM: Final = "x-federation-upstream"
 """The type of the exchange through which a federation link collects messages at its upstream.

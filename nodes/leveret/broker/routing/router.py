@@ -15,6 +15,7 @@ from typing import Final, Literal
 
 from leveret.actors.pacing import STEP_ROWS_MAX, STEP_WORK_MAX, STEPS_BETWEEN_CLOCK_READS
 from leveret.broker.routing import exchange_types
+from leveret.broker.routing.delays import waits_in_exchange
 from leveret.broker.routing.headers import HeadersMatcher
 from leveret.broker.routing.load_balancing import (
     MESSAGE_IDENTITY,
@@ -25,6 +26,7 @@ from leveret.broker.routing.load_balancing import (
 from leveret.broker.routing.matcher import PER_MESSAGE_INPUTS, DirectMatcher, FanoutMatcher, Matcher
 from leveret.broker.routing.topic import TopicMatcher
 from leveret.catalog.commands import Changed, Created, Deleted, Event, Restored
+from leveret.catalog.delay_queues import DELAY_QUEUE_PREFIX, DELAYED_MESSAGE, delaying_exchange
 from leveret.catalog.model import Binding, CatalogModel, Exchange, Policy, Queue
 
 Headers = Mapping[str, object]
@@ -62,6 +64,7 @@ class Router:
 
     def __init__(self, registry: RouterRegistry, exchange: Exchange) -> None:
         self.exchange = exchange
+        self.is_delaying = exchange.type == DELAYED_MESSAGE
         self._registry = registry
         self._find_queue_by_name = (
             registry.queue_finder(exchange.vhost) if exchange.name == "" else None
@@ -87,8 +90,8 @@ class Router:
 
     @property
     def matches_per_message(self) -> bool:
-        """Whether the exchange's own bindings look at more than the routing key."""
-        return self._matcher.routes_by in PER_MESSAGE_INPUTS
+        """Whether the exchange itself looks at more than the routing key."""
+        return self.is_delaying or self._matcher.routes_by in PER_MESSAGE_INPUTS
 
     def compile_step(self, count_max: int) -> None:
         """Apply some of the pending changes to the matcher."""
@@ -267,7 +270,21 @@ class RouterRegistry:
 
     def queue_finder(self, vhost: str) -> Callable[[str], Queue | None]:
         """Return a function that looks up a virtual host's queues by name."""
-        return partial(self._model.queue, vhost)
+        return partial(self._named_queue, vhost)
+
+    def _named_queue(self, vhost: str, name: str) -> Queue | None:
+        queue = self._model.queue(vhost, name)
+        # Only its own exchange leads to a delay queue, so that nothing bypasses its permissions.
+        return None if DELAY_QUEUE_PREFIX in name and delaying_exchange(queue) else queue
+
+    def _delay_queue(
+        self, router: Router, headers: Headers, cc_keys: Collection[str]
+    ) -> Queue | None:
+        """Return the queue in which a message waits before `router` routes it, if it has to."""
+        if not waits_in_exchange(headers, cc_keys):
+            return None
+        queue = self._model.queue(router.exchange.vhost, DELAY_QUEUE_PREFIX + router.exchange.name)
+        return queue if delaying_exchange(queue) else None
 
     def bindings_of(self, exchange: Exchange) -> Collection[Binding]:
         """Return the bindings that start from `exchange`."""
@@ -307,9 +324,19 @@ class RouterRegistry:
                 # The default exchange's bindings are implicit, so no event would invalidate a
                 # cached result.
                 dependence = "more"
-                named = (self._model.queue(vhost, key) for key in routing_keys)
+                named = (self._named_queue(vhost, key) for key in routing_keys)
                 queues_by_uid |= {queue.uid: queue for queue in named if queue is not None}
                 continue
+            if router.is_delaying:
+                dependence = "more"
+                view = views["headers"] = views.get("headers") or headers()
+                queue = self._delay_queue(router, view, routing_keys[1:])
+                # A message that was routed before the queue existed waits in its destinations.
+                if queue is not None and (
+                    not stored_in or queue.uid in stored_in or not self._leads_to(router, stored_in)
+                ):
+                    queues_by_uid[queue.uid] = queue
+                    continue
             if stored_in and self._has_chosen(router, stored_in):
                 dependence = "more"
                 continue
@@ -362,8 +389,15 @@ class RouterRegistry:
             router.matcher, ConsistentHashMatcher | ModulusHashMatcher | RandomMatcher
         ):
             return False
+        return self._leads_to(router, stored_in)
+
+    def _leads_to(self, router: Router, stored_in: Collection[int]) -> bool:
         vhost, names = router.exchange.vhost, [router.exchange.name]
         for name in names:
+            if (
+                queue := self._model.queue(vhost, DELAY_QUEUE_PREFIX + name)
+            ) and queue.uid in stored_in:
+                return True
             for binding in self._model.bindings_from(vhost, name):
                 if binding.kind != "exchange":
                     queue = self._model.queue(vhost, binding.destination)

@@ -44,7 +44,7 @@ from leveret.broker.policies.system_queues import (
     kind_by_declaration,
     marked_kind,
 )
-from leveret.broker.routing.exchange_types import DELAYED_MESSAGE, EXCHANGE_TYPES
+from leveret.broker.routing.exchange_types import EXCHANGE_TYPES
 from leveret.broker.routing.headers import check_arguments as check_header_arguments
 from leveret.catalog.commands import (
     AddVirtualHost,
@@ -58,6 +58,7 @@ from leveret.catalog.commands import (
     SetTopicPermission,
     UpdateVirtualHost,
 )
+from leveret.catalog.delay_queues import DELAYED_MESSAGE
 from leveret.catalog.model import PasswordHash
 
 from .json_tables import import_table

@@ -34,7 +34,7 @@ KEY_TTL_HEADER: Final = "x-unique-for"
 """The task header with the key's time to live, in milliseconds."""
 KEY_TTL_MAX_S: Final = 7 * 86_400.0
 KEY_IDLE_EXPIRY_MS: Final = 45 * 86_400_000
-"""An unused key's queue expires after this time. RabbitMQ allows at most 49 days."""
+"""An unused key's queue expires after this time. Older nodes allow at most 49 days."""
 MARKER_TIMEOUT_S: Final = 5.0
 """How long other callers wait for a key's marker message before they take the key over.
 

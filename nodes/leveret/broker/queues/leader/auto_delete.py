@@ -98,6 +98,8 @@ class AutoDeleter:
         if self._dispatcher.subscribed_count:
             self.deadline_ms = self._grace_ends_ms = math.inf
             return
+        if self._is_needed_for_delays():
+            self.last_used_ms = now_ms
         self.deadline_ms = self._grace_ends_ms
         if (expires_ms := self._features.expires_ms) is not None:
             self.deadline_ms = min(self.deadline_ms, self.last_used_ms + expires_ms)
@@ -106,6 +108,9 @@ class AutoDeleter:
             self._rule_check.run(
                 partial(self._delete_if_unchanged, self._features, self.last_used_ms)
             )
+
+    def _is_needed_for_delays(self) -> bool:
+        return self._features.is_delay_queue and self._context.is_delay_queue_needed(self._uid)
 
     def _delete_if_unchanged(self, features: QueueFeatures, last_used_ms: int) -> None:
         is_unused = last_used_ms == self.last_used_ms and not self._dispatcher.subscribed_count
@@ -119,7 +124,11 @@ class AutoDeleter:
 
         def delete() -> None:
             is_used = self._dispatcher.subscribed_count or self.last_used_ms > unless_used_since_ms
-            if is_used or self._leader_epoch != self._log.leader_epoch:
+            if (
+                is_used
+                or self._is_needed_for_delays()
+                or self._leader_epoch != self._log.leader_epoch
+            ):
                 on_done(None)
             else:
                 self._context.delete_queue(self._uid, on_done)

@@ -286,10 +286,11 @@ class DeadLetterer:
                         reason=reason,
                         now_s=self._log.now_ms() // 1000,
                         owner=self,
+                        due_ms=self._state.attribute("due", sequence),
                         stored_in=self._stored_in_queues.pop(sequence, frozenset()),
                         has_waited=sequence in self._retrying,
                     )
-                if sequence not in self._retrying:
+                if sequence not in self._retrying and not features.is_delay_queue:
                     context.recorder.on_removed(
                         letter.source, "dead_lettered", letter.records, reason, name
                     )
@@ -327,8 +328,12 @@ def complete_dead_letter(
     if letter.sequence is None:
         return
     if not letter.is_refused:
-        actor_state.pending_removals[outcome_of(letter.reason, letter.fate)].append(letter.sequence)
-        context.dead_letter_counts[letter.reason] += 1
+        if features.is_delay_queue and letter.fate == "forwarded":
+            outcome = outcome_of("moved", "forwarded")
+        else:
+            outcome = outcome_of(letter.reason, letter.fate)
+            context.dead_letter_counts[letter.reason] += 1
+        actor_state.pending_removals[outcome].append(letter.sequence)
     if sender is not None:
         sender.on_complete(letter)
     if letter.owner is not sender:

@@ -20,6 +20,7 @@ from leveret.broker.queues.group_headers import FENCING_TOKEN_HEADER
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED
+from leveret.broker.queues.replicated.message_attributes import mark_delay_elapsed
 
 from . import order
 from .delivery_sender import read_records
@@ -164,6 +165,7 @@ class Deliverer:
         if (
             self._messages.features.tracks_delivery_count
             or self._messages.groups is not None
+            or "due" in state.attribute_names
             or state.notes
             or self._annotations.recent_notes
         ):
@@ -178,6 +180,10 @@ class Deliverer:
     def read_deliveries(self, deliveries: Sequence[Delivery]) -> list[bytes | memoryview]:
         """Read messages from the log, and add annotations, delivery counts and fencing tokens."""
         state, records = self._messages.state, read_records(self._log, deliveries)
+        if "due" in state.attribute_names:  # A consumer may pass the message on.
+            for at, delivery in enumerate(deliveries):
+                if state.attribute("due", delivery.sequence):
+                    records[at] = mark_delay_elapsed(records[at])
         if state.notes or self._annotations.recent_notes:
             merged = partial(self._annotations.merge_into, state)
             records = list(map(merged, map(_sequence_of, deliveries), records))

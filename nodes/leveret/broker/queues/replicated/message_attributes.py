@@ -7,16 +7,14 @@ timestamp, so they are based on the leader's clock rather than on that of the pu
 
 from __future__ import annotations
 
-import math
 import re
 from array import array
 from collections.abc import Callable, Iterable, Sequence
-from decimal import Decimal
 from functools import lru_cache
 from typing import Final, TypeVar
 
 from leveret.amqp.delivery import Record, record_offsets
-from leveret.amqp.editing import HeaderEditor
+from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import EXPIRATION, HEADERS, PRIORITY, Properties, flags
 from leveret.broker.policies.merge import stricter_limit
@@ -27,20 +25,17 @@ from leveret.broker.queues.group_headers import (
     read_group,
     read_options,
 )
+from leveret.broker.routing.delays import DELAY_HEADER, DURATION_MAX_MS, parse_delay
 
 from .admission import Kinds, MessageKind
 from .state import AttributeColumns
 
 T = TypeVar("T")
 
-DELAY_HEADER: Final = "x-delay"
 DELAY_HEADER_ENCODED: Final = b"x-delay"
 """The bytes to search for, as a quick test of whether a message may have a delay header."""
-DURATION_MAX_MS: Final = 10 * 365 * 86_400_000
-"""The longest TTL or delay that a message may have. As in RabbitMQ, it is ten years."""
 
 _INTEGER: Final = re.compile(r"([+-]?[0-9]+)(.*)", re.ASCII | re.DOTALL)
-_NUMBER: Final = re.compile(r"[+-]?[0-9]+(\.[0-9]*)?", re.ASCII)
 
 _NO_DURATION: Final = 0
 """The stored value for "no duration". Real durations are stored plus one, because 0 ms is valid."""
@@ -74,8 +69,8 @@ class MessageAttributes:
         return attributes
 
     def clear_delays(self) -> None:
-        """Clear the delays, so that the messages are ready at once."""
-        self.delays = array("Q", bytes(8 * len(self.delays)))
+        """Make the messages due at once. A due time tells the leader to negate `x-delay`."""
+        self.delays = array("Q", map(bool, self.delays))
 
     def to_columns(self, timestamp_ms: int) -> AttributeColumns:
         """Return the columns that a queue stores for messages that arrive at `timestamp_ms`.
@@ -171,7 +166,10 @@ def mark_delay_elapsed(data: bytes | memoryview) -> bytes:
         return bytes(data)
     editor = HeaderEditor(record.header)
     editor[DELAY_HEADER] = -delay
-    return record.with_other(editor.encode())
+    if len(header := editor.encode()) > HEADER_BYTES_MAX:  # The new value may be wider.
+        editor.discard(DELAY_HEADER)
+        header = editor.encode()
+    return record.with_other(header)
 
 
 @lru_cache(maxsize=256)
@@ -197,8 +195,6 @@ def parse_expiration(text: str) -> int:
 def read_delay(header: bytes) -> int | None:
     """Return a message's `x-delay` in milliseconds, or None if it has none.
 
-    Any numeric type or numeric string is accepted, because client libraries differ.
-
     Raises:
         ValueError: the value isn't a number, or is too large.
     """
@@ -208,15 +204,7 @@ def read_delay(header: bytes) -> int | None:
         value = HeaderEditor(header).get(DELAY_HEADER)
     except AmqpError:
         return None  # a malformed table has no delay
-    if value is None:
-        return None
-    if isinstance(value, str) and _NUMBER.fullmatch(value):
-        value = Decimal(value)
-    if isinstance(value, bool) or not isinstance(value, int | float | Decimal):
-        raise ValueError("no_number")  # noqa: TRY004  # one error for what a client sends
-    if not value <= DURATION_MAX_MS:
-        raise ValueError(f"{{value_too_large,{value}}}")
-    return math.ceil(value) if value > 0 else None
+    return parse_delay(value)
 
 
 def read_delay_or_none(header: bytes) -> int | None:

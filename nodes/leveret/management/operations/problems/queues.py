@@ -14,8 +14,8 @@ from leveret.broker.policies.system_queues import SCHEDULER_PREFIXES
 from leveret.broker.queues.actions.observe import QueueObservation, observe
 from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.replicated.balance import Balance
-from leveret.broker.queues.replicated.message_attributes import DELAY_HEADER
 from leveret.broker.queues.replicated.state import QueueState
+from leveret.broker.routing.delays import DELAY_HEADER
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.model import Queue
 from leveret.consensus.entries import payload_timestamp

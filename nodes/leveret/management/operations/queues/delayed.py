@@ -1,4 +1,4 @@
-"""Lists the delayed messages of all queues except system queues, as their leaders report them."""
+"""Lists the delayed messages of users' queues and exchanges, as their leaders report them."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ async def list_local_delayed_queues(
             state = context.directory.queue_state(queue.uid)
             if (
                 state is None
-                or queue.uid in context.directory.system_queues
+                or context.directory.system_queues.get(queue.uid) not in {None, "delayed"}
                 or "due" not in state.attribute_names
                 or not _is_led_locally(context, queue)
             ):
