@@ -40,7 +40,7 @@ class Alone:
         self.entries: list[bytes] = []
         self.clock_ms = clock_ms
         self.dead_letter_counts: Counter[DeadLetterReason] = Counter()
-        self.recorder = Unrecorded()
+        self.recorder = self.drops = Unrecorded()
 
     # Of the log
 

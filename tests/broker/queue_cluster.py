@@ -78,7 +78,7 @@ class Node:
         self.machine = ShardMachine()
         self.applied = 0
         self.deaths: Counter[DeadLetterReason] = Counter()
-        self.recorder = Unrecorded()
+        self.recorder = self.drops = Unrecorded()
         self.view: tuple[int, int | None] = (0, None)
         self.leader_epoch = 0
         self.outbox: deque[tuple[bytes, Callable[[object], None]]] = deque()

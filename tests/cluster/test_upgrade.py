@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pika
@@ -11,9 +12,11 @@ import pytest
 
 from chaos.delivery_check import check_deliveries
 from chaos.pika_load import Consumer, Publisher
+from leveret.broker.queues.replicated.balance import Balance
 from leveret.cli.control_client import call_node_blocking
 from leveret.consensus import NEWEST_FORMAT
-from leveret.management.operations.replies import ClusterStatus, NodeDigests
+from leveret.management.operations.queues.listing import QueueInfo
+from leveret.management.operations.replies import ClusterListing, ClusterStatus, NodeDigests
 from tests.cluster.conftest import Opener
 from tests.support import nodes, released
 from tests.support.nodes import LeveretProcess
@@ -71,6 +74,55 @@ def wait_format(member: LeveretProcess, number: int) -> None:
     while status(member).format != number:
         assert time.monotonic() < deadline, status(member)
         time.sleep(0.1)
+
+
+@pytest.mark.parametrize("old_format", [7])
+def test_the_balance_of_a_full_queue_is_exact_after_an_upgrade(
+    members: list[LeveretProcess], connect: Opener
+) -> None:
+    def take(member: LeveretProcess) -> None:
+        with connect(member.urls[0]) as connection:
+            channel = connection.channel()
+            for settle in channel.basic_ack, partial(channel.basic_reject, requeue=False):
+                for _ in range(5):
+                    settle(channel.basic_get(QUEUE)[0].delivery_tag)
+
+    def wait_present(count: int) -> Balance:
+        deadline = time.monotonic() + AGREED_WITHIN_S
+        while True:
+            [row] = call_node_blocking(
+                members[0].data, "list_queues", ClusterListing[QueueInfo]
+            ).rows
+            if row.balance and row.balance.present == count:
+                return row.balance
+            assert time.monotonic() < deadline, row
+            time.sleep(0.1)
+
+    with connect(members[0].urls[0]) as connection:
+        channel = connection.channel()
+        channel.queue_declare(QUEUE, durable=True)
+        channel.confirm_delivery()
+        for _ in range(100):
+            channel.basic_publish("", QUEUE, b"hay")
+    for member in members:
+        take(members[0])
+        wait_alike(members)
+        [row] = call_node_blocking(member.data, "list_queues", ClusterListing[QueueInfo]).rows
+        assert row.arrived == 100, "an old node understands a new node's counts"
+        assert 0 == member.stop()
+        member.environment = None
+        member.start()
+    for member in members:
+        wait_format(member, NEWEST_FORMAT)
+    take(members[1])
+    balance = wait_present(60)
+    assert balance.removed == {"unrecorded": 30, "acknowledged": 5, "rejected": 5}
+
+    for member in members:
+        member.kill()
+        member.start()
+    assert wait_present(60).removed == balance.removed
+    wait_alike(members)
 
 
 @pytest.mark.parametrize("old_format", [1, 3, 4, pytest.param(5, marks=pytest.mark.soak), 6, 7])

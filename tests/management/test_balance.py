@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import trio
 
+from leveret.broker.queues.logs.shard import Shard
 from leveret.client import Channel, Properties, connect
 from tests.support.http_api import Managed, managed
 
@@ -17,8 +19,13 @@ async def fill(channel: Channel, count: int) -> None:
 
 
 async def balance(here: Managed, path: str = "queues/%2F/q") -> Any:
-    await trio.sleep(2)
-    return (await here.api.get(f"/api/{path}"))["balance"]
+    """Return the balance, which is missing at the moment when a leader changes."""
+    for _ in range(3):
+        await trio.sleep(2.1)
+        found = (await here.api.get(f"/api/{path}")).get("balance")
+        if found and found.get("is_complete", True):
+            break
+    return found
 
 
 @pytest.mark.parametrize(("nodes", "durable"), [(1, False), (1, True), (3, True)])
@@ -106,3 +113,64 @@ async def test_an_exchanges_counts_stay_in_its_virtual_host(autojump_clock) -> N
         assert await balance(here, "exchanges/%2F/x") == wanted
         await channel.delete_exchange("x")
         assert (await balance(here, "vhosts/%2F"))["exchanges"] == wanted
+
+
+async def test_examples_of_drops_are_bounded_and_obey_permissions(autojump_clock) -> None:
+    async with managed() as here, connect(here.cluster.urls[0]) as one, one.channel() as channel:
+        await channel.declare_queue("q", arguments={"x-max-length": 0})
+        for number in range(10):
+            await channel.publish(b"secret", "q", properties=Properties(app_id=f"shop {number}"))
+            await trio.sleep(2)
+        await channel.publish(b"secret", "typo", exchange="amq.direct", mandatory=False)
+        unroutable, *drops = await here.api.get("/api/drops/%2F")
+        assert [(drop["rule"], drop["routing_key"], drop["publisher"]) for drop in drops] == [
+            ("max-length 0", "q", f"shop {number}") for number in (9, 8, 7)
+        ]
+        assert unroutable["publisher"].startswith("guest at ")
+        assert "secret" not in str([unroutable, drops])
+
+        await here.api.call("PUT", "/api/users/ann", {"password": "ann", "tags": "management"})
+        for pattern, visible in ("^q$", drops), ("^amq", [unroutable | {"publisher": ""}]):
+            rights = {"configure": "", "write": "", "read": pattern}
+            await here.api.call("PUT", "/api/permissions/%2F/ann", rights)
+            assert await here.api.as_user("ann").get("/api/drops/%2F") == visible
+
+        metrics = (await here.api.call("GET", "/metrics/detailed", family="balance")).body.decode()
+        assert 'dropped_total{queue="q",reason="maxlen",vhost="/"} 10.0' in metrics
+        assert '{exchange="amq.direct",outcome="dropped",vhost="/"} 1.0' in metrics
+
+
+@pytest.mark.parametrize("durable", [False, True])
+async def test_moves_and_consumers_without_acks_have_their_reasons(
+    durable: bool, autojump_clock
+) -> None:
+    async with managed(3) as here:
+        for url in here.cluster.urls:
+            async with connect(url) as one, one.channel() as channel:
+                await channel.declare_queue("q")
+                await channel.declare_queue("other", durable=durable)
+                await fill(channel, 3)
+                await here.api.call(
+                    "POST", "/api/queues/%2F/q/move", {"destination": "other", "count": 2}
+                )
+                async with channel.consume("q", no_ack=True) as messages:
+                    await anext(messages)
+        found = await balance(here)
+        assert found["removed"] == {"moved": 6, "auto_acknowledged": 3}
+        assert (found["forwarded"], found["dropped"]) == ({"moved": 6}, {})
+
+
+async def test_a_queue_that_is_deleted_just_before_a_crash_is_counted(autojump_clock) -> None:
+    async with managed() as here:
+        async with connect(here.cluster.urls[0]) as one, one.channel() as channel:
+            await channel.declare_queue("q")
+            await fill(channel, 3)
+        with patch.object(Shard, "drop_queue"):
+            await here.api.call("DELETE", "/api/queues/%2F/q")
+            await here.cluster.kill(1)
+        await here.cluster.start(1)
+        assert (await balance(here, "vhosts/%2F"))["queues"]["dropped"] == {"deleted": 3}
+
+        await here.api.call("DELETE", "/api/vhosts/%2F")
+        await here.api.call("PUT", "/api/vhosts/%2F", {})
+        assert (await balance(here, "vhosts/%2F"))["queues"]["received"] == 0

@@ -36,9 +36,9 @@ def test_an_operator_follows_a_message_on_the_command_line(tmp_path) -> None:
 
         assert "has 2 words, and the key has 3" in ctl("explain_route amq.topic order.eu.paid")
         assert "--headers must be a JSON object" in ctl("explain_route amq.topic --headers x", 2)
-        assert "3 messages are waiting, and the queue has no consumer." in ctl(
-            "diagnose_queue orders"
-        )
+        diagnosis = ctl("diagnose_queue orders")
+        assert "3 messages are waiting, and the queue has no consumer." in diagnosis
+        assert "Still here: 3 ready" in diagnosis
         found = json.loads(ctl("search_messages --field n=1 --json"))
         assert [(one["queue"], one["sequence"]) for one in found["messages"]] == [("orders", 2)]
         assert "QUEUE is missing" in ctl("search_messages --text n --delete", 2)

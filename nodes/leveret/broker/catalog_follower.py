@@ -19,14 +19,14 @@ from leveret.catalog.model import (
 )
 
 from .queues.expiry_override import is_expiry_binding
+from .queues.features import QueueFeatures
 from .queues.messages import LeaderTimerFired
-from .queues.replicated.balance import BALANCE_FORMAT
+from .queues.replicated.balance import BALANCE_FORMAT, outcome_of
 
 if TYPE_CHECKING:
     from leveret.catalog.commands import Event
 
     from .directory import ActorDirectory
-    from .queues.features import QueueFeatures
     from .queues.logs.shard import Shard
     from .queues.replicated.state import QueueState
 
@@ -86,6 +86,7 @@ class CatalogFollower:
                     vhost = queue.vhost if self._catalog.model.format >= BALANCE_FORMAT else ""
                     self._logs.shards[queue.shard].drop_queue(queue.uid, vhost)
             case Deleted(VirtualHost(name=vhost)):
+                self._directory.drops.forget_vhost(vhost)
                 self._logs.deleted.pop(vhost, None)
                 self._directory.deleted_exchanges.pop(vhost, None)
                 if self._catalog.model.format >= BALANCE_FORMAT:
@@ -117,10 +118,24 @@ class CatalogFollower:
         match event:
             case Created(entity):
                 changed = system_queues.on_created(entity)
+            case Deleted(Queue() as queue) if queue.uid not in system_queues.kinds:
+                self._report_deleted_messages(queue)
             case Deleted(Queue() as queue):
                 system_queues.kinds.pop(queue.uid, None)
         for queue in changed:
             self._directory.refresh_features(queue.uid)
+
+    def _report_deleted_messages(self, queue: Queue) -> None:
+        state = self._logs.state(queue)
+        if state is not None and state.live_count and self._logs.is_leader_of(queue):
+            self._directory.drops.on_dropping(
+                queue.uid,
+                QueueFeatures(queue.vhost, queue.name),
+                self._logs.log_for(queue),
+                outcome_of("deleted"),
+                first=state.first_sequence,
+                count=state.live_count,
+            )
 
     def _apply_policy_changes(self) -> None:
         """Update the queues whose effective policy has changed."""

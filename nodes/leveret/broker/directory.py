@@ -28,6 +28,7 @@ from .catalog_lease import CatalogLease
 from .connection_counts import ConnectionCounts
 from .direct_reply_to import ReplyRouter
 from .exchange import ExchangeActor, ExchangeBalance, RoutingState
+from .queues.drops import RecentDrops
 from .queues.expiry_override import effective_arguments
 from .queues.features import as_delay_queue, resolve_features
 from .queues.idle_reaper import IdleQueueReaper
@@ -118,6 +119,7 @@ class ActorDirectory:
         "dead_letter_counts",
         "deleted_exchanges",
         "dropped_calls",
+        "drops",
         "events",
         "firehose",
         "is_draining",
@@ -237,6 +239,7 @@ class ActorDirectory:
         """The totals of the deleted exchanges on this node, by virtual host."""
         self.abandoned_queues: deque[tuple[Queue, int]] = deque(maxlen=1_000)
         """The queues that deleted themselves with messages, until the list of problems looks."""
+        self.drops = RecentDrops(wall_clock_ms, self.system_queues)
         self.audit = AuditTrail(catalog, node, wall_clock_ms)
         self.dropped_calls: Counter[int] = Counter()
         self.dead_letter_counts: Counter[DeadLetterReason] = Counter()
@@ -274,7 +277,7 @@ class ActorDirectory:
         ref = self._exchanges.get((vhost, name))
         if ref is None and self.catalog.model.exchange(vhost, name) is not None:
             reply = None if name else partial(self.reply_router.publish, vhost)
-            state = self.routing_states[vhost, name] = RoutingState(vhost)
+            state = self.routing_states[vhost, name] = RoutingState(vhost, self.drops)
 
             def create_actor(_: Exception | None = None) -> ExchangeActor:
                 return ExchangeActor(

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from .catalog_lease import CatalogLease
     from .publishing.batch import ChannelIdentity
+    from .queues.drops import RecentDrops
     from .route_verifier import RouteVerifier
     from .routing.router import Router, RoutingIterator
 
@@ -63,6 +64,7 @@ class RoutingState:
     """
 
     __slots__ = (
+        "_drops",
         "backlog",
         "batch",
         "is_held",
@@ -75,7 +77,8 @@ class RoutingState:
         "vhost",
     )
 
-    def __init__(self, vhost: str = "/") -> None:
+    def __init__(self, vhost: str = "/", drops: RecentDrops | None = None) -> None:
+        self._drops = drops
         self.vhost = vhost
         self.batch: PublishBatch | None = None
         self.sub_batches: deque[PublishBatch] = deque()
@@ -113,6 +116,8 @@ class RoutingState:
         # The source queue decides what becomes of a dead letter, and counts it.
         if batch.mandatory or isinstance(batch, DeadLetter):
             self.returned += len(batch.records)
+        elif self._drops is not None:
+            self._drops.on_unroutable(self.vhost, batch)
         if batch.mandatory:
             tell(batch.connection, BatchReturned(batch))
         if isinstance(batch, DeadLetter):

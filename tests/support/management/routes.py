@@ -96,6 +96,7 @@ tagged          200 GET    /api/consumers
 tagged          200 GET    /api/consumers/{vhost}
 
 tagged          200 GET    /api/exchanges
+viewers         200 GET    /api/drops/{vhost}
 viewers         200 GET    /api/exchanges/{vhost}
 viewers         200 GET    /api/exchanges/{vhost}/{exchange}
 members         204 PUT    /api/exchanges/{vhost}/{exchange}

@@ -26,7 +26,7 @@ from .logs.transient import RemoteTransientLog
 from .messages import ResumeWork
 from .replicated import machine
 from .replicated.admission import ADMISSION_FORMAT, Kinds, MessageKind
-from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, BALANCE_FORMAT
+from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, BALANCE_FORMAT, DROP_OUTCOMES
 from .replicated.incoming import PublisherRange
 from .replicated.message_attributes import read_attributes, read_kinds
 from .replicated.ranges import to_ranges
@@ -349,6 +349,15 @@ class EnqueueBatcher:
             tell(self._ref, ResumeWork())
         if not sequences:
             return
+        if outcome in DROP_OUTCOMES:
+            self._context.drops.on_dropping(
+                self._uid,
+                self.features,
+                self._log,
+                outcome,
+                first=sequences[0],
+                count=len(sequences),
+            )
         if not self.is_counting:
             self.start_counting()
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from leveret.transport import LapseCounter
 
     from .dead_letters import DeadLetter, DeadLetterReason
+    from .drops import RecentDrops
     from .features import QueueFeatures
     from .leases import DeliveryLease, LapseBarrier
     from .messages import LocalConsumer
@@ -152,6 +153,7 @@ class QueueContext(Protocol):
     """Counts of dead-lettered messages by reason, for metrics."""
     dropped_calls: Counter[int]
     """The failed calls that were dropped at a limit and not yet reported, by queue uid."""
+    drops: RecentDrops
     recorder: TraceRecorder
     lapses: LapseCounter
     is_draining: bool

@@ -226,7 +226,7 @@ QUEUE_FAMILIES: Final[
     Mapping[str, Mapping[str, tuple[str, Callable[[QueueCountsReport], float]]]]
 ] = {
     "queue_coarse_metrics": {
-        "queue_messages": ("Messages", lambda report: report.ready + report.unacknowledged),
+        "queue_messages": ("Messages", lambda report: report.messages),
         "queue_messages_ready": ("Ready messages", lambda report: report.ready),
         "queue_messages_unacked": ("Unacknowledged messages", lambda report: report.unacknowledged),
     },
@@ -236,6 +236,7 @@ QUEUE_FAMILIES: Final[
             lambda report: report.arrived,
         )
     },
+    "balance": {},
     "queue_consumer_count": {"queue_consumers": ("Consumers", lambda report: report.consumers)},
     "queue_metrics": {
         "queue_messages_bytes": ("Bytes of messages", lambda report: report.message_bytes),
@@ -246,6 +247,13 @@ QUEUE_FAMILIES: Final[
     },
 }
 """The metric families of `/metrics/detailed`, which cover the queues that a node leads."""
+BALANCE_METRICS: Final[Mapping[str, tuple[Any, str, str]]] = {
+    "present_by_state": (GaugeMetricFamily, "state", "Messages that are still in the queue"),
+    "removed": (CounterMetricFamily, "reason", "Messages that have left the queue"),
+    "forwarded": (CounterMetricFamily, "reason", "Removed messages that another queue took"),
+    "dropped": (CounterMetricFamily, "reason", "Messages that were neither finished nor forwarded"),
+}
+"""The type, label and help text of the metric for each field of a queue's balance."""
 QUEUE_DELIVERY_METRICS: Final = {
     "queue_messages_delivered_ack": "deliver",
     "queue_messages_delivered": "deliver_no_ack",
@@ -535,6 +543,25 @@ async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) ->
                 _build_family(GaugeMetricFamily, f"{prefix}{name}", description, rows, QUEUE_LABELS)
             )
             await trio.lowlevel.checkpoint()
+    if "balance" in families:
+        for field, (family, label, description) in BALANCE_METRICS.items():
+            rows = [
+                ((*label_values, key), count)
+                for label_values, report in reports
+                for key, count in getattr(report.balance, field).items()
+            ]
+            name = f"leveret_queue_messages_{field}"
+            found.append(_build_family(family, name, description, rows, (*QUEUE_LABELS, label)))
+            await trio.lowlevel.checkpoint()
+        rows = [
+            ((*key, outcome), getattr(routing.balance, outcome))
+            for key, routing in call.context.directory.routing_states.items()
+            if not vhosts or routing.vhost in vhosts
+            for outcome in ("routed", "returned", "dropped")
+        ]
+        name, description = "leveret_exchange_messages", "Messages that the exchange has received"
+        labels = "vhost", "exchange", "outcome"
+        found.append(_build_family(CounterMetricFamily, name, description, rows, labels))
     if "queue_metrics" in families:
         await local_problems(call.context)
         now_ms = call.context.directory.now_ms()

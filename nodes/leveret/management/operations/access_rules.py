@@ -91,13 +91,22 @@ def is_own_name(context: NodeContext, principal: Principal, name: str | None) ->
 
 async def may_use_queue(context: NodeContext, vhost: str, queue: str, right: Permission) -> bool:
     """Return whether the user of the current request has a permission on a queue."""
+    return await may_use(context, vhost, "queue", queue, right)
+
+
+async def may_use(
+    context: NodeContext,
+    vhost: str,
+    kind: Literal["queue", "exchange"],
+    name: str,
+    right: Permission,
+) -> bool:
+    """Return whether the user of the current request has a permission on a queue or exchange."""
     if (principal := current_principal.get()) is SUPERUSER:
         return True
     user = principal.subject
     try:
-        await settle(
-            user, partial(context.access.check_resource, user, vhost, "queue", queue, right)
-        )
+        await settle(user, partial(context.access.check_resource, user, vhost, kind, name, right))
     except ResourceRefused:
         return False
     return True

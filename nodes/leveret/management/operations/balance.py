@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 from functools import reduce
+from typing import Final
 
 import msgspec
 
 from leveret.actors import paced
 from leveret.broker.exchange import ExchangeBalance
+from leveret.broker.queues.drops import Drop
 from leveret.broker.queues.replicated.balance import Balance, Totals
 from leveret.broker.queues.replicated.state import QueueState
 
-from .access_rules import VHOST_OVERVIEW_ACCESS
+from .access_rules import VHOST_CONTENTS_ACCESS, VHOST_OVERVIEW_ACCESS, has_tag, may_use
 from .catalog_access import read_catalog_requiring
 from .cluster_wide import call_all_nodes
 from .context import NodeContext
+from .http_call import ApiCall
 from .operation import operation
 from .queues.listing import RPC_TIMEOUT_S
+from .table import current_principal
+
+SUBJECT: Final = "Queues, exchanges and clients"
 
 
 class VirtualHostBalance(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,3 +95,48 @@ async def vhost_balance(context: NodeContext, vhost: str) -> VirtualHostBalance:
         exchanges=sum((reply.exchanges for reply in replies.values()), ExchangeBalance()),
         is_complete=not silent and by_log.keys() >= context.directory.logs.shards.keys(),
     )
+
+
+@operation(name="node list_drops")
+async def list_local_drops(
+    context: NodeContext, vhost: str, queue: str | None = None, exchange: str | None = None
+) -> list[Drop]:
+    """Return this node's examples of dropped messages."""
+    return [
+        drop
+        for drop in context.directory.drops.examples(vhost)
+        if queue in {None, drop.queue} and exchange in {None, drop.exchange}
+    ]
+
+
+@operation(access=VHOST_CONTENTS_ACCESS)
+async def list_drops(
+    context: NodeContext, vhost: str, queue: str | None = None, exchange: str | None = None
+) -> list[Drop]:
+    """Return recent examples of dropped messages that the user may read, newest first."""
+    await read_catalog_requiring(context, vhost=vhost)
+    replies, _ = await call_all_nodes(
+        context,
+        list_local_drops,
+        timeout_s=RPC_TIMEOUT_S,
+        vhost=vhost,
+        queue=queue,
+        exchange=exchange,
+    )
+    sees_connections, visible = has_tag(current_principal.get(), "monitoring"), []
+    async for drop in paced([drop for drops in replies.values() for drop in drops]):
+        if drop.queue:
+            if await may_use(context, vhost, "queue", drop.queue, "read"):
+                visible.append(drop)
+        elif await may_use(context, vhost, "exchange", drop.exchange or "amq.default", "read"):
+            visible.append(
+                drop if sees_connections else msgspec.structs.replace(drop, publisher="")
+            )
+    return sorted(visible, key=lambda drop: -drop.at_ms)
+
+
+@list_drops.route("GET /api/drops/{vhost}")
+async def show_drops(call: ApiCall, vhost: str) -> object:
+    """List recent examples of dropped messages. Parameters: `queue`, `exchange`."""
+    filters = {name: call.query.get(name) for name in ("queue", "exchange")}
+    return msgspec.to_builtins(await call.invoke(list_drops, vhost=vhost, **filters))

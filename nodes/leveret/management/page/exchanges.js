@@ -2,6 +2,7 @@
 
 import { html, useState } from "./html.js";
 import { encodePath, exchangePathName, request } from "./api.js";
+import { ExchangeBalance } from "./balance.js";
 import { useLive } from "./live.js";
 import { Badge, DetailList, DialogButton, Empty, Filter, Form, Link, Loaded, Name, pageUrl, Pagination, Table, withNames } from "./components.js";
 import { parseJsonObject, publish, publishFields, TemplateSelect } from "./publish.js";
@@ -85,6 +86,7 @@ export function Exchange({ names: [, vhost, pathName] }) {
         ["Type", details.type], ["Virtual host", details.vhost], ["Durable", details.durable ? "yes" : "no"], ["Policy", details.policy],
         ...Object.entries(details.arguments).map(([name, value]) => [name, toText(value)]),
       ]} /></section>
+      <${ExchangeBalance} exchange=${details} />
       <${RouteTester} exchange=${details} apiPath=${apiPath} />
       <section><h2>Sends messages to</h2><${Loaded} response=${outgoing}>${(rows) => html`<${Bindings} bindings=${rows} exchange=${details} />`}</${Loaded}>
         ${details.name !== "" && html`<${AddBinding} exchange=${details} />`}</section>

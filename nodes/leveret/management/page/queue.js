@@ -2,6 +2,7 @@
 
 import { html, useEffect, useState } from "./html.js";
 import { encodePath, get, request } from "./api.js";
+import { QueueBalance } from "./balance.js";
 import { Chart } from "./charts.js";
 import { Diagnosis } from "./diagnosis.js";
 import { MessageGroups } from "./groups.js";
@@ -67,6 +68,7 @@ function QueueActions({ queue, apiPath, bindingCount }) {
     return withNames`Queue ${name} was deleted.`;
   };
   const unacked = queue.messages_unacknowledged;
+  const purgeText = pluralize(queue.messages == null ? null : queue.messages - unacked, "message");
   const messagesText = queue.messages == null ? "all its messages" : `${pluralize(queue.messages, "message")} (not counting delayed ones)`;
   return html`<div class="bar">
     <button type="button" onClick=${togglePause}>${isPaused ? "Resume" : "Pause"}</button>
@@ -77,8 +79,8 @@ function QueueActions({ queue, apiPath, bindingCount }) {
         { name: "count", label: "Maximum number of messages", type: "number", value: queue.messages_ready },
       ]}
       action=${(values) => moveAll(vhost, name, values.destination, Number(values.count))} />`}
-    <${DialogButton} label="Purge" title=${withNames`Purge ${name}?`} submitLabel=${`Delete ${pluralize(queue.messages_ready, "message")}`} isDangerous action=${purge}
-      text=${[systemWarning(queue), `${pluralize(queue.messages_ready, "message")} will be deleted permanently.${unacked ? ` Consumers keep the ${formatNumber(unacked)} that they have not acknowledged yet.` : ""}`]} />
+    <${DialogButton} label="Purge" title=${withNames`Purge ${name}?`} submitLabel=${`Delete ${purgeText}`} isDangerous action=${purge}
+      text=${[systemWarning(queue), `${purgeText} will be deleted permanently.${unacked ? ` Consumers keep the ${formatNumber(unacked)} that they have not acknowledged yet.` : ""}`]} />
     <${DialogButton} label="Delete" title=${withNames`Delete queue ${name}?`} submitLabel="Delete the queue" isDangerous action=${remove}
       text=${[systemWarning(queue), `${isEmpty(queue) ? "The queue is empty. It will be deleted permanently" : `The queue will be deleted permanently, with ${messagesText}`}${bindingCount ? `, and with ${pluralize(bindingCount, "binding")}` : ""}.${queue.consumers ? ` ${pluralize(queue.consumers, "consumer")} will be cancelled.` : ""}`]} />
   </div>`;
@@ -106,6 +108,7 @@ function QueueStats({ queue, apiPath }) {
       <${Chart} title="Messages" history=${backlog} format=${formatNumber} series=${[["ready", "--first"], ["unacknowledged", "--second"]]} />
       <${Chart} title="Messages per second" history=${rates} format=${formatRate} series=${[["in", "--first"], ["out", "--second"]]} />
     </div>
+    ${queue.balance && html`<${QueueBalance} queue=${queue} />`}
     <section><h2>Details</h2><${DetailList} entries=${[
       ["Virtual host", queue.vhost],
       ["Leader", queue.leader],

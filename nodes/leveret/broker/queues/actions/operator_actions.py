@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from leveret.broker.queues.messages import QueueGone
 from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.balance import outcome_of
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.storage import DamagedEntry
 
@@ -134,6 +135,8 @@ def _remove_messages(leader: QueueLeader, chosen: Sequence[int], action: LeaderA
         return
     withdraw_messages(leader, chosen)
     removal_trace = leader.settler.prepare_removal_trace(chosen)
+    if chosen:
+        leader.settler.report_drop(outcome_of("cancelled"), chosen[0], len(chosen))
 
     def on_fenced(fencing_token: int, _: int) -> None:
         leader.submit(

@@ -111,6 +111,39 @@ class _PendingCommand(NamedTuple):
 class KeyIndexer:
     """Indexes a stream's new messages, and finds messages by the hash of their key."""
 
+    __slots__ = (
+        "_added",
+        "_batch_bytes",
+        "_batch_count",
+        "_buckets_to_compact",
+        "_cached_entry",
+        "_hashes_to_compact",
+        "_is_caught_up",
+        "_is_compacting",
+        "_is_deferred",
+        "_last_entry",
+        "_log",
+        "_new_hashes",
+        "_next_tombstone_ms",
+        "_pacer",
+        "_pending",
+        "_pins",
+        "_ref",
+        "_removed",
+        "_removed_count",
+        "_rule_check",
+        "_state",
+        "_steps",
+        "_submitted_count",
+        "_timer",
+        "_tombstone_ms",
+        "_tombstones_checked_until",
+        "compacts",
+        "next_sequence",
+        "outcome",
+        "removing",
+    )
+
     def __init__(
         self,
         state: QueueState,

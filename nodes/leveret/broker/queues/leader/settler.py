@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.admission import ADMISSION_FORMAT
-from leveret.broker.queues.replicated.balance import BALANCE_FORMAT, outcome_of
+from leveret.broker.queues.replicated.balance import BALANCE_FORMAT, DROP_OUTCOMES, outcome_of
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.storage import DamagedEntry
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
@@ -119,11 +119,19 @@ class Settler:
         """Remove messages through the log. The default durability is the queue's."""
         if self._messages.features.max_length_bytes is not None:
             self._messages.mark_settling(sequences)
+        if outcome in DROP_OUTCOMES:
+            self.report_drop(outcome, sequences[0], len(sequences))
         self._is_counting = self._is_counting or self._context.cluster_format() >= BALANCE_FORMAT
         outcome = outcome if self._is_counting else 0
         command = machine.settle(self._uid, to_ranges(sequences), purge_id, outcome)
         durability = durability or self._messages.features.durability
         self._log.submit(command, self.track_removal(sequences), durability)
+
+    def report_drop(self, outcome: int, first: int, count: int) -> None:
+        """Keep an example of the messages that the next command drops."""
+        self._context.drops.on_dropping(
+            self._uid, self._messages.features, self._log, outcome, first=first, count=count
+        )
 
     def track_removal(self, sequences: Sequence[int]) -> Callable[[object], None]:
         """Note that the next command removes these messages. Return the callback for its reply."""
@@ -137,7 +145,8 @@ class Settler:
 
     def _purge_ranges(self, ranges: list[Range], purge_id: str) -> int:
         """Remove withdrawn messages without visiting each of them. Return their number."""
-        if ranges:
+        if count := sum(high - low + 1 for low, high in ranges):
+            self.report_drop(outcome_of("purged"), ranges[0][0], count)
             sequences = (one for low, high in ranges for one in range(low, high + 1))
             self.prepare_removal_trace(sequences).report("purged")
             durability = self._messages.features.durability
@@ -145,7 +154,7 @@ class Settler:
             self._log.submit(
                 machine.settle(self._uid, ranges, purge_id, outcome), lambda _: None, durability
             )
-        return sum(high - low + 1 for low, high in ranges)
+        return count
 
     def reject(self, consumer: Consumer, sequences: Iterable[int]) -> None:
         """Dead-letter or drop messages that `consumer` holds and has rejected."""

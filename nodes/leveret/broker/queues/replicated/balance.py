@@ -48,6 +48,14 @@ def outcome_of(reason: Reason, fate: Fate = "ended", *, version: int = BALANCE_F
     return _REASONS.index(reason) * _FATES_MAX + _FATES.index(fate)
 
 
+def parse_outcome(outcome: int) -> tuple[Reason, Fate]:
+    """Return the parts of an outcome."""
+    return _REASONS[outcome // _FATES_MAX], _FATES[outcome % _FATES_MAX]
+
+
+DROP_OUTCOMES: Final = frozenset(
+    outcome_of(reason, fate) for reason in DROP_REASONS for fate in _FATES if fate != "forwarded"
+)
 ACKNOWLEDGED: Final = outcome_of("acknowledged")
 AUTO_ACKNOWLEDGED: Final = outcome_of("auto_acknowledged")
 
@@ -96,7 +104,7 @@ class Totals(NamedTuple):
         states = {name: count for name, count in (present_by_state or {}).items() if count}
         balance = Balance(received=self.received, present=self.present, present_by_state=states)
         for outcome, count in self.outcomes:
-            reason, fate = _REASONS[outcome // _FATES_MAX], _FATES[outcome % _FATES_MAX]
+            reason, fate = parse_outcome(outcome)
             _add(balance.removed, reason, count)
             if fate == "forwarded":
                 _add(balance.forwarded, reason, count)

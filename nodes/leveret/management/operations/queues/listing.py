@@ -473,7 +473,8 @@ async def declare_queue(
 async def purge_queue(context: NodeContext, vhost: VhostArgument, queue: str) -> PurgeResult:
     """Delete all ready messages of QUEUE.
 
-    Consumers keep the messages that they have not acknowledged yet.
+    Waiting dead letters are deleted too. Consumers keep the messages that they have not
+    acknowledged yet.
 
     Examples:
       leveret ctl purge_queue -p shop orders

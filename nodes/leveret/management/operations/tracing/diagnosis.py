@@ -11,6 +11,7 @@ import msgspec
 import trio
 
 from leveret.broker.queues.actions.observe import ObserveQueue, QueueObservation
+from leveret.broker.queues.replicated.balance import Balance
 from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS
 from leveret.management.operations.cluster_wide import call_all_nodes
@@ -43,12 +44,14 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
 
     causes: list[Bottleneck]
     summary: str
+    balance: Balance | None = None
 
 
 class _NodeDiagnosis(msgspec.Struct, frozen=True):
     causes: list[Bottleneck]
     rates: tuple[float, float] | None
     """The incoming and outgoing messages per second, if this node leads the queue."""
+    balance: Balance | None = None
 
 
 @operation(access=VHOST_CONTENTS_ACCESS, http="GET /api/queues/{vhost}/{queue}/diagnosis")
@@ -79,13 +82,26 @@ async def diagnose_queue(context: NodeContext, vhost: VhostArgument, queue: str)
         return Diagnosis(causes=causes, summary="The queue is unavailable.")
     causes += _imbalance_bottlenecks(context, found)
     flow = f"Messages per second: {rates[0]:,.0f} in, {rates[1]:,.0f} out."
-    return Diagnosis(causes=causes, summary=flow if causes else f"Nothing limits the queue: {flow}")
+    summary = flow if causes else f"Nothing limits the queue: {flow}"
+    balance = next((one.balance for one in replies.values() if one.balance), None)
+    return Diagnosis(causes=causes, summary=summary, balance=balance)
 
 
 @diagnose_queue.command()
 def _print_diagnosis(target: CommandTarget, reply: Diagnosis) -> None:
     causes = (f"{one.text} {one.remedy}" for one in reply.causes)
-    target.print_lines(reply, [*causes, reply.summary])
+    lines = [*causes, reply.summary]
+    if balance := reply.balance:
+        lines.append(f"Received: {balance.received:,}")
+        for title, counts in (
+            ("Still here", balance.present_by_state),
+            ("Removed", balance.removed),
+            ("  of these, taken by another queue", balance.forwarded),
+            ("  of these, dropped", balance.dropped),
+        ):
+            if parts := [f"{count:,} {name}" for name, count in counts.items()]:
+                lines.append(f"{title}: {', '.join(parts)}")
+    target.print_lines(reply, lines)
 
 
 @operation(name="node diagnose_queue")
@@ -166,7 +182,7 @@ async def diagnose_local_node(context: NodeContext, uid: int) -> _NodeDiagnosis:
             "ms late."
         )
         causes.append(Bottleneck("busy_node", text, "Give it more processors, or add nodes."))
-    return _NodeDiagnosis(causes, rates)
+    return _NodeDiagnosis(causes, rates, context.directory.queue_balance(uid) if rates else None)
 
 
 def _alarm_bottlenecks(context: NodeContext) -> Iterator[Bottleneck]:

@@ -1,0 +1,149 @@
+"""A node's recent examples of dropped messages. They are only in memory, and hold no bodies."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, Protocol
+
+import msgspec
+
+from leveret.amqp.delivery import Record
+from leveret.amqp.errors import AmqpError
+from leveret.amqp.properties import Properties
+from leveret.storage import DamagedEntry, EntryView
+
+from .replicated.balance import Fate, Reason, parse_outcome
+
+if TYPE_CHECKING:
+    from leveret.broker.publishing.batch import PublishBatch
+
+    from .features import QueueFeatures
+    from .replicated.state import QueueState
+
+EXAMPLES_MAX: Final = 3
+"""How many examples a queue or an exchange keeps for each reason."""
+SUBJECTS_MAX: Final = 200
+"""How many queues or exchanges have examples for one reason."""
+INTERVAL_MS: Final = 1_000
+"""Drops within this time after an example only raise its count."""
+HEADER_BYTES_MAX: Final = 4_096
+"""Larger properties aren't searched for the publisher."""
+
+_RULES: Final[dict[Reason, str]] = {
+    "rejected": "a consumer rejected it without requeue",
+    "purged": "the queue was purged",
+    "cancelled": "an operator removed it",
+    "deleted": "the queue was deleted",
+}
+
+
+class Drop(msgspec.Struct, kw_only=True):
+    """A dropped message, which stands for `count` messages that were dropped within a second.
+
+    queue: empty if the exchange dropped it.
+    publisher: the user and connection at an exchange. A queue knows only what the message says.
+    """
+
+    vhost: str
+    queue: str
+    reason: str
+    rule: str = ""
+    at_ms: int
+    count: int
+    exchange: str = ""
+    routing_key: str = ""
+    publisher: str = ""
+
+
+class _Log(Protocol):
+    def queue_state(self, uid: int) -> QueueState | None: ...
+
+    def read(self, entry: int) -> EntryView: ...
+
+
+class RecentDrops:
+    """Keeps a few examples for each reason of each queue and exchange."""
+
+    def __init__(self, now_ms: Callable[[], int], system_queues: Container[int]) -> None:
+        """system_queues: the uids of the queues whose routine drops would crowd out the others."""
+        self._now_ms = now_ms
+        self._system_queues = system_queues
+        self._by_reason: dict[str, dict[tuple[str, str], list[Drop]]] = {}
+
+    def examples(self, vhost: str) -> list[Drop]:
+        """Return the examples of a virtual host."""
+        kept = (drops for subjects in self._by_reason.values() for drops in subjects.values())
+        return [drop for drops in kept for drop in drops if drop.vhost == vhost]
+
+    def forget_vhost(self, vhost: str) -> None:
+        """Forget the examples of a deleted virtual host."""
+        for drop in self.examples(vhost):
+            self._by_reason[drop.reason].pop((vhost, drop.queue or drop.exchange), None)
+
+    def on_unroutable(self, vhost: str, batch: PublishBatch) -> None:
+        """Report that an exchange has dropped a batch."""
+        if drop := self._add(vhost, batch.exchange, "unroutable", len(batch.records)):
+            drop.queue, drop.exchange = "", batch.exchange
+            drop.routing_key = _printable(batch.routing_key)
+            drop.rule = "no binding matches" if batch.exchange else "no queue has this name"
+            if batch.sender.user:
+                drop.publisher = _printable(f"{batch.sender.user} at {batch.sender.connection}")
+
+    def on_dropping(
+        self, uid: int, features: QueueFeatures, log: _Log, outcome: int, *, first: int, count: int
+    ) -> None:
+        """Report that a queue is about to drop `count` messages, starting with number `first`."""
+        reason, fate = parse_outcome(outcome)
+        if uid in self._system_queues or not (
+            drop := self._add(features.vhost, features.name, reason, count)
+        ):
+            return
+        drop.rule = _describe_rule(features, reason, fate)
+        state = log.queue_state(uid)
+        if state is None or (location := state.locate(first)) is None:
+            return
+        with suppress(DamagedEntry, AmqpError):
+            entry, offset, size = location
+            record = Record(log.read(entry)[offset : offset + size])
+            drop.exchange, drop.routing_key = record.exchange, _printable(record.routing_key)
+            if len(record.header) <= HEADER_BYTES_MAX:
+                properties = Properties.decode(record.header)
+                origin = (properties.headers or {}).get("origin")  # Tasks name their caller.
+                drop.publisher = _printable(properties.user_id or properties.app_id or origin or "")
+
+    def _add(self, vhost: str, name: str, reason: str, count: int) -> Drop | None:
+        """Return a new example to fill in, or None if the latest one covers these messages."""
+        subjects, now_ms = self._by_reason.setdefault(reason, {}), self._now_ms()
+        drops = subjects[vhost, name] = subjects.pop((vhost, name), [])
+        if drops and 0 <= now_ms - drops[-1].at_ms < INTERVAL_MS:
+            drops[-1].count += count
+            return None
+        if len(subjects) > SUBJECTS_MAX:
+            del subjects[next(iter(subjects))]
+        drops.append(Drop(vhost=vhost, queue=name, reason=reason, at_ms=now_ms, count=count))
+        del drops[:-EXAMPLES_MAX]
+        return drops[-1]
+
+
+def _printable(value: object) -> str:
+    return str(value)[:255].encode(errors="replace").decode()
+
+
+def _describe_rule(features: QueueFeatures, reason: Reason, fate: Fate) -> str:
+    limits = {
+        "expired": {"message-ttl": features.message_ttl_ms},
+        "maxlen": {
+            "max-length": features.max_length,
+            "max-length-bytes": features.max_length_bytes,
+        },
+        "delivery_limit": {"delivery-limit": features.delivery_limit},
+    }.get(reason, {})
+    rules = [f"{name} {value}" for name, value in limits.items() if value is not None]
+    if reason == "expired":
+        rules.append("the message's expiration")
+    rule = " or ".join(rules) or _RULES.get(reason, reason)
+    if fate == "ended":
+        return rule
+    problem = "leads into a cycle" if fate == "cycle" else "is missing or routes it to no queue"
+    return f"{rule}, and the dead-letter exchange {features.dead_letter_exchange!r} {problem}"
