@@ -16,7 +16,7 @@ from typing import NamedTuple, TypeAlias
 
 import trio
 
-from leveret.actors import EagerTask, current_turn, require_task, tell
+from leveret.actors import ActorStopped, EagerTask, current_turn, require_task, tell
 from leveret.actors.pacing import BURST_STEPS_MAX, Steps, run_one_slice, wait_for_slice
 from leveret.amqp import errors
 from leveret.amqp.events import split_route
@@ -206,6 +206,8 @@ class Channel(ChannelState):
             return error
         except (ChangeRefused, QueueFailed) as error:
             return to_amqp_error(error)
+        except ActorStopped:
+            return errors.connection_forced("the node is stopping")
         except Exception:  # A bug should close only this connection, not stop the node.
             log.exception(
                 "an error in Leveret interrupted a client's request, so the node closed the "
