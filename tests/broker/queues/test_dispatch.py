@@ -255,6 +255,23 @@ def test_the_next_consumer_goes_on_behind_what_the_last_one_saw() -> None:
     ]
 
 
+def test_a_late_departure_does_not_hide_what_an_earlier_consumer_saw() -> None:
+    dispatcher = fresh_dispatcher(3)
+    gone, last = consumer(1, prefetch=2), consumer(2, prefetch=1)
+    dispatcher.add_consumer(gone)
+    dispatcher.add_consumer(last)
+    assert handed(dispatcher) == {1: [1, 3], 2: [2]}
+    dispatcher.remove_consumer(last)
+    dispatcher.messages.on_settled([(2, 2)])
+    dispatcher.remove_consumer(gone)
+    dispatcher.messages.requeue(gone, [1, 3], delivered=False)
+
+    dispatcher.add_consumer(consumer(3))
+
+    ((_, deliveries),) = dispatcher.dispatch()
+    assert [(d.sequence, d.redelivered) for d in deliveries] == [(1, True), (3, False)]
+
+
 def test_what_two_clients_never_saw_returns_unmarked() -> None:
     dispatcher = fresh_dispatcher(4)
     first, second = consumer(1, prefetch=2), consumer(2, prefetch=2)

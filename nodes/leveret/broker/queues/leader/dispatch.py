@@ -51,8 +51,8 @@ class Dispatcher:
         """Whether the last `dispatch` stopped early, so that more messages may be deliverable."""
         self.single_active = SingleActiveConsumer()
         self.consumers: dict[ConsumerKey, Consumer] = {}
-        self._departed_consumer: Consumer | None = None
-        """Among the removed consumers, the one that received the newest message."""
+        self._departed: tuple[Consumer, ...] = ()
+        """The last removed consumer, and the earlier one that received the newest message."""
         self.reattaching: dict[int, set[int]] = {}
         """For each node, the numbers of the consumers that it had when it last resynchronized."""
 
@@ -68,11 +68,10 @@ class Dispatcher:
             ready = self.messages.ready
             consumer.newest_delivered = max(ready.cursor, ready.taken_until) - 1
         if is_subscribed:
-            left = self._departed_consumer
-            if not self._subscribed and left is not None and left.key != consumer.key:
-                # If a consumer replaces the queue's only one, it inherits that one's delivery
-                # position.
-                consumer.newest_delivered = max(consumer.newest_delivered, left.newest_delivered)
+            # If a consumer replaces the queue's only one, it inherits the delivery position.
+            for left in () if self._subscribed else self._departed:
+                if left.key != consumer.key and left.newest_delivered > consumer.newest_delivered:
+                    consumer.newest_delivered = left.newest_delivered
             self._subscribed[consumer] = None
             self.is_crowded |= len(self._subscribed) >= PARKING_CONSUMERS_MIN
             self._join_round_robin(consumer)
@@ -118,11 +117,10 @@ class Dispatcher:
         """Forget a consumer. Its messages stay held until the caller requeues them."""
         self.unsubscribe(consumer)
         self.consumers.pop(consumer.key, None)
-        if (
-            self._departed_consumer is None
-            or consumer.newest_delivered >= self._departed_consumer.newest_delivered
-        ):
-            self._departed_consumer = consumer
+        # Its position may still fall, if its client never saw some messages. So keep the best of
+        # the earlier ones, too.
+        earlier = sorted(self._departed, key=lambda one: one.newest_delivered)
+        self._departed = (*earlier[-1:], consumer)
 
     @property
     def subscribed_count(self) -> int:
