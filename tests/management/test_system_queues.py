@@ -161,7 +161,7 @@ def test_the_queues_of_chords_and_schedules_are_recognized() -> None:
     assert ["chord", "chord", "schedule"] == found == guessed
 
 
-@pytest.mark.parametrize("bound", [{"system-max-length": 2}, {"system-max-length-bytes": 2_500}])
+@pytest.mark.parametrize("bound", [{"system-max-length": 2}, {"system-max-length-bytes": 2_200}])
 @pytest.mark.parametrize("kind", ["classic", "quorum", "stream"])
 async def test_a_marked_queue_refuses_at_its_bound_and_drops_nothing(autojump_clock, kind, bound):
     async with managed() as here, connect(here.cluster.url) as one, one.channel() as channel:
@@ -174,6 +174,7 @@ async def test_a_marked_queue_refuses_at_its_bound_and_drops_nothing(autojump_cl
             await channel.publish(bytes(1_000), "mine", properties=Properties(headers=headers))
         with pytest.raises(PublishRefused):
             await channel.publish(bytes(1_000), "mine")
+        assert 'System queue "mine"' in str(await here.api.get("/api/problems"))
         await here.cluster.restart(1)
         await trio.sleep(5)
         assert 2 == (await here.api.get("/api/queues/%2F/mine"))["messages"]

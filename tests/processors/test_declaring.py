@@ -192,6 +192,7 @@ def test_the_guides_definitions_are_some() -> None:
     assert ["transform", "web-call", "web-hook"] == kinds
 
 
+@pytest.mark.unwatched("importing the policies raises the format")
 async def test_a_new_node_takes_processors_at_once_and_one_among_older_programs_says_no(
     monkeypatch, autojump_clock
 ) -> None:

@@ -49,6 +49,8 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
     is_starting = context.has_run_before and memory.searched_s == float("-inf")
     async for queue in paced(select_queues(context.catalog.model, None, None)):
         uid, kind = queue.uid, directory.system_queues.get(queue.uid)
+        if kind and uid in directory.queue_actors and directory.logs.is_leader_of(queue):
+            found += _bound_problems(context, queue)
         is_scheduler = kind is not None and queue.name.startswith(SCHEDULER_PREFIXES)
         if kind not in {None, "failed", "timers"} and not is_scheduler:
             continue
@@ -145,6 +147,18 @@ def _state_problems(context: NodeContext, queue: Queue, state: QueueState) -> It
     elif state.paused_groups:
         text = f'Queue "{name}" has paused message groups: {len(state.paused_groups):,}.'
         yield Problem("queue_paused", name, text, "Resume them on its page.", vhost)
+
+
+def _bound_problems(context: NodeContext, queue: Queue) -> Iterator[Problem]:
+    bound = context.directory.queue_features(queue).bound
+    state = context.directory.queue_state(queue.uid) or QueueState(queue.uid)
+    if bound and any(
+        limit is not None and used >= LIMIT_WARNING_SHARE * limit
+        for used, limit in zip((state.live_count, state.size_bytes), bound, strict=True)
+    ):
+        text = f'System queue "{queue.name}" is at or near its bound, where it refuses messages.'
+        remedy = "Raise system-max-length or system-max-length-bytes in its policy."
+        yield Problem("queue_full", queue.name, text, remedy, queue.vhost, "critical")
 
 
 def _observe(context: NodeContext, queue: Queue, state: QueueState) -> QueueObservation:
