@@ -16,6 +16,7 @@ SystemKind = Literal[
     "timers",
     "results",
     "lock",
+    "probe",
     "permits",
     "chord",
     "schedule",

@@ -35,6 +35,7 @@ LOSS_BY_KIND: Final[Mapping[SystemKind, str]] = {
     "results": "It holds the states of tasks. Without them, callers wait in vain for results, and "
     "finished or revoked tasks may run again.",
     "lock": "It is a lock. Without it, work that must happen only once may happen twice.",
+    "probe": "It holds a starting worker's test messages. Without it, that start may fail.",
     "permits": "It holds the permits of a task's rate or concurrency limit. Without them, the "
     "task may stop running.",
     "chord": "It holds the state of chords. Without it, their callbacks never run.",

@@ -9,6 +9,7 @@ from math import ceil
 from secrets import token_hex
 from typing import TYPE_CHECKING, Any, Final
 
+from leveret.amqp.system_queues import system_mark
 from leveret.client import Properties
 from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.endpoint.unique_keys import check_key_option, key_text, key_value
@@ -133,7 +134,9 @@ async def check_broker_keeps_order(connection: Connection, task_name: str) -> No
     """
     properties = Properties(headers=ordered_headers("probe"))
     async with connection.channel() as channel:
-        queue = await channel.declare_queue(f"celery.probe.{token_hex(8)}", exclusive=True)
+        queue = await channel.declare_queue(
+            f"celery.probe.{token_hex(8)}", exclusive=True, arguments=system_mark("probe")
+        )
         for _ in range(2):
             await channel.publish(b"", queue.name, properties=properties)
         delivered = [await channel.get(queue.name) for _ in range(2)]
