@@ -27,7 +27,7 @@ from tests.support.management.routes import NAMES, QUERIES, ROUTES
 
 # The aliveness test publishes a message by definition, and hashing only takes time.
 PATHS = [one for one in re.findall(r"GET +(\S+)", ROUTES) if not re.search("alive|hash_", one)]
-OWN_QUEUES = r"^celery\.|^workflow\.|^processor\..*\.plan$|retained|^\$(mqtt|delay)"
+OWN_QUEUES = r"^celery\.|^workflow\.|^processor\..*\.plan$|retained|^amq\.(mqtt|delayed)"
 MILD_LIMIT = 4_000_000_000
 
 
