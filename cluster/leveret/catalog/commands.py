@@ -421,6 +421,10 @@ class DeclareAutoDeleteQueue(DeclareQueueOnPreferredShards, frozen=True, gc=Fals
     """
 
 
+class DeclareBuiltInQueue(DeclareQueue, frozen=True, gc=False, tag=37):
+    """Create a queue that the broker itself needs, even if the virtual host is at its limit."""
+
+
 class AppendAudit(Command[Cluster], frozen=True, gc=False, tag=34):
     """Add entries to one section of the audit trail, and drop the oldest beyond `entries_max`.
 
@@ -462,6 +466,7 @@ _REQUIRED_FORMATS: Final[dict[type, int]] = {
     DeleteDelayQueue: DELAY_QUEUE_FORMAT,
     AppendAudit: AUDIT_FORMAT,
     AsUser: AUDIT_FORMAT,
+    DeclareBuiltInQueue: 8,
 }
 
 Outcome = Literal["created", "exists", "changed", "deleted", "absent"]

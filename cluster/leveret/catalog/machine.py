@@ -92,6 +92,7 @@ class CatalogMachine:
             c.Bind: self._bind,
             c.Unbind: self._unbind,
             c.DeclareQueue: self._declare_queue,
+            c.DeclareBuiltInQueue: self._declare_queue,
             c.DeclareQueueOnPreferredShards: self._declare_queue,
             c.DeclareAutoDeleteQueue: self._declare_queue,
             c.DeleteQueue: self._delete_queue,
@@ -589,8 +590,10 @@ class CatalogMachine:
         old = self.model.queue(command.vhost, command.name)
         if old is not None:
             return c.CommandResult("exists", old)
-        if vhost.queues_max != NO_LIMIT and (
-            len(self.model.queues(command.vhost)) >= vhost.queues_max
+        if (
+            vhost.queues_max != NO_LIMIT
+            and not isinstance(command, c.DeclareBuiltInQueue)
+            and (len(self.model.queues(command.vhost)) >= vhost.queues_max)
         ):
             return c.Refusal("limit", "queue", command.name, command.vhost, vhost.queues_max)
         shard = 0

@@ -31,6 +31,7 @@ labels of messages, moves and joined messages; the plan of a move, and its shove
 sparse entries; read requests with a term; counts that include delayed messages;
 paused replicas on full disks; announced pauses; attachments of frames.
 8: balances; released messages; receipts for requeues;
+the stream of retained messages; ended MQTT sessions;
 counts that are no use of a queue; marked and bounded system queues;
 the delay queues of exchanges;
 leases; nodes compare their clocks; quorum reads of the catalog.

@@ -23,7 +23,6 @@ SystemKind = Literal[
     "failed",
     "plan",
     "retained",
-    "wills",
     "delayed",
 ]
 

@@ -23,6 +23,7 @@ from leveret.node.version import version
 from leveret.protocols.amqp091.connection import AMQP
 from leveret.protocols.amqp10.listener import PROTOCOL_PREFIXES, make_amqp10_handler
 from leveret.protocols.mqtt.listener import make_mqtt_handler
+from leveret.protocols.mqtt.retained import RetainedStore
 from leveret.protocols.stomp.connection import make_stomp_handler
 from leveret.protocols.stream.connection import make_stream_handler
 from leveret.protocols.stream.hub import StreamHub
@@ -86,10 +87,13 @@ class ClientListeners:
             "stream": make_stream_handler(self._stream_hub, is_tls=False),
             "stream_tls": make_stream_handler(self._stream_hub, is_tls=True),
         }
+        retained = RetainedStore(services, stack.peers, nursery)
         if config.mqtt.listen or config.mqtt.tls_listen or self._has_websocket("mqtt"):
             self._handlers["mqtt"] = make_mqtt_handler(
                 services.directory,
                 stack.peers,
+                retained,
+                keeps_dots=config.mqtt.keeps_dots,
                 exchange=config.mqtt.exchange,
                 session_expiry_max_s=config.mqtt.session_expiry_max_s,
                 lost_after_s=config.node.lost_after_s,

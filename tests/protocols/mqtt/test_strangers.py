@@ -402,7 +402,10 @@ async def test_an_empty_will_clears_what_is_retained(
     client.reset()
     await trio.sleep(1)
 
-    assert [] == await queues_of(here, "mqtt-retained-")
+    late, _ = await join(here.cluster, 1, "late")
+    await late.subscribe(SubscriptionRequest("state", 0))
+    await late.say(Publish("state", b"live"))
+    assert Publish("state", b"live") == await late.hear()
 
 
 async def test_many_retained_messages_come_in_turns(

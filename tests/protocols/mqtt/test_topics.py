@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from leveret.protocols.mqtt.reasons import MqttError, ReasonCode
 from leveret.protocols.mqtt.topics import (
+    SortedKeys,
     TopicFilter,
-    TopicTree,
     matches,
     parse_filter,
     routing_key_to_topic,
@@ -40,37 +40,40 @@ from leveret.protocols.mqtt.topics import (
 def test_a_filter_takes_the_topics_that_the_standard_says(
     pattern: str, topic: str, expected: bool
 ) -> None:
-    tree = TopicTree()
+    keys = SortedKeys()
     for one in (topic, "other", "sport/tennis/player2"):
-        tree.add(topic_to_routing_key(one))
+        keys.add(topic_to_routing_key(one))
 
-    assert expected is matches(pattern, topic)
-    assert expected is (topic_to_routing_key(topic) in tree.iter_matching(pattern))
+    pattern, key = parse_filter(pattern).pattern, topic_to_routing_key(topic)
+    assert expected is matches(pattern, key)
+    assert expected is ((key, True) in keys.search(pattern))
 
 
-LEVEL = st.sampled_from(["", "a", "b", "$a"])
+LEVEL = st.sampled_from(["", "a", "a-", "ab", "$a"])
 
 
 @given(
     st.lists(st.lists(LEVEL, min_size=1, max_size=4).map("/".join).filter(bool), max_size=8),
-    st.lists(st.sampled_from(["", "a", "b", "$a", "+"]), min_size=1, max_size=4).map("/".join),
+    st.lists(st.sampled_from(["", "a", "a-", "ab", "$a", "+"]), min_size=1, max_size=4).map(
+        ".".join
+    ),
     st.booleans(),
 )
-def test_a_tree_finds_the_topics_that_a_filter_takes(
+def test_a_search_finds_the_topics_that_a_filter_takes(
     topics: list[str], pattern: str, has_rest: bool
 ) -> None:
-    pattern += "/#" if has_rest else ""
-    tree = TopicTree()
+    pattern += ".#" if has_rest else ""
+    keys = SortedKeys()
     for topic in [*topics, "gone/a", "a/gone"]:
-        tree.add(topic_to_routing_key(topic))
+        keys.add(topic_to_routing_key(topic))
     for topic in ("gone/a", "a/gone", "never/there"):
-        tree.discard(topic_to_routing_key(topic))
+        keys.discard(topic_to_routing_key(topic))
 
-    expected = {topic_to_routing_key(topic) for topic in topics if matches(pattern, topic)}
-    assert expected == set(tree.iter_matching(pattern))
+    expected = {key for key in map(topic_to_routing_key, topics) if matches(pattern, key)}
+    assert expected == {key for key, is_match in keys.search(pattern) if is_match}
     for topic in topics:
-        tree.discard(topic_to_routing_key(topic))
-    assert not tree.children
+        keys.discard(topic_to_routing_key(topic))
+    assert not keys
 
 
 @pytest.mark.parametrize(
@@ -84,7 +87,7 @@ def test_what_is_no_filter_is_refused(topic_filter: str) -> None:
 
 
 def test_a_shared_subscription_names_its_group() -> None:
-    assert TopicFilter("g", "a/+") == parse_filter("$share/g/a/+")
+    assert TopicFilter("g", "a.+") == parse_filter("$share/g/a/+")
     assert "a.*" == parse_filter("$share/g/a/+").binding_key
 
 
@@ -99,3 +102,12 @@ def test_what_nobody_can_publish_to_is_refused(topic: str) -> None:
 @given(st.text(st.sampled_from("ab/* é"), min_size=1, max_size=30))
 def test_a_topic_comes_back_from_its_routing_key(topic: str) -> None:
     assert topic == routing_key_to_topic(topic_to_routing_key(topic))
+
+
+@pytest.mark.parametrize("pattern", ["device.500.#", "+.500.+", "device.500.state", "+", "other.#"])
+def test_a_search_skips_the_keys_that_cannot_match(pattern: str) -> None:
+    keys = SortedKeys()
+    for number in range(1000):
+        keys.add(f"device.{number}.state")
+
+    assert len(list(keys.search(pattern))) <= 3

@@ -43,12 +43,11 @@ LOSS_BY_KIND: Final[Mapping[SystemKind, str]] = {
     "failed": "It holds failed calls of tasks. Without it, they cannot be run again.",
     "plan": "It holds what a processor is about to publish. Without it, messages may be repeated.",
     "retained": "It holds retained MQTT messages. Without them, new subscribers get no values.",
-    "wills": "It holds the wills of MQTT clients. Without it, they are never sent.",
     "delayed": "It holds the waiting messages of an exchange. Without it, they never arrive.",
 }
 """For each kind of system queue, what it holds and what happens if that is deleted."""
 KINDS_WITHOUT_EXPIRY: Final = frozenset(
-    {"history", "timers", "permits", "chord", "plan", "wills", "delayed"}
+    {"history", "timers", "permits", "chord", "plan", "delayed"}
 )
 """The kinds of system queues whose messages never have a time to live of their own."""
 
@@ -70,7 +69,8 @@ _STREAM_KINDS: Final[Mapping[str, SystemKind]] = {
 _WORKFLOW_ARGUMENTS: Final = {"x-queue-type": "classic"}
 _LOCK_EXCHANGE: Final = KEY_QUEUE_PREFIX
 _CHORD_ARGUMENTS: Final = frozenset({"x-max-length", "x-overflow", "x-expires"})
-_PREFIXES: Final = (records.QUEUE_PREFIX, "celery.", "processor.")
+_RETAINED_PREFIX: Final = "mqtt-retained-"
+_PREFIXES: Final = (_RETAINED_PREFIX, records.QUEUE_PREFIX, "celery.", "processor.")
 _ENCODED_MARK: Final = SYSTEM_ARGUMENT.encode()
 _decode_cached: Final = lru_cache(maxsize=16)(decode_arguments)
 SCHEDULER_PREFIXES: Final = (BEAT_QUEUE_PREFIX, SCHEDULE_QUEUE_PREFIX)
@@ -119,6 +119,8 @@ def kind_by_declaration(name: str, arguments: Mapping[str, object]) -> SystemKin
         return "history" if records.is_history_queue(name) else "timers"
     if name == f"processor.{arguments.get('x-processor')}.plan":
         return "plan"
+    if name.startswith(_RETAINED_PREFIX):
+        return "retained" if arguments.get("x-max-length") == 1 else None
     if arguments.get("x-queue-type") == "stream":
         return _STREAM_KINDS.get(name)
     prefix, _, rest = name.removeprefix("celery.").partition(".")

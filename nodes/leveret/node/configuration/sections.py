@@ -431,6 +431,11 @@ class MqttSection(WebProtocolSection):
         "MQTT clients use this virtual host if their user name doesn't contain one.",
         default_text="`node.default_vhost`",
     )
+    keeps_dots: bool = BOOLEAN(
+        False,
+        "If true, a dot in a topic reaches MQTT subscribers unchanged, as Sparkplug needs. In the"
+        " routing key, it is a slash. Use the same value on all nodes.",
+    )
     uses_vhost_mappings: bool = BOOLEAN(
         False,
         "If true, the global parameters `mqtt_port_to_vhost_mapping` and `mqtt_default_vhosts`"

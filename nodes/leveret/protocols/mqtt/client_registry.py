@@ -47,6 +47,12 @@ class ClientRegistry:
         self._local_connections[vhost, client_id] = _LocalConnection(ref, abort_send)
         self.announce(vhost, client_id)
 
+    def end_session(self, vhost: str, client_id: str) -> None:
+        """Have a client's delayed will published now, because the client starts a new session."""
+        self._wills.on_session_ended((vhost, client_id))
+        for node in self._wills.nodes_with_will((vhost, client_id)):
+            self._links.send(NodeId(node), CHANNEL, ("ended", vhost, client_id))
+
     def announce(self, vhost: str, client_id: str) -> None:
         """Ask the other nodes to close their connections of this client."""
         for node in self._links.up_nodes:
@@ -74,5 +80,7 @@ class ClientRegistry:
         match payload:
             case ("came", str(vhost), str(client_id)):
                 self._take_over(vhost, client_id)
+            case ("ended", str(vhost), str(client_id)):
+                self._wills.on_session_ended((vhost, client_id))
             case _:
                 pass

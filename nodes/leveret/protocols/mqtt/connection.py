@@ -7,7 +7,7 @@ that work.
 from __future__ import annotations
 
 import logging
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -15,8 +15,8 @@ import trio
 
 from leveret.actors import tell
 from leveret.amqp import errors
-from leveret.amqp.delivery import encode_record, encode_route
-from leveret.broker.channels.operations import names
+from leveret.amqp.delivery import Record, encode_record, encode_route
+from leveret.broker.channels.operations import names, requests
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.connections.connection import LOGIN_EXPIRED
 from leveret.broker.connections.messages import ClientDisconnected, Shutdown
@@ -26,9 +26,9 @@ from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 
 from .client_registry import TakenOver
 from .codec import PINGRESP, DecodeFailed, Encoder
-from .deliveries import DeliveryState
+from .deliveries import BACKLOG_END, DeliveryState
 from .fields import Property
-from .messages import RETAINED_COPY, encode_content_header
+from .messages import encode_content_header, encode_retained_copy
 from .packets import (
     V5,
     Connect,
@@ -42,9 +42,10 @@ from .packets import (
     Subscribe,
     Unsubscribe,
 )
-from .queue_names import RETAINED_TOPIC_BYTES_MAX, retained_queue_name
+from .queue_names import RETAINED_STREAM
 from .reasons import MqttError, ReasonCode, reason_code_for
-from .retained import delete_retained_queue, ensure_retained_queue
+from .retained import unavailable_error
+from .retained_index import encode_stream_record
 from .session import TOPIC_ALIASES_MAX, MqttSession
 from .topics import topic_to_routing_key
 
@@ -59,7 +60,7 @@ if TYPE_CHECKING:
     from .fields import Properties
     from .login import MqttCodec
     from .packets import Will
-    from .retained import RetainedTopics
+    from .retained import RetainedStore
     from .wills import WillRegistry
 
 
@@ -82,9 +83,10 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         *,
         clients: ClientRegistry,
         wills: WillRegistry,
-        retained: RetainedTopics,
+        retained: RetainedStore,
         exchange: str,
         expiry_max_s: int,
+        keeps_dots: bool,
     ) -> None:
         """Create the actor.
 
@@ -93,8 +95,18 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         """
         super().__init__(context)
         self._mqtt_session = MqttSession(
-            self.session, self.services, clients, retained, self._channel_getter(), exchange
+            self.session,
+            self.services,
+            clients,
+            retained,
+            self._channel_getter(),
+            exchange,
+            keeps_dots=keeps_dots,
         )
+        self._keeps_dots = keeps_dots
+        self._retained = retained
+        self._is_next_retained = False
+        """Whether the first packet in the backlog is already stored as a retained message."""
         self._exchange = exchange
         self._expiry_max_s = expiry_max_s
         self._clients = clients
@@ -172,6 +184,9 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             case PingReq():
                 self.out.append(PINGRESP)
             case Subscribe():
+                for queue in sorted(self._mqtt_session.unsubscribed_queues):
+                    self._publish_to_queue(queue, BACKLOG_END)
+                self._mqtt_session.unsubscribed_queues.clear()
                 self.start_work(self._subscribe(packet))
             case Unsubscribe():
                 self.start_work(self._unsubscribe(packet))
@@ -209,12 +224,16 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         if self._open_only_channel():
             self.start_work(self._open_session(packet))
 
-    def _register_client(self) -> None:
+    def _register_client(self, *, is_clean: bool) -> None:
         """Register this connection, which closes the client's other connections."""
+        if is_clean:
+            self._clients.end_session(*self._client_key)
         self._clients.register(*self._client_key, self.ref, self._writer.abort)
 
     async def _open_session(self, packet: Connect) -> WorkCallback:
-        is_session_present = await self._mqtt_session.open(packet, self._register_client)
+        is_session_present = await self._mqtt_session.open(
+            packet, partial(self._register_client, is_clean=packet.clean)
+        )
         will = packet.will
         if will is not None and not await self._mqtt_session.prepare_will(will):
             will = None
@@ -231,6 +250,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         """Register the will and send CONNACK, now that the session is ready."""
         self._will, self._has_sent_connack = will, True
         if will is not None:
+            if not self._mqtt_session.expiry_s:  # No will waits longer than its session lasts.
+                will.properties.pop(Property.WILL_DELAY, None)
             self._wills.add(self._client_key, will)
         props: Properties = {}
         if self._encoder.is_v5:
@@ -247,6 +268,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         )
 
     async def _subscribe(self, packet: Subscribe) -> WorkCallback:
+        self._mqtt_session.deliveries.retained_order.begin_subscribe()
         reasons, retained = await self._mqtt_session.subscribe(packet)
 
         def on_done() -> None:
@@ -262,16 +284,20 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
 
     def _send_retained(self, retained: list[tuple[str, bytes]]) -> None:
         """Send retained messages through the client's queues, in steps."""
+        order = self._mqtt_session.deliveries.retained_order
         for queue, record in retained[:RETAINED_BATCH_MAX]:
+            order.on_queued(Record(record).route)
             self._publish_to_queue(queue, record)
-        rest = retained[RETAINED_BATCH_MAX:]
+        del retained[:RETAINED_BATCH_MAX]
 
-        async def resume_after_yield() -> WorkCallback:
-            await trio.lowlevel.checkpoint()
-            return lambda: self._send_retained(rest)
+        async def resume() -> WorkCallback:
+            await self._mqtt_session.wait_for_room(retained[0][0])
+            return lambda: self._send_retained(retained)
 
-        if rest:
-            self.start_work(resume_after_yield())
+        if retained:
+            self.start_work(resume())
+        else:
+            order.end_subscribe()
 
     def _on_disconnect(self, packet: Disconnect) -> None:
         expiry = packet.properties.get(Property.SESSION_EXPIRY)
@@ -297,7 +323,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         if packet.properties:
             packet = self._resolve_topic_alias(packet)
         topic = packet.topic
-        key = topic_to_routing_key(topic)
+        key = topic_to_routing_key(topic, keeps_dots=self._keeps_dots)
         if self.permissions.asks_server and self._waits_for_permission(key, packet):
             return
         if qos == 2:
@@ -308,11 +334,12 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
                 self._write_receipts()
                 return
             self._unreleased_packet_ids.add(packet_id)
-        if packet.retain and not self._can_retain(key, packet):
-            self._unreleased_packet_ids.discard(packet_id)
-            return
         try:
-            tags = self._publish_message(
+            retain_tags = self._retain(key, packet) if packet.retain else []
+            if retain_tags is None:
+                self._unreleased_packet_ids.discard(packet_id)
+                return
+            tags = retain_tags + self._publish_message(
                 key, packet.payload, qos=qos, retain=packet.retain, props=packet.properties
             )
         except errors.AmqpError as error:
@@ -374,52 +401,48 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             self._mqtt_session.client_id if self._mqtt_session.subscriptions.no_local_count else ""
         )
         header = encode_content_header(
-            len(payload), qos, int(retain), props, now_ms=now_ms, publisher=publisher
+            len(payload),
+            qos,
+            int(retain),
+            props,
+            now_ms=now_ms,
+            publisher=publisher,
+            keeps_dots=self._keeps_dots,
         )
         # Publish as mandatory, so that a return tells an MQTT 5 client that nobody subscribed.
         is_mandatory = qos > 0 and self._encoder.is_v5
         route = _encode_route(self._exchange, key)
         channel.publish(route, [encode_record(route, header, payload)], mandatory=is_mandatory)
         self._last_confirm_number += 1
-        tags = [self._last_confirm_number]
-        if retain and payload:
-            header = encode_content_header(len(payload), qos, RETAINED_COPY, props, now_ms=now_ms)
-            tags.append(
-                self._publish_to_queue(
-                    retained_queue_name(key),
-                    encode_record(route, header, payload),
-                )
-            )
-        return tags
+        return [self._last_confirm_number]
 
-    def _can_retain(self, key: str, packet: Publish) -> bool:
-        """Return whether a PUBLISH with the retain flag can be handled right now.
+    def _retain(self, key: str, packet: Publish) -> list[int] | None:
+        """Store a retained message, and return the confirm numbers that its ack must wait for.
 
-        If the topic's retained-message queue must first be created or deleted, start that work, put
-        the packet back into the backlog, and return False.
+        If that needs background work, put the packet back into the backlog, and return None.
+
+        Raises:
+            AmqpError: the client lacks the permission.
         """
-        if len(key.encode()) > RETAINED_TOPIC_BYTES_MAX:
-            raise MqttError(
-                ReasonCode.TOPIC_NAME_INVALID,
-                f"the topic of a retained message may have at most {RETAINED_TOPIC_BYTES_MAX} "
-                "bytes",
-            )
-        queue_exists = (
-            self.services.catalog.model.queue(self.vhost, retained_queue_name(key)) is not None
-        )
-        if queue_exists == bool(packet.payload):
-            return True
-        try:
-            self.permissions.authorize_publish(self._exchange, key)
-        except errors.AmqpError:
-            return True  # `_publish_message` will report the error.
+        if self._is_next_retained:
+            self._is_next_retained = False
+            return []
+        self.permissions.authorize_publish(self._exchange, key)
+        route, now_ms = _encode_route(self._exchange, key), self.services.directory.now_ms()
+        copy = encode_retained_copy(route, packet.payload, packet.qos, packet.properties, now_ms)
+        if self._retained.is_ready(self.vhost, key):
+            return [self._publish_to_queue(RETAINED_STREAM, encode_stream_record(key, *copy))]
         self._add_to_backlog(packet, is_first=True)
-        self.start_work(self._prepare_retained_queue(key, should_exist=bool(packet.payload)))
-        return False
+        self.start_work(self._put_retained(key, *copy))
+        return None
 
-    async def _prepare_retained_queue(self, key: str, *, should_exist: bool) -> WorkCallback:
-        await (ensure_retained_queue if should_exist else delete_retained_queue)(self.channel, key)
-        return lambda: None
+    async def _put_retained(self, key: str, record: bytes, deadline_ms: int) -> WorkCallback:
+        with trio.move_on_after(requests.REQUEST_TIMEOUT_S):
+            if not await self._retained.put(self.vhost, key, record, deadline_ms):
+                raise MqttError(ReasonCode.QUOTA_EXCEEDED, "a queue refused a retained message")
+            self._is_next_retained = True
+            return lambda: None
+        raise unavailable_error()
 
     def _publish_to_queue(self, queue: str, record: bytes) -> int:
         """Publish straight to a queue, without permission checks. Return the confirm number."""

@@ -5,17 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from leveret.amqp.delivery import Record, record_offsets
+from leveret.amqp.delivery import Record, encode_route, record_offsets
 from leveret.amqp.events import split_route
 
 from .fields import Property, encode_properties, encode_varint
-from .messages import EXPIRY_S_MAX, RETAINED_COPY, parse_content_header
+from .messages import EXPIRY_S_MAX, RETAINED_COPY, encode_retained_copy, parse_content_header
 from .packets import V5
 from .reasons import MqttError, ReasonCode
 from .subscriptions import CACHED_ROUTES_MAX, DeliveryOptions, Subscriptions
 
 PACKET_ID_MAX: Final = 65_535
 """The highest packet identifier. Identifiers start at 1."""
+BACKLOG_END: Final = encode_retained_copy(encode_route("", ""), b"", 0, {}, 0)[0]
+"""Follows the messages of an ended subscription, which may be older than a later retained copy. It
+has no topic, so it isn't sent to the client."""
 
 
 class UnackedDelivery(NamedTuple):
@@ -24,6 +27,52 @@ class UnackedDelivery(NamedTuple):
     tag: int
     """The delivery tag on the internal channel."""
     qos: int
+
+
+class RetainedOrder:
+    """Keeps a topic's old retained message from following its new one.
+
+    A new subscription is live before its retained copies are in the client's queue. If a message
+    that replaces a copy gets there first, the copy is skipped.
+    """
+
+    __slots__ = ("_is_subscribing", "_live_hashes", "_queued_counts")
+
+    def __init__(self) -> None:
+        self._is_subscribing = False
+        self._queued_counts: dict[bytes, int] = {}
+        """The number of copies that are on their way to the client, by route."""
+        self._live_hashes: dict[bytes, int] = {}
+        """The hash of the last payload that may have overtaken a copy, by route."""
+
+    def begin_subscribe(self) -> None:
+        """Watch all topics, because it isn't known yet which of them have a copy."""
+        self._is_subscribing = True
+
+    def on_queued(self, route: bytes) -> None:
+        """Note that a copy is on its way."""
+        self._queued_counts[route] = self._queued_counts.get(route, 0) + 1
+
+    def end_subscribe(self) -> None:
+        """Watch only the topics whose copies are on their way."""
+        self._is_subscribing = False
+        queued = self._queued_counts
+        self._live_hashes = {one: last for one, last in self._live_hashes.items() if one in queued}
+
+    def is_outdated(self, route: bytes, retain: int, payload: bytes) -> bool:
+        """Note a delivery that has the retain flag, and return whether it must be skipped."""
+        if retain != RETAINED_COPY:
+            if self._is_subscribing or route in self._queued_counts:
+                self._live_hashes[route] = hash(payload)
+            return False
+        if not payload:  # see BACKLOG_END
+            self._live_hashes.clear()
+        live_hash = self._live_hashes.get(route)
+        if remaining := self._queued_counts.pop(route, 1) - 1:
+            self._queued_counts[route] = remaining
+        elif not self._is_subscribing:
+            self._live_hashes.pop(route, None)
+        return live_hash is not None and live_hash != hash(payload)
 
 
 class DeliveryState:
@@ -53,6 +102,7 @@ class DeliveryState:
         self.unacked: dict[int, UnackedDelivery] = {}
         """The unacknowledged deliveries, by packet identifier."""
         self.qos_max = 2
+        self.retained_order = RetainedOrder()
         self.tags_to_ack: list[int] = []
         """The delivery tags that the broker must acknowledge itself, because the client won't."""
         self._last_packet_id = 0
@@ -137,7 +187,13 @@ class PublishEncoder:
             len(options.topic) + len(encoded_properties) + len(record) - body_at + (2 if qos else 0)
         )
         if (
-            not options.topic
+            (
+                attributes.retain
+                and deliveries.retained_order.is_outdated(
+                    route, attributes.retain, record[body_at:]
+                )
+            )
+            or not options.topic
             or size + 5 > deliveries.packet_size_max
             or (options.no_local and attributes.publisher == deliveries.publisher)
         ):

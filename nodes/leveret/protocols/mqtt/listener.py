@@ -12,7 +12,7 @@ from .client_registry import ClientRegistry
 from .codec import CONNECT_BYTES_MAX
 from .connection import MqttConnection
 from .login import MqttCodec, MqttLogin
-from .retained import RetainedTopics
+from .retained import RetainedStore
 from .wills import WillRegistry
 
 if TYPE_CHECKING:
@@ -25,7 +25,9 @@ if TYPE_CHECKING:
 def make_mqtt_handler(
     directory: ActorDirectory,
     links: Peers,
+    retained: RetainedStore,
     *,
+    keeps_dots: bool,
     exchange: str,
     session_expiry_max_s: int,
     lost_after_s: float,
@@ -38,7 +40,13 @@ def make_mqtt_handler(
     nursery: runs the tasks that outlive connections.
     """
     wills = WillRegistry(
-        directory, links, exchange=exchange, lost_after_s=lost_after_s, start=nursery.start_soon
+        directory,
+        links,
+        retained,
+        exchange=exchange,
+        keeps_dots=keeps_dots,
+        lost_after_s=lost_after_s,
+        start=nursery.start_soon,
     )
     return ProtocolHandler(
         "{'MQTT',\"5.0\"}",
@@ -48,7 +56,8 @@ def make_mqtt_handler(
             MqttConnection,
             clients=ClientRegistry(links, wills),
             wills=wills,
-            retained=RetainedTopics(directory),
+            retained=retained,
+            keeps_dots=keeps_dots,
             exchange=exchange,
             expiry_max_s=session_expiry_max_s,
         ),

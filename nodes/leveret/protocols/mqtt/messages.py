@@ -20,13 +20,14 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from leveret.amqp import properties as amqp
+from leveret.amqp.delivery import encode_record
 from leveret.amqp.editing import CONVERSION_ERROR_HEADER, HEADER_BYTES_MAX
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Value
 
 from .fields import FIELD_BYTES_MAX, PROPERTIES_MAX, Properties, Property
 from .reasons import MqttError, ReasonCode
-from .topics import routing_key_to_topic
+from .topics import routing_key_to_topic, with_key_separators
 
 QOS_HEADER: Final = "x-mqtt-publish-qos"
 RETAIN_HEADER: Final = "x-mqtt-retain"
@@ -63,6 +64,7 @@ def encode_content_header(
     *,
     now_ms: int = 0,
     publisher: str = "",
+    keeps_dots: bool = False,
 ) -> bytes:
     """Return the AMQP content header for an MQTT message with a body of `size_bytes`.
 
@@ -73,7 +75,7 @@ def encode_content_header(
     """
     if props or publisher:
         encoded_properties = _encode_properties(
-            _to_amqp_properties(qos, retain, props, now_ms, publisher)
+            _to_amqp_properties(qos, retain, props, now_ms, publisher, keeps_dots=keeps_dots)
         )
         if len(encoded_properties) > HEADER_BYTES_MAX:
             raise MqttError(
@@ -83,6 +85,16 @@ def encode_content_header(
     else:
         encoded_properties = _encode_plain_properties(qos, retain)
     return b"\0\x3c\0\0" + size_bytes.to_bytes(8, "big") + encoded_properties
+
+
+def encode_retained_copy(
+    route: bytes, payload: bytes, qos: int, props: Properties, now_ms: int
+) -> tuple[bytes, int]:
+    """Return the record that later subscribers get, and when it expires (0 for never)."""
+    header = encode_content_header(len(payload), qos, RETAINED_COPY, props, now_ms=now_ms)
+    expiry_s = props.get(Property.MESSAGE_EXPIRY)
+    deadline_ms = now_ms + expiry_s * 1000 if isinstance(expiry_s, int) else 0
+    return encode_record(route, header, payload), deadline_ms
 
 
 @lru_cache(maxsize=16)
@@ -96,7 +108,13 @@ def _encode_properties(properties: amqp.Properties) -> bytes:
 
 
 def _to_amqp_properties(
-    qos: int, retain: int, props: Properties, now_ms: int, publisher: str
+    qos: int,
+    retain: int,
+    props: Properties,
+    now_ms: int,
+    publisher: str,
+    *,
+    keeps_dots: bool = False,
 ) -> amqp.Properties:
     headers: dict[str, Value] = {}
     values: dict[str, object] = {}
@@ -112,7 +130,7 @@ def _to_amqp_properties(
                 else:
                     headers[CORRELATION_HEADER] = data
             case Property.RESPONSE_TOPIC, str(text):
-                headers[RESPONSE_KEY_HEADER] = text.replace("/", ".")
+                headers[RESPONSE_KEY_HEADER] = with_key_separators(text, keeps_dots=keeps_dots)
                 if "." in text:
                     headers[RESPONSE_TOPIC_HEADER] = text
             case Property.PAYLOAD_FORMAT, int(number) if number:

@@ -12,6 +12,7 @@ from .reasons import MqttError, ReasonCode
 _SESSION_PREFIX: Final = "mqtt-subscription-"
 _SHARED_PREFIX: Final = "mqtt-subscription-share-"
 _RETAINED_PREFIX: Final = "mqtt-retained-"
+RETAINED_STREAM: Final = "amq.mqtt-retained"
 
 NAME_BYTES_MAX: Final = 255
 RETAINED_TOPIC_BYTES_MAX: Final = NAME_BYTES_MAX - len(_RETAINED_PREFIX)
@@ -53,10 +54,19 @@ def shared_queue_name(group: str, binding_key: str) -> str:
 
 
 def retained_queue_name(routing_key: str) -> str:
-    """Return the name of the queue that holds the retained message of a topic."""
+    """Return the name of the queue that holds the retained message of a topic before format 8.
+
+    Raises:
+        MqttError: the name would be too long.
+    """
+    if len(routing_key.encode()) > RETAINED_TOPIC_BYTES_MAX:
+        raise MqttError(
+            ReasonCode.TOPIC_NAME_INVALID,
+            f"the topic of a retained message may have at most {RETAINED_TOPIC_BYTES_MAX} bytes",
+        )
     return f"{_RETAINED_PREFIX}{routing_key}"
 
 
-def retained_routing_key(queue: str) -> str | None:
-    """Return the routing key of a retained-message queue, or None for any other queue."""
-    return queue.removeprefix(_RETAINED_PREFIX) if queue.startswith(_RETAINED_PREFIX) else None
+def retained_routing_key(queue: str) -> str:
+    """Return the routing key of a retained-message queue, or "" for any other queue."""
+    return queue.removeprefix(_RETAINED_PREFIX) if queue.startswith(_RETAINED_PREFIX) else ""

@@ -1,102 +1,352 @@
-"""Stores each topic's retained message in its own queue of length one."""
+"""Stores the retained messages of each virtual host in a compacted stream, by routing key.
+
+Before format 8, each topic has a *topic queue* of length one. Once the cluster has that format, the
+stream's leader moves these messages to the stream. A topic's next message waits until its queue is
+deleted, so that the old message can't replace it.
+"""
 
 from __future__ import annotations
 
+import logging
+import math
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from itertools import count
+from typing import TYPE_CHECKING, Final, cast
+from weakref import WeakValueDictionary
 
-from leveret.actors import paced
+import trio
+
+from leveret.actors import paced, tell
 from leveret.actors.pacing import Steps, run_at_once
+from leveret.amqp.delivery import Record
 from leveret.amqp.fields import encode_table
-from leveret.broker.channels.operations import names, queues, requests
-from leveret.catalog.commands import Created, DeclareQueue, Deleted
+from leveret.amqp.system_queues import system_mark
+from leveret.broker.arguments import decode_arguments
+from leveret.broker.channels.in_process import InProcessChannel, run_channel
+from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
+from leveret.broker.publishing.publisher_sequence import PublisherSequence
+from leveret.broker.queues.leader.stream_leader import StreamLeader
+from leveret.broker.queues.messages import ResumeWork
+from leveret.catalog.catalog import ChangeRefused
+from leveret.catalog.commands import (
+    Created,
+    DeclareBuiltInQueue,
+    DeclareQueue,
+    Deleted,
+    DeleteQueue,
+)
 from leveret.catalog.model import CatalogModel, Queue
+from leveret.storage import DamagedEntry
+from leveret.transport import NodeId, Peers
 
-from .queue_names import retained_queue_name, retained_routing_key
-from .topics import TopicTree, has_no_wildcards, topic_to_routing_key
+from .messages import parse_content_header
+from .queue_names import RETAINED_STREAM, retained_queue_name, retained_routing_key
+from .reasons import MqttError, ReasonCode
+from .retained_index import Page, RetainedIndex, encode_stream_record
+from .topics import SortedKeys
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Awaitable, Callable, Mapping
 
-    from leveret.broker.channels.state import ChannelState
-    from leveret.broker.directory import ActorDirectory
+    from leveret.amqp.fields import Value
+    from leveret.broker.clients.services import BrokerServices
     from leveret.catalog.commands import Event
 
+log = logging.getLogger(__name__)
 
-class RetainedTopics:
-    """A node's index of the topics that have a retained message, built from the catalog.
+RETAINED_STREAM_FORMAT: Final = 8
+PEER_CHANNEL: Final = "mqtt retained"
+MAINTENANCE_INTERVAL_S: Final = 1.0
+POLL_INTERVAL_S: Final = 0.05
+MIGRATION_BATCH_MAX: Final = 100
 
-    The index finds the topics that match a new subscription without scanning what may be many
-    thousands of queues.
-    """
+_STREAM_ARGUMENTS: Final[Mapping[str, Value]] = {
+    "x-queue-type": "stream",
+    "x-stream-compact": True,
+    "x-stream-delete-retention": 10_000,
+    **system_mark("retained"),
+}
+_TOPIC_QUEUE_ARGUMENTS: Final[Mapping[str, Value]] = {"x-max-length": 1, "x-overflow": "drop-head"}
 
-    def __init__(self, directory: ActorDirectory) -> None:
-        self._directory = directory
-        self._by_vhost: defaultdict[str, TopicTree] = defaultdict(TopicTree)
-        directory.catalog.on_change(self._on_catalog_changed)
-        directory.catalog.index_builders.append(self._prepare_rebuild)
-        run_at_once(self._prepare_rebuild(directory.catalog.model))()
+
+class RetainedStore:
+    """A node's access to retained messages. Nodes without MQTT need it too, to lead the streams."""
+
+    def __init__(self, services: BrokerServices, links: Peers, nursery: trio.Nursery) -> None:
+        self._services = services
+        self._directory = services.directory
+        self._catalog = catalog = services.catalog
+        self._links = links
+        self._nursery = nursery
+        self._queue_keys: defaultdict[str, SortedKeys] = defaultdict(SortedKeys)
+        """The keys that have a topic queue, by virtual host."""
+        self._maintained_vhosts: set[str] = set()
+        self._indexes: dict[str, RetainedIndex] = {}
+        self._write_locks: WeakValueDictionary[tuple[str, str], trio.Lock] = WeakValueDictionary()
+        self._requests: dict[str, trio.MemorySendChannel[Page | None]] = {}
+        self._request_numbers = count()
+        links.on_message(PEER_CHANNEL, self._on_peer_message)
+        catalog.on_change(self._on_catalog_changed)
+        catalog.index_builders.append(self._prepare_rebuild)
+        run_at_once(self._prepare_rebuild(catalog.model))()
+
+    # Writing
+
+    def is_ready(self, vhost: str, key: str) -> bool:
+        """Return whether a topic's next message can go straight to the stream, without `put`."""
+        lock = self._write_locks.get((vhost, key))
+        return (
+            self._stream(vhost) is not None
+            and self._topic_queue(vhost, key) is None
+            and (lock is None or not lock.locked())
+        )
+
+    async def put(self, vhost: str, key: str, record: bytes, deadline_ms: int) -> bool:
+        """Replace a topic's message, or delete it if `record` is empty. Return False if refused.
+
+        Raises:
+            ChangeRefused, MqttError: the stream or topic queue can't be created.
+        """
+        lock = self._write_locks.setdefault((vhost, key), trio.Lock())
+        async with lock, run_channel(InProcessChannel(self._services, vhost, "")) as channel:
+            if not await self.ensure_stream(vhost):
+                is_stored = True
+                if Record(record).body_size:
+                    await self._declare(vhost, retained_queue_name(key), _TOPIC_QUEUE_ARGUMENTS)
+                    is_stored = await channel.store_as_node(retained_queue_name(key), [record])
+                elif queue := self._topic_queue(vhost, key):
+                    await self._delete(queue)
+                # If the migration has begun meanwhile, it may have missed this message.
+                await self._catalog.barrier(math.inf)
+                if not await self.ensure_stream(vhost):
+                    return is_stored
+            while self._topic_queue(vhost, key):  # noqa: ASYNC110 - only during the migration
+                await trio.sleep(POLL_INTERVAL_S)
+            stored = encode_stream_record(key, record, deadline_ms)
+            return await channel.store_as_node(RETAINED_STREAM, [stored])
+
+    async def ensure_stream(self, vhost: str) -> bool:
+        """Create the stream, unless it exists. Return False if some node is too old for it."""
+        while self._catalog.model.format < RETAINED_STREAM_FORMAT:
+            if not self._directory.supports_format(RETAINED_STREAM_FORMAT):
+                return False
+            await trio.sleep(POLL_INTERVAL_S)
+        await self._declare(vhost, RETAINED_STREAM, _STREAM_ARGUMENTS)
+        return True
+
+    async def _declare(self, vhost: str, name: str, arguments: Mapping[str, Value]) -> None:
+        if self._catalog.model.queue(vhost, name) is None:
+            node, boot, table = self._directory.node, self._directory.boot, encode_table(arguments)
+            declare = DeclareBuiltInQueue if name == RETAINED_STREAM else DeclareQueue
+            command = declare(vhost, name, True, False, False, table, node, boot, 0)
+            await self._catalog.change(command, math.inf)
+
+    async def _delete(self, queue: Queue) -> None:
+        with suppress(ChangeRefused):  # It is already deleted.
+            await self._catalog.change(DeleteQueue(queue.vhost, queue.name, queue.uid), math.inf)
+
+    # Reading
+
+    async def find_messages(self, vhost: str, key_pattern: str) -> list[bytes]:
+        """Return the retained messages that match a filter.
+
+        Raises:
+            MqttError: the stream has no leader.
+        """
+        # The topic queues come first, so that a message is found even if it moves meanwhile.
+        queues = {
+            key: queue
+            async for key, is_match in paced(self._queue_keys[vhost].search(key_pattern))
+            if is_match and (queue := self._topic_queue(vhost, key))
+        }
+        last = await self._directory.last_messages.read(queues.values(), within_s=REQUEST_TIMEOUT_S)
+        found = {key: last[queue.uid] for key, queue in queues.items() if queue.uid in last}
+        start = ""
+        while True:
+            records, start = await self._request_page(vhost, key_pattern, start)
+            found |= records
+            if not start:
+                return list(found.values())
+
+    async def _request_page(self, vhost: str, key_pattern: str, start: str) -> Page:
+        """Ask the stream's leader, and ask again whenever the answer takes too long."""
+        if self._stream(vhost) is None:
+            return {}, ""
+        request, wait_s = f"{self._directory.boot}.{next(self._request_numbers)}", 0.5
+        self._requests[request], replies = trio.open_memory_channel[Page | None](math.inf)
+        try:
+            with trio.move_on_after(REQUEST_TIMEOUT_S):
+                while stream := self._stream(vhost):
+                    if (leader := self._directory.logs.shards[stream.shard].leader) is not None:
+                        self._send(leader, ("find", request, vhost, key_pattern, start))
+                        with trio.move_on_after(wait_s) as timeout:
+                            if page := await replies.receive():
+                                return page
+                        wait_s *= 2 if timeout.cancelled_caught else 1
+                    await trio.sleep(POLL_INTERVAL_S)
+                return {}, ""
+        finally:
+            del self._requests[request]
+        raise unavailable_error()
+
+    def _send(self, node: int, message: tuple[object, ...]) -> None:
+        if node == self._directory.node:
+            self._on_peer_message(NodeId(node), message)
+        else:
+            self._links.send(NodeId(node), PEER_CHANNEL, message)
+
+    def _on_peer_message(self, node: NodeId, payload: object) -> None:
+        match payload:
+            case ("find", str(request), str(vhost), str(key_pattern), str(start)):
+                self._start(self._answer, node, request, vhost, key_pattern, start)
+            case ("found", str(request), page) if request in self._requests:
+                self._requests[request].send_nowait(cast("Page | None", page))
+
+    async def _answer(self, node: int, request: str, vhost: str, pattern: str, start: str) -> None:
+        page = None
+        with trio.move_on_after(REQUEST_TIMEOUT_S), suppress(DamagedEntry):
+            if stream := self._stream(vhost):
+                is_current = trio.Event()
+                self._directory.logs.shards[stream.shard].barrier(is_current.set)
+                await is_current.wait()
+            if index := self._index(vhost):
+                await index.update()
+                page = await index.read_page(pattern, start)
+                page = page if index is self._index(vhost) else None
+        self._send(node, ("found", request, page))
+
+    def _index(self, vhost: str) -> RetainedIndex | None:
+        """Return the index of the stream, if this node leads it."""
+        stream, index = self._stream(vhost), self._indexes.pop(vhost, None)
+        if stream is None or not (shard := self._directory.logs.shards[stream.shard]).is_leader:
+            return None
+        leader = self._directory.running_leader(stream.uid)
+        if not isinstance(leader, StreamLeader):
+            if actor := self._directory.queue(stream.uid):
+                tell(actor, ResumeWork())
+            return None
+        if index is None or index.leader is not leader:
+            index = RetainedIndex(leader, shard)
+        self._indexes[vhost] = index
+        return index
+
+    # Expiry and migration
+
+    def _start(self, work: Callable[..., Awaitable[None]], *arguments: object) -> None:
+        async def run() -> None:
+            try:
+                await work(*arguments)
+            except Exception:
+                log.exception(
+                    "could not serve retained messages because of an error in Leveret; please "
+                    "report the stack trace"
+                )
+
+        with suppress(RuntimeError):  # The node is stopping, and has closed the nursery.
+            self._nursery.start_soon(run)
+
+    def _start_maintenance(self, vhost: str) -> None:
+        if vhost not in self._maintained_vhosts:
+            self._maintained_vhosts.add(vhost)
+            self._start(self._maintain, vhost)
+
+    async def _maintain(self, vhost: str) -> None:
+        while self._stream(vhost) or self._queue_keys[vhost]:
+            await trio.sleep(MAINTENANCE_INTERVAL_S)
+            with suppress(ChangeRefused, DamagedEntry):
+                if (
+                    self._queue_keys[vhost]
+                    and await self.ensure_stream(vhost)
+                    and self._index(vhost)
+                ):
+                    await self._migrate(vhost)
+                if index := self._index(vhost):
+                    await index.update()
+        self._maintained_vhosts.remove(vhost)
+        self._indexes.pop(vhost, None)
+
+    async def _migrate(self, vhost: str) -> None:
+        """Move the messages of the topic queues to the stream.
+
+        Each is numbered with its queue's uid, so the stream ignores the late copy of a former
+        leader. The numbers must ascend, because the stream forgets old gaps between them.
+        """
+        refused: list[Queue] = []
+
+        async def move(queue: Queue, record: bytes | None) -> None:
+            if record is not None:
+                expires_s = parse_content_header(Record(record).header).expires_s
+                deadline_ms = expires_s and (expires_s + 1) * 1000  # it was rounded down
+                stored = encode_stream_record(_topic_key(queue), record, deadline_ms)
+                sequence = PublisherSequence(RETAINED_STREAM, queue.uid - 1)
+                if not await channel.store_as_node(RETAINED_STREAM, [stored], sequence=sequence):
+                    refused.append(queue)
+                    return
+            await self._delete(queue)
+
+        everything = list(self._catalog.model.queues(vhost))
+        queues = [queue async for queue in paced(everything) if _topic_key(queue)]
+        queues.sort(key=lambda queue: queue.uid)
+        async with run_channel(InProcessChannel(self._services, vhost, "")) as channel:
+            for at in range(0, len(queues), MIGRATION_BATCH_MAX):
+                batch = queues[at : at + MIGRATION_BATCH_MAX]
+                records = await self._directory.last_messages.read(batch)
+                async with trio.open_nursery() as nursery:
+                    for queue in batch:
+                        nursery.start_soon(move, queue, records.get(queue.uid))
+                if refused:
+                    return
+
+    # The catalog
+
+    def _stream(self, vhost: str) -> Queue | None:
+        return self._catalog.model.queue(vhost, RETAINED_STREAM)
+
+    def _topic_queue(self, vhost: str, key: str) -> Queue | None:
+        if key not in self._queue_keys[vhost]:
+            return None
+        return self._catalog.model.queue(vhost, retained_queue_name(key))
 
     def _prepare_rebuild(self, model: CatalogModel) -> Steps[Callable[[], None]]:
-        by_vhost: defaultdict[str, TopicTree] = defaultdict(TopicTree)
+        queue_keys: defaultdict[str, SortedKeys] = defaultdict(SortedKeys)
         for vhost in model.vhosts():
             for queue in model.queues(vhost.name):
-                if (key := retained_routing_key(queue.name)) is not None:
-                    by_vhost[vhost.name].add(key)
+                if key := _topic_key(queue):
+                    queue_keys[vhost.name].add(key)
+                elif queue.name == RETAINED_STREAM:
+                    queue_keys.setdefault(vhost.name, SortedKeys())
                 yield
 
         def rebuild() -> None:
-            self._by_vhost = by_vhost
+            self._queue_keys = queue_keys
+            for name in queue_keys:
+                self._start_maintenance(name)
 
         return rebuild
 
     def _on_catalog_changed(self, event: Event) -> None:
         match event:
-            case Created(Queue() as queue) if (key := retained_routing_key(queue.name)) is not None:
-                self._by_vhost[queue.vhost].add(key)
-            case Deleted(Queue() as queue) if (key := retained_routing_key(queue.name)) is not None:
-                self._by_vhost[queue.vhost].discard(key)
-
-    async def find_messages(self, vhost: str, pattern: str) -> list[bytes]:
-        """Return the retained messages of the topics that `pattern` matches."""
-        model = self._directory.catalog.model
-        keys: Iterable[str] = (topic_to_routing_key(pattern),) if has_no_wildcards(pattern) else ()
-        matching_queues: list[Queue] = []
-        async for key in paced(keys or self._by_vhost[vhost].iter_matching(pattern)):
-            queue = model.queue(vhost, retained_queue_name(key))
-            if queue is not None:
-                matching_queues.append(queue)
-        if not matching_queues:
-            return []
-        last = self._directory.last_messages
-        return list(
-            (await last.read(matching_queues, within_s=requests.REQUEST_TIMEOUT_S)).values()
-        )
+            case Created(Queue() as queue) if queue.name == RETAINED_STREAM:
+                self._start_maintenance(queue.vhost)
+            case Created(Queue() as queue) if key := _topic_key(queue):
+                self._queue_keys[queue.vhost].add(key)
+                self._start_maintenance(queue.vhost)
+            case Deleted(Queue() as queue) if key := _topic_key(queue):
+                self._queue_keys[queue.vhost].discard(key)
 
 
-async def ensure_retained_queue(channel: ChannelState, key: str) -> None:
-    """Create the queue for a topic's retained message, unless it exists."""
-    services = channel.services
-    name = retained_queue_name(key)
-    if services.catalog.model.queue(channel.vhost, name) is None:
-        command = DeclareQueue(
-            channel.vhost,
-            name,
-            True,
-            False,
-            False,
-            # Set the overflow explicitly, because a catch-all policy may set another.
-            encode_table({"x-max-length": 1, "x-overflow": "drop-head"}),
-            services.directory.node,
-            services.directory.boot,
-            0,
-        )
-        await requests.change_catalog(channel, command)
+def _topic_key(queue: Queue) -> str:
+    """Return the routing key of a topic queue, or "" for any other queue."""
+    key = retained_routing_key(queue.name)
+    is_ours = key and queue.shard and decode_arguments(queue.arguments).get("x-max-length") == 1
+    return key if is_ours else ""
 
 
-async def delete_retained_queue(channel: ChannelState, key: str) -> None:
-    """Delete a topic's retained message, along with its queue."""
-    queue = names.lookup_queue(channel, retained_queue_name(key))
-    if queue is not None:
-        await channel.publish_handler.wait_stored()
-        await queues.delete_queue(channel, queue)
+def unavailable_error() -> MqttError:
+    """Return the error for a request that has waited too long for retained messages."""
+    return MqttError(
+        ReasonCode.SERVER_UNAVAILABLE,
+        "retained messages are not available. Check with `leveret ctl cluster status` that a "
+        "majority of the nodes is running",
+    )

@@ -45,9 +45,9 @@ from .queue_names import (
     transient_queue_name,
 )
 from .reasons import MqttError, ReasonCode, reason_code_for
-from .retained import RetainedTopics, ensure_retained_queue
+from .retained import RetainedStore
 from .subscriptions import Subscription, Subscriptions, subscription_from_binding
-from .topics import parse_filter, topic_to_routing_key
+from .topics import parse_filter, routing_key_to_topic, topic_to_routing_key
 
 log = logging.getLogger(__name__)
 
@@ -84,6 +84,7 @@ TAKEOVER_TIMEOUT_S: Final = 20.0
 """The timeout for a client's previous connection, or that connection's node, to release the
 session."""
 TAKEOVER_RETRY_DELAY_S: Final = 0.1
+ROOM_POLL_INTERVAL_S: Final = 0.05
 
 
 class MqttSession:
@@ -97,9 +98,11 @@ class MqttSession:
         session: Session,
         services: BrokerServices,
         clients: ClientRegistry,
-        retained: RetainedTopics,
+        retained: RetainedStore,
         channel: Callable[[], ChannelState],
         exchange: str,
+        *,
+        keeps_dots: bool,
     ) -> None:
         """channel: returns the connection's channel, or raises if it has closed."""
         self._name = session.name
@@ -117,7 +120,10 @@ class MqttSession:
         ends at once."""
         self.is_persistent = False
         """Whether the subscriptions use the replicated session queue."""
-        self.subscriptions = Subscriptions()
+        self.subscriptions = Subscriptions(keeps_dots=keeps_dots)
+        self._keeps_dots = keeps_dots
+        self.unsubscribed_queues: set[str] = set()
+        """The queues that may still hold messages of a subscription that has ended."""
         self._declare_lock = trio.Lock()
         """The lock that is held while declaring a queue and starting its consumer."""
         self._pending_subscriptions = 0
@@ -174,11 +180,14 @@ class MqttSession:
         return is_session_present
 
     async def prepare_will(self, will: Will) -> bool:
-        """Return whether the client may publish its will, and prepare its retained queue.
+        """Return whether the client may publish its will, and prepare the retained stream.
 
         As in RabbitMQ, a client without the permission is admitted without its will.
         """
-        channel, key = self._get_channel(), topic_to_routing_key(will.topic)
+        channel, key = (
+            self._get_channel(),
+            topic_to_routing_key(will.topic, keeps_dots=self._keeps_dots),
+        )
         try:
             permissions = channel.connection.permissions
             await permissions.settle(lambda: permissions.authorize_publish(self._exchange, key))
@@ -191,7 +200,8 @@ class MqttSession:
             return False
         encode_content_header(len(will.payload), will.qos, 0, will.properties)
         if will.retain and will.payload:
-            await ensure_retained_queue(channel, key)
+            with trio.move_on_after(requests.REQUEST_TIMEOUT_S):
+                await self._retained.ensure_stream(self._vhost)
         return True
 
     async def _find_session_queue(self, name: str, packet: Connect) -> Queue | None:
@@ -231,10 +241,15 @@ class MqttSession:
             if subscription is None:
                 continue
             if binding.source == GROUP_MEMBERSHIP_EXCHANGE:
-                subscription = subscription._replace(filter=parse_filter(binding.routing_key))
+                subscription = subscription._replace(
+                    filter=parse_filter(binding.routing_key, keeps_dots=self._keeps_dots)
+                )
                 self.subscriptions[binding.routing_key] = subscription
             else:
-                self.subscriptions[subscription.filter.pattern] = subscription
+                topic_filter = routing_key_to_topic(
+                    subscription.filter.pattern, keeps_dots=self._keeps_dots
+                )
+                self.subscriptions[topic_filter] = subscription
 
     def delete(self) -> None:
         """Delete the persistent session's queue, without waiting."""
@@ -328,6 +343,9 @@ class MqttSession:
             self._get_channel()
         for encoder in self._encoders.values():
             encoder.clear_options_cache()
+        for error in refusals:  # SUBACK has no such code.
+            if isinstance(error, MqttError) and error.reason == ReasonCode.SERVER_UNAVAILABLE:
+                raise error
         if refusals:
             log.warning(
                 "refused some of a client's subscriptions",
@@ -344,7 +362,7 @@ class MqttSession:
     ) -> list[tuple[str, bytes]]:
         """Add or replace a subscription. Return the retained messages that it should get."""
         subscription = Subscription(
-            parse_filter(request.topic_filter),
+            parse_filter(request.topic_filter, keeps_dots=self._keeps_dots),
             request.qos,
             request.no_local,
             request.retain_as_published,
@@ -390,8 +408,19 @@ class MqttSession:
             or (request.retain_handling and previous)
         ):
             return []
+        await channel.publish_handler.wait_stored(requests.REQUEST_TIMEOUT_S)
         records = await self._retained.find_messages(self._vhost, subscription.filter.pattern)
         return [(queue, record) for record in records]
+
+    async def wait_for_room(self, name: str) -> None:
+        """Wait until a queue of the session can take retained messages without dropping others."""
+        await trio.lowlevel.checkpoint()
+        await self._get_channel().publish_handler.wait_stored()
+        while not self.is_persistent and (queue := names.lookup_queue(self._get_channel(), name)):
+            state = self._services.directory.queue_state(queue.uid)
+            if state is None or state.live_count <= TRANSIENT_QUEUE_LENGTH_MAX // 2:
+                return
+            await trio.sleep(ROOM_POLL_INTERVAL_S)
 
     async def _set_up_subscription(self, topic_filter: str, subscription: Subscription) -> None:
         """Declare, consume and bind the queue of a subscription."""
@@ -444,6 +473,7 @@ class MqttSession:
                 )
         else:
             await self._bind(queue, subscription, is_bind=False)
+            self.unsubscribed_queues.add(queue)
         del self.subscriptions[topic_filter]
         return ReasonCode.SUCCESS
 

@@ -10,12 +10,12 @@ from leveret.amqp.fields import Value
 from .fields import encode_binary
 from .topics import (
     TopicFilter,
-    binding_key_to_filter,
     has_no_wildcards,
     is_hidden_system_topic,
     is_valid_topic,
     matches,
     routing_key_to_topic,
+    with_key_separators,
 )
 
 CACHED_ROUTES_MAX: Final = 4_096
@@ -59,7 +59,7 @@ def subscription_from_binding(
         arguments.get(_IDENTIFIER_ARGUMENT, 0),
     ):
         case int(qos), int(options), int(identifier):
-            pattern = TopicFilter("", binding_key_to_filter(routing_key))
+            pattern = TopicFilter("", routing_key.replace("*", "+"))
             return Subscription(pattern, qos, options & 1 != 0, options & 2 != 0, identifier)
         case _:
             return None
@@ -83,12 +83,13 @@ class Subscriptions(dict[str, Subscription]):
     Modify this dict only by item assignment and `del`, which keep its indexes up to date.
     """
 
-    __slots__ = ("_exact", "_wildcard", "no_local_count")
+    __slots__ = ("_exact", "_wildcard", "keeps_dots", "no_local_count")
 
-    def __init__(self) -> None:
+    def __init__(self, *, keeps_dots: bool = False) -> None:
         super().__init__()
+        self.keeps_dots = keeps_dots
         self._exact: dict[str, list[Subscription]] = {}
-        """The subscriptions without wildcards, by topic. There may be thousands."""
+        """The subscriptions without wildcards, by routing key. There may be thousands."""
         self._wildcard: dict[str, Subscription] = {}
         """The subscriptions with wildcards, by topic filter."""
         self.no_local_count = 0
@@ -100,9 +101,7 @@ class Subscriptions(dict[str, Subscription]):
         self.no_local_count += subscription.no_local
         if not subscription.filter.group:
             if has_no_wildcards(subscription.filter.pattern):
-                self._exact.setdefault(
-                    routing_key_to_topic(subscription.filter.pattern), []
-                ).append(subscription)
+                self._exact.setdefault(subscription.filter.pattern, []).append(subscription)
             else:
                 self._wildcard[topic_filter] = subscription
 
@@ -113,10 +112,10 @@ class Subscriptions(dict[str, Subscription]):
         if topic_filter in self._wildcard:
             del self._wildcard[topic_filter]
         elif not subscription.filter.group:
-            topic = routing_key_to_topic(subscription.filter.pattern)
-            self._exact[topic].remove(subscription)
-            if not self._exact[topic]:
-                del self._exact[topic]
+            key = subscription.filter.pattern
+            self._exact[key].remove(subscription)
+            if not self._exact[key]:
+                del self._exact[key]
 
     def delivery_options(self, routing_key: str, *, shared: str | None = None) -> DeliveryOptions:
         """Return how messages with a routing key are delivered.
@@ -127,12 +126,13 @@ class Subscriptions(dict[str, Subscription]):
         is delivered at QoS 1. The exception is `$` topics, which AMQP wildcards match but MQTT
         wildcards don't.
         """
-        topic = routing_key_to_topic(routing_key)
+        topic = routing_key_to_topic(routing_key, keeps_dots=self.keeps_dots)
+        key = with_key_separators(topic, keeps_dots=self.keeps_dots)
         if shared is not None:
             candidates = matching = [self[shared]] if shared in self else []
         else:
-            candidates = [*self._exact.get(topic, ()), *self._wildcard.values()]
-            matching = [one for one in candidates if matches(one.filter.pattern, topic)]
+            candidates = [*self._exact.get(key, ()), *self._wildcard.values()]
+            matching = [one for one in candidates if matches(one.filter.pattern, key)]
         is_deliverable = is_valid_topic(topic)
         if topic.startswith("$"):
             matching = [

@@ -1,12 +1,14 @@
 """Validates and matches MQTT topics and filters, and maps them to AMQP keys. No I/O.
 
-As in RabbitMQ, `/` becomes `.` and `+` becomes `*`, so a dot in a topic acts like a slash.
+As in RabbitMQ, `/` becomes `.` and `+` becomes `*`, so a dot in a topic acts like a slash. With
+`keeps_dots`, a dot becomes a slash in turn, and so can be restored.
 
 Spec: MQTT 5.0, 4.7 and 4.8.2.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Iterator
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -18,12 +20,16 @@ TOPIC_BYTES_MAX: Final = 255
 
 SHARED_PREFIX: Final = "$share/"
 
-_TO_KEY_TRANSLATION: Final = str.maketrans("/+", ".*")
-_TO_FILTER_TRANSLATION: Final = str.maketrans(".*", "/+")
+_SWAP_SEPARATORS: Final = str.maketrans("/.", "./")
+
+
+def with_key_separators(text: str, *, keeps_dots: bool) -> str:
+    """Return a topic or filter with dots between its levels."""
+    return text.translate(_SWAP_SEPARATORS) if keeps_dots else text.replace("/", ".")
 
 
 @lru_cache(maxsize=4096)
-def topic_to_routing_key(topic: str) -> str:
+def topic_to_routing_key(topic: str, *, keeps_dots: bool = False) -> str:
     """Return the routing key for publishing to `topic`.
 
     Raises:
@@ -40,17 +46,12 @@ def topic_to_routing_key(topic: str) -> str:
         raise MqttError(
             ReasonCode.TOPIC_NAME_INVALID, f"the topic is longer than {TOPIC_BYTES_MAX} bytes"
         )
-    return topic.translate(_TO_KEY_TRANSLATION)
+    return with_key_separators(topic, keeps_dots=keeps_dots)
 
 
-def routing_key_to_topic(routing_key: str) -> str:
+def routing_key_to_topic(routing_key: str, *, keeps_dots: bool = False) -> str:
     """Return the topic for a routing key. It may be invalid; see `is_valid_topic`."""
-    return routing_key.replace(".", "/")
-
-
-def binding_key_to_filter(binding_key: str) -> str:
-    """Return the topic filter that corresponds to a binding key."""
-    return binding_key.translate(_TO_FILTER_TRANSLATION)
+    return routing_key.translate(_SWAP_SEPARATORS) if keeps_dots else routing_key.replace(".", "/")
 
 
 def is_valid_topic(topic: str) -> bool:
@@ -64,15 +65,15 @@ class TopicFilter(NamedTuple):
     group: str
     """The share name of a shared subscription, or "" for a normal one."""
     pattern: str
-    """The topic filter without the `$share/NAME/` prefix."""
+    """The topic filter without the `$share/NAME/` prefix, with the separators of a routing key."""
 
     @property
     def binding_key(self) -> str:
         """The AMQP binding key that matches the same topics."""
-        return self.pattern.translate(_TO_KEY_TRANSLATION)
+        return self.pattern.replace("+", "*")
 
 
-def parse_filter(topic_filter: str) -> TopicFilter:
+def parse_filter(topic_filter: str, *, keeps_dots: bool = False) -> TopicFilter:
     """Parse and validate a topic filter.
 
     Raises:
@@ -102,58 +103,53 @@ def parse_filter(topic_filter: str) -> TopicFilter:
         raise _invalid_filter_error(
             topic_filter[:64], f"the filter is longer than {TOPIC_BYTES_MAX} bytes"
         )
-    return TopicFilter(group, pattern)
+    return TopicFilter(group, with_key_separators(pattern, keeps_dots=keeps_dots))
 
 
-class TopicTree:
-    """A trie of routing keys that quickly finds those matching a topic filter."""
+class SortedKeys:
+    """A set of routing keys that quickly finds those matching a topic filter.
+
+    A sorted list needs far less memory than a trie, and a search can resume at any key.
+    """
 
     def __init__(self) -> None:
-        self.children: dict[str, TopicTree] = {}
-        self.is_terminal = False
-        """Whether the path to this node is a complete routing key in the trie."""
+        self._keys: list[str] = []
 
-    def add(self, routing_key: str) -> None:
+    def __len__(self) -> int:
+        return len(self._keys)
+
+    def __contains__(self, key: str) -> bool:
+        at = bisect_left(self._keys, key)
+        return self._keys[at : at + 1] == [key]
+
+    def add(self, key: str) -> None:
         """Add a routing key."""
-        tree = self
-        for level in routing_key.split("."):
-            tree = tree.children.setdefault(level, TopicTree())
-        tree.is_terminal = True
+        if key not in self:
+            insort(self._keys, key)
 
-    def discard(self, routing_key: str) -> None:
+    def discard(self, key: str) -> None:
         """Remove a routing key, if it is present."""
-        path, tree = [], self
-        for level in routing_key.split("."):
-            if level not in tree.children:
-                return
-            path.append((tree, level))
-            tree = tree.children[level]
-        tree.is_terminal = False
-        while path and not tree.is_terminal and not tree.children:
-            tree, level = path.pop()
-            del tree.children[level]
+        if key in self:
+            del self._keys[bisect_left(self._keys, key)]
 
-    def iter_matching(self, pattern: str) -> Iterator[str]:
-        """Yield the keys that match a filter. The tree may change during the iteration."""
-        pattern_levels = _split_levels(pattern)
-        stack = [(self, 0, "")]
-        while stack:
-            tree, depth, key = stack.pop()
-            level = pattern_levels[depth] if depth < len(pattern_levels) else ""
-            if tree.is_terminal and (depth == len(pattern_levels) or level == "#"):
-                yield key[1:]
-            if level == "#":
-                names, next_depth = list(tree.children), depth
-            elif level == "+":
-                names, next_depth = list(tree.children), depth + 1
-            elif depth < len(pattern_levels) and level in tree.children:
-                names, next_depth = [level], depth + 1
-            else:
-                continue
-            for name in reversed(names):
-                if not key and is_hidden_system_topic(pattern, name):
-                    continue
-                stack.append((tree.children[name], next_depth, f"{key}.{name}"))
+    def search(self, pattern: str, start: str = "") -> Iterator[tuple[str, bool]]:
+        """Yield each key that is examined, and whether it matches. The set may change meanwhile."""
+        while (at := bisect_left(self._keys, start)) < len(self._keys):
+            key = self._keys[at]
+            yield key, matches(pattern, key)
+            start, parent = key + "\0", ""
+            for wanted, level in zip((*_split_levels(pattern), None), key.split("."), strict=False):
+                if wanted == "#":
+                    break
+                if wanted not in ("+", level):
+                    # Skip to the wanted level, to its children, or past the parent's children.
+                    targets = [] if wanted is None else [parent + wanted, f"{parent}{wanted}."]
+                    targets += [parent[:-1] + "/"] if parent else []
+                    start = next((one for one in targets if one > key), "")
+                    if not start:
+                        return
+                    break
+                parent += level + "."
 
 
 def has_no_wildcards(pattern: str) -> bool:
@@ -171,14 +167,14 @@ def is_hidden_system_topic(pattern: str, topic: str) -> bool:
 
 @lru_cache(maxsize=4096)
 def _split_levels(pattern: str) -> tuple[str, ...]:
-    return tuple(pattern.replace(".", "/").split("/"))
+    return tuple(pattern.split("."))
 
 
-def matches(pattern: str, topic: str) -> bool:
-    """Return whether a filter, without its share name, matches a topic."""
-    if is_hidden_system_topic(pattern, topic):
+def matches(pattern: str, key: str) -> bool:
+    """Return whether a `TopicFilter.pattern` matches a routing key."""
+    if is_hidden_system_topic(pattern, key):
         return False
-    pattern_levels, levels = _split_levels(pattern), topic.split("/")
+    pattern_levels, levels = _split_levels(pattern), key.split(".")
     if pattern_levels[-1] == "#":
         pattern_levels = pattern_levels[:-1]
         if len(levels) < len(pattern_levels):

@@ -16,14 +16,16 @@ from leveret.actors import tell
 from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.broker.announcements.system_publisher import SystemMessage
 from leveret.broker.queues.replicated.message_attributes import may_have_attributes
-from leveret.catalog.catalog import CatalogTimeout
-from leveret.catalog.commands import DeleteQueue
+from leveret.catalog.catalog import CatalogTimeout, ChangeRefused
 from leveret.transport import NodeId, Peers
 
 from .fields import FieldReader, Property, encode_properties
-from .messages import RETAINED_COPY, encode_content_header
+from .messages import encode_content_header, encode_retained_copy
 from .packets import Will
-from .queue_names import retained_queue_name
+from .queue_names import RETAINED_STREAM
+from .reasons import MqttError
+from .retained import RetainedStore
+from .retained_index import encode_stream_record
 from .topics import topic_to_routing_key
 
 if TYPE_CHECKING:
@@ -36,6 +38,7 @@ log = logging.getLogger(__name__)
 CHANNEL: Final = "mqtt wills"
 """The channel on the links between nodes that is used to exchange Will Messages."""
 MAJORITY_TIMEOUT_S: Final = 30.0
+SESSION_END_FORMAT: Final = 8
 
 _ALL_PROPERTIES: Final = frozenset(Property)
 
@@ -50,14 +53,18 @@ class WillRegistry:
         self,
         directory: ActorDirectory,
         links: Peers,
+        retained: RetainedStore,
         *,
         exchange: str,
+        keeps_dots: bool,
         lost_after_s: float,
         start: Callable[[Callable[[], Awaitable[None]]], None],
     ) -> None:
         """start: runs a task for the lifetime of the node."""
         self._directory = directory
         self._links = links
+        self._retained = retained
+        self._keeps_dots = keeps_dots
         self._exchange = exchange
         self._lost_after_s = lost_after_s
         self._start_task = start
@@ -80,6 +87,19 @@ class WillRegistry:
         """Discard a local client's will without publishing it."""
         if self._local_wills.pop(client, None) is not None:
             self._broadcast(("forget", *client))
+
+    def nodes_with_will(self, client: ClientKey) -> list[int]:
+        """Return the other nodes that must learn of the end of a client's session."""
+        if not self._directory.supports_format(SESSION_END_FORMAT):
+            return []
+        return [node for node, (_, wills) in self._remote_wills.items() if client in wills]
+
+    def on_session_ended(self, client: ClientKey) -> None:
+        """Publish a local client's delayed will without further delay."""
+        will = self._local_wills.get(client)
+        if will is not None and will.properties.get(Property.WILL_DELAY):
+            self.discard(client)
+            self.publish(client[0], will)
 
     def on_taken_over(self, client: ClientKey) -> None:
         """Discard a delayed will, because its client has reconnected within the delay."""
@@ -118,22 +138,32 @@ class WillRegistry:
 
     def publish(self, vhost: str, will: Will) -> None:
         """Publish a will, and update the retained message if its retain flag is set."""
-        key = topic_to_routing_key(will.topic)
+        key = topic_to_routing_key(will.topic, keeps_dots=self._keeps_dots)
         props = dict(will.properties)
         props.pop(Property.WILL_DELAY, None)
         route, now_ms = encode_route(self._exchange, key), self._directory.now_ms()
         size = len(will.payload)
-        header = encode_content_header(size, will.qos, int(will.retain), props, now_ms=now_ms)
+        if will.retain:
+            copy = encode_retained_copy(route, will.payload, will.qos, props, now_ms)
+            if self._retained.is_ready(vhost, key):
+                self._publish_record(vhost, "", RETAINED_STREAM, encode_stream_record(key, *copy))
+            else:
+                self._start_background(lambda: self._put_retained(vhost, key, *copy))
+        header = encode_content_header(
+            size, will.qos, int(will.retain), props, now_ms=now_ms, keeps_dots=self._keeps_dots
+        )
         self._publish_record(vhost, self._exchange, key, encode_record(route, header, will.payload))
-        if will.retain and not will.payload:
-            queue = self._directory.catalog.model.queue(vhost, retained_queue_name(key))
-            if queue is not None:
-                command = DeleteQueue(vhost, queue.name, queue.uid)
-                self._directory.catalog.submit(command, lambda _: None)
-        elif will.retain:
-            header = encode_content_header(size, will.qos, RETAINED_COPY, props, now_ms=now_ms)
-            record = encode_record(route, header, will.payload)
-            self._publish_record(vhost, "", retained_queue_name(key), record)
+
+    async def _put_retained(self, vhost: str, key: str, record: bytes, deadline_ms: int) -> None:
+        try:
+            if await self._retained.put(vhost, key, record, deadline_ms):
+                return
+            reason = "a queue refused it"
+        except (ChangeRefused, MqttError) as error:
+            reason = str(error)
+        log.warning(
+            "could not retain a client's will message", extra={"vhost": vhost, "reason": reason}
+        )
 
     def _publish_record(self, vhost: str, exchange: str, key: str, record: bytes) -> None:
         actor = self._directory.exchange(vhost, exchange)

@@ -366,6 +366,16 @@ class KeyIndexer:
             # It was added first, so that the key never seems to be absent.
             yield from self._remove_earlier(key_hash, sequence, message.key, spares_pinned=True)
 
+    def remove_through(self, key: bytes, sequence: int) -> bool:
+        """Remove a key's messages up to `sequence`. Return False if that one isn't indexed yet."""
+        if sequence >= self.next_sequence:
+            return False
+        if not self._removed:
+            tell(self._ref, ResumeWork())
+        for _ in self._remove_earlier(hash_key(key), sequence + 1, key, spares_pinned=False):
+            pass
+        return True
+
     def _remove_earlier(
         self, key_hash: int, sequence: int, key: bytes, *, spares_pinned: bool
     ) -> Iterator[None]:

@@ -395,7 +395,9 @@ class StreamLeader(Leader):
 
     # Keys
 
-    def _get_or_create_indexer(self) -> KeyIndexer:
+    @property
+    def indexer(self) -> KeyIndexer:
+        """The indexer of the stream's keys. The first use creates it."""
         if self._indexer is None:
             self._indexer = KeyIndexer(
                 self.state, self._log, self._ref, self._timer, self.rule_check
@@ -411,7 +413,7 @@ class StreamLeader(Leader):
                 now_ms = self._log.now_ms()
                 self._timer.wake_no_later_than(now_ms + FORMAT_POLL_INTERVAL_MS, now_ms)
                 return
-        indexer = self._get_or_create_indexer()
+        indexer = self.indexer
         keeps_tombstones = self._context.cluster_format() >= TOMBSTONES_FORMAT
         indexer.configure(
             compacts=self._retention.compacts,
@@ -424,7 +426,7 @@ class StreamLeader(Leader):
 
     def _start_key_search(self, reader: StreamReader, query: KeyQuery, *, resumes: bool) -> None:
         search = reader.key_search = KeySearch(
-            query, reader.position, self._get_or_create_indexer(), resumes=resumes
+            query, reader.position, self.indexer, resumes=resumes
         )
         for key_hash in search.hashes:
             self._readers_by_hash.setdefault(key_hash, {})[reader] = search

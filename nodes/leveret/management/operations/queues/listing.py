@@ -258,13 +258,13 @@ async def rank_queues(
     vhost: str | None = None,
     *,
     is_reversed: bool = False,
-    system: bool = True,
+    system: bool | None = True,
 ) -> list[QueueKey]:
     """Return the queues sorted by `by`, with ties always in order of name."""
     queues = await _listed_queues(context, vhost, system=system)
     is_rough = by != "consumers" and len(queues) > EXACT_COUNT_QUEUES_MAX
     # Don't count the messages of all workflow runs only to rank a few other queues.
-    is_few = not system and len(queues) <= EXACT_COUNT_QUEUES_MAX
+    is_few = system is False and len(queues) <= EXACT_COUNT_QUEUES_MAX
     names = sorted({queue.name for queue in queues}) if is_few else None
     counts_by_uid, _ = await _fetch_queue_counts(context, vhost, names, is_rough=is_rough)
     sign = -1 if is_reversed else 1
@@ -285,7 +285,7 @@ async def rank_queues(
 
 @operation(access=VHOST_CONTENTS_ACCESS)
 async def sorted_queues(
-    context: NodeContext, vhost: str | None = None, *, system: bool = True
+    context: NodeContext, vhost: str | None = None, *, system: bool | None = True
 ) -> list[VhostRows[Queue]]:
     """Return the queues as the catalog stores them, by virtual host and name."""
     model = await read_catalog_requiring(context, vhost=vhost)
@@ -293,16 +293,31 @@ async def sorted_queues(
 
     def listed(name: str) -> list[Queue]:
         queues = model.sorted_queues(name)
-        return [queue for queue in queues if queue.uid not in hidden] if hidden else queues
+        return (
+            [one for one in queues if _is_listed(hidden.get(one.uid), system=system)]
+            if hidden
+            else queues
+        )
 
     return await rows_by_vhost(model, vhost, listed)
 
 
-async def _listed_queues(context: NodeContext, vhost: str | None, *, system: bool) -> list[Queue]:
+def _is_listed(kind: SystemKind | None, *, system: bool | None) -> bool:
+    # RabbitMQ has no queue for retained messages, so scripts that clear all queues spare them.
+    return kind != "retained" if system is None else system or kind is None
+
+
+async def _listed_queues(
+    context: NodeContext, vhost: str | None, *, system: bool | None
+) -> list[Queue]:
     """Return the queues of one or all virtual hosts. system: whether to include system queues."""
     queues = select_queues(await read_catalog_requiring(context, vhost=vhost), vhost, None)
     hidden = context.directory.system_queues
-    return queues if system else [queue for queue in queues if queue.uid not in hidden]
+    return (
+        queues
+        if system
+        else [one for one in queues if _is_listed(hidden.get(one.uid), system=system)]
+    )
 
 
 async def _fetch_queue_counts(
@@ -586,7 +601,7 @@ class _SortedQueues(Rows[QueueKey | Queue]):
 async def show_queues(call: ApiCall, vhost: str | None = None) -> object:
     """List queues. With `system=false`, the list has no system queues."""
     query = call.query
-    system = query.get("system", "").strip().lower() != "false"
+    system = query["system"].strip().lower() != "false" if "system" in query else None
     order, is_reversed = query.get("sort") or "name", query.get("sort_reverse") == "true"
     if "page" in query and order in SORT_KEY_BY_FIELD:
         by = SORT_KEY_BY_FIELD[order]
@@ -600,7 +615,7 @@ async def show_queues(call: ApiCall, vhost: str | None = None) -> object:
         return _SortedQueues(call, in_order[::-1] if is_reversed else in_order)
     has_counts = query.get("disable_stats") != "true" or query.get("enable_queue_totals") == "true"
     queues = await call.invoke(list_queues, vhost=vhost, counts=has_counts)
-    rows = [row for row in queues.rows if system or row.system is None]
+    rows = [row for row in queues.rows if _is_listed(row.system, system=system)]
     return Rows(rows, await _queue_renderer(call) if has_counts else partial(_queue_json, None))
 
 

@@ -1,0 +1,197 @@
+"""Retained messages and wills: their stream, its migration, their order, and topics with dots."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import trio
+
+from leveret.catalog.commands import UpdateVirtualHost
+from leveret.consensus.formats import NEWEST_FORMAT
+from leveret.protocols.mqtt import connection, retained_index, session
+from leveret.protocols.mqtt.fields import Properties, Property
+from leveret.protocols.mqtt.packets import (
+    PubAck,
+    Publish,
+    SubscriptionRequest,
+    Unsubscribe,
+    Will,
+)
+from leveret.protocols.mqtt.queue_names import RETAINED_STREAM
+from leveret.protocols.mqtt.retained import RetainedStore
+from leveret.testing import Cluster, cluster
+from tests.protocols.mqtt.talk import Client, join
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+
+SETTINGS = {"mqtt.listen": "127.0.0.1:0"}
+
+
+@pytest.fixture
+def stores(monkeypatch: pytest.MonkeyPatch) -> list[RetainedStore]:
+    made, create = [], RetainedStore.__init__
+
+    def record(store: RetainedStore, *arguments: object) -> None:
+        made.append(store)
+        create(store, *arguments)
+
+    monkeypatch.setattr(RetainedStore, "__init__", record)
+    return made
+
+
+def stored(store: RetainedStore) -> dict[str, int]:
+    queues = [one for one in store._catalog.model.queues("/") if "retained" in one.name]
+    return {one.name: store._directory.queue_state(one.uid).live_count for one in queues}
+
+
+async def retain(
+    client: Client, topic: str, payload: bytes, props: Properties | None = None
+) -> None:
+    await client.say(Publish(topic, payload, 1, retain=True, packet_id=1, properties=props or {}))
+    answer = await client.hear()
+    assert isinstance(answer, PubAck)
+    assert answer.reason < 0x80
+
+
+async def drain(client: Client) -> list[tuple[str, bytes]]:
+    heard = []
+    with trio.move_on_after(2):
+        while packet := await client.hear():
+            heard.append((packet.topic, packet.payload))
+            if packet.qos:
+                await client.say(PubAck(packet.packet_id))
+    return heard
+
+
+async def found(nodes: Cluster, node: int, topic_filter: str = "#") -> list[tuple[str, bytes]]:
+    client, _ = await join(nodes, node, "reader")
+    await client.subscribe(SubscriptionRequest(topic_filter, 1))
+    heard = await drain(client)
+    client.reset()
+    return heard
+
+
+async def test_nothing_is_left_of_expired_or_deleted_messages(stores: list[RetainedStore]) -> None:
+    async with cluster(1, settings=SETTINGS) as nodes:
+        client, _ = await join(nodes, 1, "c", level=5)
+        for topic in ("expires", "renewed", "deleted"):
+            await retain(client, topic, b"first")
+            await retain(client, topic, b"brief", {Property.MESSAGE_EXPIRY: 5})
+        await retain(client, "renewed", b"lasting")
+        await retain(client, "deleted", b"")
+        await nodes.restart(1)
+        await trio.sleep(20)
+
+        assert {RETAINED_STREAM: 1} == stored(stores[-1])
+        assert [("renewed", b"lasting")] == await found(nodes, 1)
+
+
+async def test_messages_move_to_the_stream_after_an_upgrade(stores: list[RetainedStore]) -> None:
+    def install(nodes: Cluster, newest_format: int) -> None:
+        node = nodes._nodes[3]
+        node._environment = replace(node._environment, newest_format=newest_format)
+
+    class Mixed(Cluster):
+        def _make_nodes(self, nursery: trio.Nursery) -> None:
+            super()._make_nodes(nursery)
+            install(self, 7)
+
+    async with Mixed(3, loopback=False, settings=SETTINGS, seed=0) as nodes:
+        client, _ = await join(nodes, 1, "c", level=5)
+        for topic in "abc":
+            await retain(client, topic, b"old")
+        await retain(client, "d", b"old", {Property.MESSAGE_EXPIRY: 15})
+        assert [(topic, b"old") for topic in "abcd"] == await found(nodes, 2)
+        assert {f"mqtt-retained-{topic}": 1 for topic in "abcd"} == stored(stores[-1])
+
+        await stores[-1]._catalog.change(UpdateVirtualHost("/", queues_max=4), 5)
+        install(nodes, NEWEST_FORMAT)
+        await nodes.restart(3)
+        await retain(client, "b", b"new")
+        await retain(client, "c", b"")
+        await trio.sleep(20)
+
+        assert {RETAINED_STREAM: 2} == stored(stores[-1])
+        assert [("a", b"old"), ("b", b"new")] == await found(nodes, 3)
+
+
+async def test_an_old_value_never_follows_the_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    find = RetainedStore.find_messages
+
+    async def find_and_change(*arguments: object) -> list[bytes]:
+        records = await find(*arguments)
+        await retain(gateway, "a", b"open")
+        return records
+
+    monkeypatch.setattr(RetainedStore, "find_messages", find_and_change)
+    async with cluster(1, settings=SETTINGS) as nodes:
+        gateway, _ = await join(nodes, 1, "gateway")
+        for topic in "ab":
+            await retain(gateway, topic, b"closed")
+
+        assert [("a", b"open"), ("b", b"closed")] == await found(nodes, 1)
+
+
+async def test_the_backlog_of_an_ended_subscription_hides_no_value() -> None:
+    async with cluster(1, settings=SETTINGS) as nodes:
+        gateway, _ = await join(nodes, 1, "gateway")
+        slow, _ = await join(nodes, 1, "slow", level=5, properties={Property.RECEIVE_MAXIMUM: 1})
+        await slow.subscribe(SubscriptionRequest("a", 1))
+        await retain(gateway, "a", b"1")
+        await retain(gateway, "a", b"2")
+        first = await slow.hear()
+        await slow.say(Unsubscribe(9, ["a"]))
+        await slow.hear()
+        await retain(gateway, "a", b"3")
+
+        await slow.subscribe(SubscriptionRequest("a", 1))
+        await slow.say(PubAck(first.packet_id))
+
+        assert [("a", b"2"), ("a", b"3")] == await drain(slow)
+
+
+async def test_a_subscriber_gets_more_than_its_queue_holds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session, "TRANSIENT_QUEUE_LENGTH_MAX", 8)
+    monkeypatch.setattr(session, "RECEIVE_MAXIMUM", 1)
+    monkeypatch.setattr(connection, "RETAINED_BATCH_MAX", 3)
+    monkeypatch.setattr(retained_index, "PAGE_KEYS_MAX", 7)
+    async with cluster(1, settings=SETTINGS) as nodes:
+        client, _ = await join(nodes, 1, "c")
+        messages = [(f"a/{number:02}", b"x") for number in range(30)]
+        for message in messages:
+            await retain(client, *message)
+
+        await client.subscribe(SubscriptionRequest("a/+", 1))
+        await trio.sleep(1)
+
+        assert messages == await drain(client)
+
+
+@pytest.mark.parametrize("node", [1, 2])
+async def test_a_delayed_will_is_sent_if_a_takeover_ends_its_session(node: int) -> None:
+    async with cluster(2, settings=SETTINGS) as nodes:
+        for name, expiry_s, clean in ("a", 99, True), ("b", 0, False), ("resumed", 99, False):
+            will = Will(name, b"gone", retain=True, properties={Property.WILL_DELAY: 60})
+            props = {Property.SESSION_EXPIRY: expiry_s}
+            await join(nodes, 1, name, level=5, will=will, properties=props)
+            await trio.sleep(0.1)
+            await join(nodes, node, name, level=5, clean=clean)
+        await trio.sleep(1)
+
+        assert [("a", b"gone"), ("b", b"gone")] == await found(nodes, 1)
+
+
+async def test_a_setting_keeps_the_dots_in_topics() -> None:
+    async with cluster(1, settings={**SETTINGS, "mqtt.keeps_dots": True}) as nodes:
+        host, _ = await join(nodes, 1, "host", clean=False)
+        await host.subscribe(SubscriptionRequest("spBv1.0/+", 1))
+        host, _ = await join(nodes, 1, "host", clean=False)
+        edge, _ = await join(nodes, 1, "edge", will=Will("spBv1.0/death", b"2", retain=True))
+        await retain(edge, "spBv1.0/birth", b"1")
+        await retain(edge, "spBv1/0/birth", b"other")
+        edge.reset()
+
+        expected = [("spBv1.0/birth", b"1"), ("spBv1.0/death", b"2")]
+        assert expected == await drain(host)
+        assert expected == await found(nodes, 1, "+/+")
