@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from leveret.cli.chaos.reaper import ProcessTree
+from leveret.cli.local.nodes import _listener_settings
 from tests.support import nodes
 
 SHOPS = Path(__file__).parent / "shops"
@@ -87,6 +88,22 @@ def test_each_finding_goes_to_the_command_that_makes_the_mistake(tmp_path):
     assert "pika: 0 missing, 0 twice" in (tmp_path / ".leveret/chaos/check.log").read_text()
     assert f"--seed {report['seed']}" in report["repeat"]
     assert "confirm_delivery" in Path(report["report"]).read_text()
+
+
+def test_messages_that_are_deleted_with_their_queue_fail_the_run(tmp_path):
+    report = run(tmp_path, *shop("pika", "deletes"), *PATIENT, "--faults", "lost-acks")
+
+    assert not report["passed"]
+    assert "`pika_deletes` (reason: deleted)" in str(report["findings"])
+
+
+def test_each_node_gets_its_own_ports_for_other_protocols(monkeypatch):
+    monkeypatch.setenv("LEVERET_STOMP_LISTEN", "127.0.0.1:61613")
+    monkeypatch.setenv("LEVERET_STOMP_TLS_LISTEN", "127.0.0.1:61614")
+
+    ports = [[int(one[-5:]) for one in _listener_settings(id_, 3, {61616})] for id_ in (1, 2, 3)]
+
+    assert ports == [[61613, 61614], [61615, 61618], [61617, 61619]]
 
 
 def test_a_command_that_fails_at_once_is_no_pass(tmp_path):

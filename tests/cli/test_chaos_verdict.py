@@ -1,5 +1,9 @@
 """What `leveret chaos` concludes from the frames of a connection."""
 
+import json
+import time
+from collections import Counter
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -137,6 +141,64 @@ def test_new_messages_of_a_command_that_also_consumes_are_no_backlog(left, is_pa
     seen.record_backlog({"q": QueueCounts(1, 100)}, {"q": QueueCounts(left, 200)})
 
     assert judge(seen).is_pass == is_pass
+
+
+@pytest.mark.parametrize(
+    ("drop", "check", "is_pass"),
+    [
+        (("deleted", "billing"), None, False),
+        (("unroutable", "orders"), None, False),
+        (("expired", "billing"), Exit(0, ""), True),
+        (("deleted", "replies"), None, True),
+        (("rejected", "replies"), None, False),
+    ],
+)
+def test_a_drop_is_always_named_and_fails_unless_it_is_intended(drop, check, is_pass):
+    activity = observe([spec.QueueDeclare(queue="replies", exclusive=True), *consume()])
+
+    verdict = judge(Observations([activity], FAULTS, drops=Counter([drop]), check=check))
+
+    assert verdict.is_pass == is_pass
+    assert drop[1] in verdict.findings[0].text
+
+
+def test_messages_that_no_consumer_gets_are_no_pass():
+    assert not judge(Observations([observe(consume())], FAULTS, unconsumed={"dead": 3})).is_pass
+
+
+@pytest.mark.parametrize(
+    ("event", "ends_after_ack_s", "expected"),
+    [("succeeded", 900, ["lost-tasks"]), ("succeeded", -900, []), ("failed", 0, ["failed-tasks"])],
+)
+def test_a_killed_worker_is_judged_by_its_events(event, ends_after_ack_s, expected):
+    activity = Activity("worker")
+    observer = ConnectionObserver(activity, set(), lambda: 5.0)
+    request, ok, deliver = (method.encode() for method in consume())
+    observer.on_client_data(PROTOCOL_HEADER + encode_method(1, request))
+    observer.on_broker_data(encode_method(1, ok))
+    end = {"type": f"task-{event}", "timestamp": time.time() + ends_after_ack_s, "runtime": 900}
+    for id_, events in ("first", [{**end, "uuid": "first"}]), ("second", []):
+        header = Properties(headers={"id": id_, "task": "ship"}).encode(0)
+        observer.on_broker_data(encode_content(1, deliver, header, b"", 4096))
+        observer.on_client_data(encode_method(1, CONFIRM.encode()))
+        observer.on_client_data(publish(json.dumps(events).encode(), "celeryev"))
+    observer.on_fault("your processes were killed")
+    activity.kill_count += 1
+    observer.on_lost({"q"})
+
+    assert kinds(activity) == expected
+    assert "1 of the 2 tasks" in judge(Observations([activity], FAULTS)).not_judged[0]
+
+
+@pytest.mark.parametrize(
+    ("headers", "library"), [({}, "kombu"), ({"id": "1", "task": "ship"}, "Celery")]
+)
+def test_only_senders_of_tasks_get_the_advice_for_celery(headers, library):
+    method, header = spec.BasicPublish(routing_key="q"), Properties(headers=headers).encode(0)
+    activity = observe([encode_content(1, method.encode(), header, b"", 4096)])
+    activity.library = "py-amqp"
+
+    assert f"With {library}" in judge(Observations([activity], FAULTS)).findings[0].remedy
 
 
 @given(

@@ -37,6 +37,7 @@ _ERROR_CLASS_BY_KIND: Final[dict[ErrorKind, type[CommandError]]] = {
     "malformed": InternalFailure,
     "not_found": OperationFailed,
     "refused": OperationFailed,
+    "forbidden": OperationFailed,
     "unavailable": OperationFailed,
     "timeout": OperationFailed,
     "internal": InternalFailure,

@@ -19,6 +19,8 @@ for url in URLS:
             pika.URLParameters(f"{url}?stack_timeout=2&{HEARTBEAT}")
         )
         channel = connection.channel()
+        if "deletes" in MISTAKES and ROLE == "receive":
+            channel.queue_delete(QUEUE)
         channel.queue_declare(QUEUE, durable="transient-queue" not in MISTAKES)
         if "no-confirms" not in MISTAKES:
             channel.confirm_delivery()

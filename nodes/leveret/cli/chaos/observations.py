@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from leveret.cli.chaos.plan import Fault
+from leveret.cli.chaos.task_outcomes import TaskOutcomes
 
 SHORT_HEARTBEAT_S: Final = 10
 TEMPORARY: Final = ""
@@ -52,6 +53,8 @@ class Activity:
     is_supervised: bool = False
     """Whether the run kills the command, and restarts it whenever it fails."""
     library: str = ""
+    uses_tasks: bool = False
+    tasks: TaskOutcomes = field(default_factory=TaskOutcomes)
     nodes: set[int] = field(default_factory=set)
     """The nodes that it has tried to connect to."""
     uses_other_protocol: bool = False
@@ -64,6 +67,7 @@ class Activity:
     """Whether it published before it received anything, so not only in response to messages."""
     consumed_queues: set[str] = field(default_factory=set)
     auto_ack_queues: set[str] = field(default_factory=set)
+    exclusive_queues: set[str] = field(default_factory=set)
     transient_queues: set[str] = field(default_factory=set)
     without_confirms: Counter[str] = field(default_factory=Counter)
     """The number of messages published without confirms, by exchange or queue."""
@@ -107,10 +111,18 @@ class Observations:
     """The kinds of faults that weren't tried on the application, with the reasons."""
     backlog: dict[str, int] = field(default_factory=dict)
     """The messages that the consumers have left in each queue."""
+    drops: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """Lower bounds for the dropped messages, by reason and queue or exchange."""
+    unconsumed: dict[str, int] = field(default_factory=dict)
+    """The messages in each queue that no command consumed at the end."""
     busy_queues: list[str] = field(default_factory=list)
     """The queues that never got empty only because new messages kept arriving."""
     stopped_publishers: list[str] = field(default_factory=list)
     check: Exit | None = None
+
+    @property
+    def has_passed_check(self) -> bool:
+        return self.check is not None and not self.check.code
 
     def record_backlog(self, first: dict[str, QueueCounts], last: dict[str, QueueCounts]) -> None:
         """Compare the queues that had messages before and after the wait for the consumers."""

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-import re
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import takewhile
 from struct import Struct
-from typing import Final
+from typing import Final, TypeVar
 from zlib import crc32
 
-from leveret.amqp import AmqpError, Method, spec
+from leveret.amqp import AmqpError, Method, Properties, spec
 from leveret.amqp.failover import split_stream_start
 from leveret.amqp.frames import FRAME_OVERHEAD
+from leveret.amqp.properties import is_well_formed
 from leveret.cli.chaos.observations import TEMPORARY, Activity
+from leveret.task_protocol import events
 from leveret.task_protocol.histories.records import is_history_queue
+from leveret.task_protocol.names import FRAMEWORK_NAMES, REPLY_EXCHANGE, REQUEST_EXCHANGE
 
+T = TypeVar("T")
 PROTOCOL_HEADER: Final = b"AMQP\x00\x00\x09\x01"
 METHOD_FRAME: Final = 1
 HEADER_FRAME: Final = 2
@@ -24,11 +28,6 @@ BODY_FRAME: Final = 3
 FRAME_HEAD: Final = Struct(">BHI")
 BUSY_S: Final = 1.0
 """A client counts as busy for this long after it has published or polled."""
-FRAMEWORK_NAMES: Final = re.compile(
-    r"celeryev(\..*)?|.*\.pidbox|amq\.(rabbitmq\.reply-to|leveret).*"
-    r"|celery\.(results|revoked|running|chords|(chord|unique|limit|beat|periodic|worker)\..*)"
-)
-"""The queues and exchanges of replies, events and remote control, which aren't the user's work."""
 
 
 class _FrameReader:
@@ -59,7 +58,13 @@ class _Channel:
     """The checksum of each message, by its confirm number."""
     checksum: int | None = None
     """The checksum of the body that is arriving, if its confirm is of interest."""
+    events: bytearray | None = None
+    """The body that is arriving, if it holds a worker's events."""
     missing_bytes: int = 0
+    delivery_tag: int = 0
+    """The tag of the delivery whose header comes next, if it is the user's work."""
+    unacked_tasks: dict[int, str] = field(default_factory=dict)
+    """The ID of each task, by its delivery tag."""
     declared_queue: str = ""
     polled_at_s: dict[str, float] = field(default_factory=dict)
     """The time of each queue's latest basic.get."""
@@ -78,6 +83,10 @@ class ConnectionObserver:
         self, activity: Activity, temporary_queues: set[str], now_s: Callable[[], float]
     ) -> None:
         self.activity = activity
+        self.vhost = "/"
+        self.login = b"guest", b"guest"
+        self.is_new_worker = False
+        """Whether a worker has begun to take remote commands. Reset this when it has got one."""
         self.heartbeat_s = 0
         self.ack_count = 0
         self.request_count = 0
@@ -93,6 +102,9 @@ class ConnectionObserver:
         self._published_at_s: float | None = None
         self._fault_began_s = 0.0
         self._kills_before_fault = 0
+        self._events_before = activity.tasks.event_count
+        self._acked_tasks: set[str] = set()
+        """Leaves out the tasks that may have ended before the worker's events were turned on."""
         self._header = b""
         self._is_open = False
         self._from_client, self._from_broker = _FrameReader(), _FrameReader()
@@ -125,6 +137,8 @@ class ConnectionObserver:
             for kind, number, payload in self._from_broker.feed(data):
                 if kind == METHOD_FRAME:
                     self._on_reply(number, _decode(payload))
+                elif kind == HEADER_FRAME:
+                    self._on_delivered_header(self._channels[number], payload)
 
     def on_fault(self, fault: str) -> None:
         """Record that a fault begins."""
@@ -147,6 +161,8 @@ class ConnectionObserver:
         """
         activity, fault = self.activity, self.fault
         activity.faults.add(fault)
+        if activity.kill_count > self._kills_before_fault:
+            activity.tasks.interrupted |= self._acked_tasks & activity.tasks.acked_at.keys()
         activity.lost_publishes[fault] += self.publishes_at_risk
         activity.lost_deliveries[fault] += self.deliveries_at_risk
         busy_since_s = self._fault_began_s - BUSY_S
@@ -164,6 +180,14 @@ class ConnectionObserver:
                 self._on_publish(channel, method)
             case spec.BasicAck():
                 self.ack_count += channel.has_received
+                for id_ in _settle(channel.unacked_tasks, method):
+                    activity.tasks.acked_at[id_] = time.time()  # noqa: TID251 - as in events
+                    if self.fault or self._events_before < activity.tasks.event_count:
+                        self._acked_tasks.add(id_)
+            case spec.BasicNack():
+                _settle(channel.unacked_tasks, method)
+            case spec.BasicReject():
+                channel.unacked_tasks.pop(method.delivery_tag, None)
             case spec.BasicConsume() | spec.BasicGet():
                 self._on_consume(channel, method)
             case spec.BasicCancel():
@@ -172,6 +196,8 @@ class ConnectionObserver:
                 channel.declared_queue = method.queue
                 if method.passive or FRAMEWORK_NAMES.fullmatch(method.queue):
                     return
+                if method.exclusive:
+                    activity.exclusive_queues.add(method.queue)
                 if method.exclusive or method.auto_delete or not method.queue:
                     self._temporary_queues.add(method.queue)
                 elif not method.durable:
@@ -187,6 +213,11 @@ class ConnectionObserver:
                 self.close_count += 1
             case spec.ConnectionStartOk():
                 activity.library = str(method.client_properties.get("product", ""))
+                if method.mechanism == "PLAIN":
+                    user, _, password = method.response.partition(b"\0")[2].partition(b"\0")
+                    self.login = user, password
+            case spec.ConnectionOpen():
+                self.vhost = method.virtual_host
             case spec.ConnectionTuneOk():
                 self.heartbeat_s = method.heartbeat
 
@@ -198,6 +229,8 @@ class ConnectionObserver:
 
     def _on_consume(self, channel: _Channel, method: spec.BasicConsume | spec.BasicGet) -> None:
         name = method.queue or channel.declared_queue
+        if name.endswith(f".{REQUEST_EXCHANGE}") and not name.endswith(REPLY_EXCHANGE):
+            self.is_new_worker = self.activity.uses_tasks = True
         # A workflow's history is read only while its run is active, and by any worker.
         queue = None if is_history_queue(name) else self._label(name)
         if isinstance(method, spec.BasicConsume) and method.nowait:
@@ -215,6 +248,7 @@ class ConnectionObserver:
 
     def _on_publish(self, channel: _Channel, method: spec.BasicPublish) -> None:
         channel.publish_count += channel.has_confirms
+        channel.events = bytearray() if method.exchange == events.EXCHANGE else None
         destination = self._label(method.exchange or method.routing_key)
         if not destination:  # A reply is lost with its queue anyway.
             return
@@ -230,14 +264,20 @@ class ConnectionObserver:
             self.publishes_at_risk += 1
 
     def _on_content(self, channel: _Channel, kind: int, payload: bytes) -> None:
-        if channel.checksum is None:
-            return
         if kind == HEADER_FRAME:
             channel.missing_bytes = int.from_bytes(payload[4:12])
+            self.activity.uses_tasks = self.activity.uses_tasks or bool(_read_task(payload))
         else:
             channel.missing_bytes -= len(payload)
-            channel.checksum = crc32(payload, channel.checksum)
-        if channel.missing_bytes <= 0:
+            if channel.events is not None:
+                channel.events += payload
+            if channel.checksum is not None:
+                channel.checksum = crc32(payload, channel.checksum)
+        if channel.missing_bytes > 0:
+            return
+        if channel.events:
+            self.activity.tasks.on_events(bytes(channel.events))
+        if channel.checksum is not None:
             channel.unconfirmed[channel.publish_count] = channel.checksum
             if self.fault:
                 self.activity.in_doubt.add(channel.checksum)
@@ -248,18 +288,15 @@ class ConnectionObserver:
         match method:
             case spec.BasicDeliver():
                 consumer = channel.consumers.get(method.consumer_tag, (None, False))
-                self._on_delivery(channel, consumer, is_repeat=method.redelivered)
+                self._on_delivery(channel, consumer, method)
             case spec.BasicAck() | spec.BasicNack():
-                last = method.delivery_tag
-                earlier = takewhile(lambda tag: method.multiple and tag < last, channel.unconfirmed)
-                for tag in [*earlier, last]:
-                    checksum = channel.unconfirmed.pop(tag, None)
-                    if checksum is not None and isinstance(method, spec.BasicNack):
+                for checksum in _settle(channel.unconfirmed, method):
+                    if isinstance(method, spec.BasicNack):
                         self.activity.in_doubt.add(checksum)
-                    elif checksum is not None:
+                    else:
                         self.activity.in_doubt.discard(checksum)
             case spec.BasicGetOk() if channel.requested:
-                self._on_delivery(channel, channel.requested.pop(0), is_repeat=method.redelivered)
+                self._on_delivery(channel, channel.requested.pop(0), method)
             case spec.BasicGetEmpty():
                 del channel.requested[:1]
             case spec.BasicConsumeOk() if channel.requested:
@@ -284,14 +321,44 @@ class ConnectionObserver:
                 self._is_open = False
 
     def _on_delivery(
-        self, channel: _Channel, consumer: tuple[str | None, bool], *, is_repeat: bool
+        self,
+        channel: _Channel,
+        consumer: tuple[str | None, bool],
+        method: spec.BasicDeliver | spec.BasicGetOk,
     ) -> None:
         queue, no_ack = consumer
         if queue is not None:
             channel.has_received = True
             self.activity.delivered[int(self._now_s())] += 1
-            self.activity.redelivered[queue] += is_repeat
+            self.activity.redelivered[queue] += method.redelivered
+            channel.delivery_tag = method.delivery_tag
             self.deliveries_at_risk += no_ack and queue != TEMPORARY
+
+    def _on_delivered_header(self, channel: _Channel, header: bytes) -> None:
+        tag, channel.delivery_tag = channel.delivery_tag, 0
+        if tag and (task := _read_task(header)):
+            id_, name = task
+            self.activity.uses_tasks = True
+            self.activity.tasks.names[id_] = name
+            channel.unacked_tasks[tag] = id_
+
+
+def _settle(pending: dict[int, T], method: spec.BasicAck | spec.BasicNack) -> list[T]:
+    """Remove and return the values of the tags that `method` covers."""
+    last = method.delivery_tag
+    earlier = takewhile(lambda tag: method.multiple and tag < last, pending)
+    return [pending.pop(tag) for tag in [*earlier, last] if tag in pending]
+
+
+def _read_task(header: bytes) -> tuple[str, str] | None:
+    """Return the ID and the task's name, if a content header is that of a task message."""
+    if b"\x04task" not in header or not is_well_formed(header):
+        return None
+    try:
+        headers = Properties.decode(header).headers or {}
+        return str(headers["id"]), str(headers["task"])
+    except (AmqpError, KeyError):
+        return None
 
 
 def _decode(payload: bytes) -> Method | None:

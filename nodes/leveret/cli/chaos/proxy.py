@@ -121,7 +121,7 @@ class Proxy:
         self.ack_watchers: list[Callable[[ProxiedConnection], None]] = []
         self._find_activity = find_activity
         self._now_s = now_s
-        self._temporary_queues: set[str] = set()
+        self.temporary_queues: set[str] = set()
 
     async def serve(self, node: LocalNode, client: trio.SocketStream) -> None:
         """Forward one client. If the node is down, the client's connection closes at once."""
@@ -129,7 +129,7 @@ class Proxy:
             ports = client.socket.getpeername()[1], client.socket.getsockname()[1]
             activity = await self._find_activity(*ports)
             activity.nodes.add(node.id)
-            observer = ConnectionObserver(activity, self._temporary_queues, self._now_s)
+            observer = ConnectionObserver(activity, self.temporary_queues, self._now_s)
             async with await trio.open_tcp_stream(*node.address) as server:
                 connection = ProxiedConnection(node, observer, self.on_ack)
                 self.connections.append(connection)

@@ -5,25 +5,32 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
+from urllib.parse import quote
 
 import trio
 
+from leveret.amqp import Properties
 from leveret.cli.banner import local_client_url
+from leveret.cli.chaos.drops import read_drops
 from leveret.cli.chaos.nemesis import FAULT_KINDS, NODE_COUNT, Nemesis, plan_faults, wait_until
-from leveret.cli.chaos.observations import Activity, Exit, Observations, QueueCounts
+from leveret.cli.chaos.observations import TEMPORARY, Activity, Exit, Observations, QueueCounts
 from leveret.cli.chaos.plan import Fault, PlannedFault
 from leveret.cli.chaos.programs import Program, find_owner, stop_programs
-from leveret.cli.chaos.proxy import Proxy
+from leveret.cli.chaos.proxy import ProxiedConnection, Proxy
 from leveret.cli.control_client import call_node
+from leveret.cli.exits import CommandError
 from leveret.cli.local.children import POLL_INTERVAL_S
 from leveret.cli.local.faults import FaultNotApplicable
 from leveret.cli.local.nodes import HOST, RESTART_DELAY_S, LocalCluster
+from leveret.client import ClientError, connect
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
+from leveret.task_protocol.names import REQUEST_EXCHANGE, is_bookkeeping
 from leveret.transport.identity import Address
 
 OTHER_CLIENTS: Final = "(a client that this run didn't start)"
@@ -32,6 +39,7 @@ IDLE_PUBLISHER_S: Final = 5.0
 DRAIN_INTERVAL_S: Final = 1.0
 CHECK_TIMEOUT_S: Final = 600.0
 TIMEOUT_EXIT_CODE: Final = 124
+ENABLE_EVENTS: Final = b'{"method": "enable_events", "arguments": {}}'
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,6 +72,7 @@ class ApplicationRun:
             auto_restart=False,
             print_event=lambda _: None,
         )
+        self._data_dir = options.folder / self._cluster.nodes[0].name
         urls = [local_client_url(node.address) for node in self._cluster.nodes]
         self._env = {
             "PYTHONUNBUFFERED": "1",
@@ -100,6 +109,7 @@ class ApplicationRun:
             async with trio.open_nursery() as nursery:
                 await self._start_cluster(nursery)
                 nursery.start_soon(self._watch_programs)
+                nursery.start_soon(self._watch_workers, nursery)
                 await self._start_programs()
                 if self._has_traffic and not self._has_failed_program:
                     await self._inject_faults()
@@ -170,6 +180,30 @@ class ApplicationRun:
                     program.start()
             await trio.sleep(POLL_INTERVAL_S)
 
+    async def _watch_workers(self, nursery: trio.Nursery) -> None:
+        """Turn on task events after each login of a worker, because Celery's forget the setting."""
+        while True:
+            for connection in self.proxy.connections:
+                if connection.observer.is_new_worker:
+                    connection.observer.is_new_worker = False
+                    nursery.start_soon(self._enable_events, connection)
+            await trio.sleep(POLL_INTERVAL_S)
+
+    async def _enable_events(self, connection: ProxiedConnection) -> None:
+        user, password = (quote(part, safe="") for part in connection.observer.login)
+        vhost = quote(connection.observer.vhost, safe="")
+        url = f"amqp://{user}:{password}@{connection.node.address}/{vhost}"
+        properties = Properties(content_type="application/json", content_encoding="utf-8")
+        while connection in self.proxy.connections:
+            # A fault may hit the node meanwhile.
+            with suppress(ClientError), trio.move_on_after(self._options.patience_s):
+                async with connect(url, robust=False) as own, own.channel() as channel:
+                    await channel.publish(
+                        ENABLE_EVENTS, exchange=REQUEST_EXCHANGE, properties=properties
+                    )
+                return
+            await trio.sleep(DRAIN_INTERVAL_S)
+
     async def _inject_faults(self) -> None:
         options, left_out = self._options, self.observations.left_out
         left_out |= dict.fromkeys(options.kinds, "all commands had ended")
@@ -180,6 +214,8 @@ class ApplicationRun:
             await trio.sleep(step.calm_s)
             if not any(program.process or program.will_restart for program in self.programs):
                 return
+            with suppress(CommandError):  # The last fault may linger.
+                self.observations.drops |= await read_drops(self._data_dir)
             [fault] = step.faults
             planned_s += step.calm_s + fault.hold_s
             try:
@@ -242,6 +278,12 @@ class ApplicationRun:
                 await trio.sleep(DRAIN_INTERVAL_S)
                 backlog = await self._read_backlog()
         self.observations.record_backlog(first, backlog)
+        self.observations.unconsumed = {
+            name: counts.messages
+            for name, counts in (await self._read_queues()).items()
+            if name not in self._consumed_queues
+        }
+        self.observations.drops |= await read_drops(self._data_dir)
         await stop_programs(self.programs)
 
     async def _finish_publishers(self, publishers: Sequence[Program]) -> None:
@@ -251,19 +293,27 @@ class ApplicationRun:
         ]
         await stop_programs(publishers)
 
-    async def _read_backlog(self) -> dict[str, QueueCounts]:
-        """Return the counts of the queues that have messages, and a command that consumes them."""
+    @property
+    def _consumed_queues(self) -> set[str]:
         activities = [*(program.activity for program in self._running), self._strangers]
         names = {
             name for one in activities for name in one.consumed_queues - one.lost_consumers.keys()
         }
-        data_dir = self._cluster.folder / self._cluster.nodes[0].name
-        queues = await call_node(data_dir, "list_queues", ClusterListing[QueueInfo])
+        return names | self.proxy.temporary_queues if TEMPORARY in names else names
+
+    async def _read_backlog(self) -> dict[str, QueueCounts]:
+        """Return the counts of the queues that have messages, and a command that consumes them."""
+        queues = await self._read_queues()
+        return {name: queues[name] for name in queues.keys() & self._consumed_queues}
+
+    async def _read_queues(self) -> dict[str, QueueCounts]:
+        """Return the counts of the user's queues that have messages."""
+        queues = await call_node(self._data_dir, "list_queues", ClusterListing[QueueInfo])
         return {
             queue.name: QueueCounts(queue.messages, queue.arrived or 0)
             for queue in queues.rows
             if queue.messages
-            and queue.name in names
+            and not is_bookkeeping(queue.name)
             and queue.type != "stream"
             and not queue.system
         }

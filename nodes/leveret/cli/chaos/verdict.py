@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
 from leveret.cli.chaos.observations import TEMPORARY, Activity, Observations
-from leveret.cli.chaos.remedies import remedy_for
+from leveret.cli.chaos.remedies import DROP_REMEDIES, remedy_for
 
 NAMES_MAX: Final = 3
+ERROR_LENGTH_MAX: Final = 200
 QUIET_S: Final = 10
 """A publisher may be stuck if it sends nothing in this time before the last fault's end."""
 
@@ -47,14 +48,15 @@ def judge(seen: Observations) -> Verdict:
     if "failed-start" not in failures:
         if "no-reconnect" not in failures:  # That would explain missing traffic.
             findings += _judge_traffic(seen)
-        findings += [*_judge_quiet_publishers(seen), *_judge_outcome(seen)]
+        findings += [*_judge_quiet_publishers(seen), *_judge_drops(seen), *_judge_tasks(seen)]
+        findings += _judge_outcome(seen)
     return Verdict(sorted(findings, key=lambda one: one.is_warning), list(_not_judged(seen)))
 
 
 def _finding(kind: str, about: Activity | None, text: str, *, is_warning: bool = False) -> Finding:
     if about is None:
         return Finding(kind, "", text, remedy_for(kind, ""), is_warning)
-    remedy = remedy_for(kind, about.library)
+    remedy = remedy_for(kind, about.library, uses_tasks=about.uses_tasks)
     return Finding(kind, about.command, f"`{about.command}` {text}", remedy, is_warning)
 
 
@@ -132,13 +134,60 @@ def _judge_quiet_publishers(seen: Observations) -> Iterator[Finding]:
                 yield _finding("quiet-publisher", one, text, is_warning=True)
 
 
+def _judge_drops(seen: Observations) -> Iterator[Finding]:
+    exclusive = {name for one in seen.activities for name in one.exclusive_queues}
+    groups = defaultdict[tuple[str, bool], Counter[str]](Counter)
+    for (reason, name), count in sorted(seen.drops.items()):
+        # Such a queue is meant to end with its connection, and so are late replies to it.
+        is_private = name in exclusive or name.startswith("amq.gen")
+        groups[reason, is_private and reason in {"deleted", "unroutable"}][name] = count
+    for (reason, is_intended), counts in groups.items():
+        text = (
+            f"The broker dropped at least {_messages(counts.total())} for {_names(counts)} "
+            f"(reason: {reason})."
+        )
+        remedy = f"{DROP_REMEDIES.get(reason, '')} {remedy_for('dropped', '')}".lstrip()
+        yield Finding("dropped", "", text, remedy, is_intended or seen.has_passed_check)
+
+
+def _judge_tasks(seen: Observations) -> Iterator[Finding]:
+    finished = {id_ for one in seen.activities for id_ in one.tasks.finished}
+    for one in seen.activities:
+        tasks = one.tasks
+        if failed := [id_ for id_ in tasks.errors if id_ not in finished]:
+            text = (
+                f"reported that {len(failed):,} of its {len(tasks.names):,} tasks failed, in "
+                f"{_names({tasks.names[id_] for id_ in failed})}. The first error: "
+                f"{tasks.errors[failed[0]][:ERROR_LENGTH_MAX]}"
+            )
+            yield _finding("failed-tasks", one, text, is_warning=seen.has_passed_check)
+        if lost := list(filter(tasks.is_acked_early, _without_end(seen, tasks.interrupted))):
+            text = (
+                f"acknowledges {_names({tasks.names[id_] for id_ in lost})} before it has run. "
+                f"When it was killed, it lost up to {_messages(len(lost))}, such as the task "
+                f"{max(lost, key=lambda id_: tasks.acked_at.get(id_, 0))}."
+            )
+            yield _finding("lost-tasks", one, text)
+
+
+def _without_end(seen: Observations, task_ids: Iterable[str]) -> set[str]:
+    """Return those of the tasks whose end no worker has reported."""
+    ends = (ids for one in seen.activities for ids in (one.tasks.finished, one.tasks.errors))
+    return set(task_ids).difference(*ends)
+
+
 def _judge_outcome(seen: Observations) -> Iterator[Finding]:
     check = seen.check
     if seen.backlog:
         text = (
             f"The consumers left {_messages(sum(seen.backlog.values()))} in {_names(seen.backlog)}."
         )
-        yield _finding("backlog", None, text, is_warning=check is not None and not check.code)
+        yield _finding("backlog", None, text, is_warning=seen.has_passed_check)
+    if left := seen.unconsumed:
+        text = f"{_messages(sum(left.values()))} stayed in {_names(left)}, without a consumer."
+        has_consumers = any(one.consumed_queues for one in seen.activities)
+        is_warning = seen.has_passed_check or not has_consumers
+        yield _finding("unconsumed", None, text, is_warning=is_warning)
     if check is None or not check.code:
         return
     yield _finding(
@@ -166,6 +215,11 @@ def _not_judged(seen: Observations) -> Iterator[str]:
             yield f"`{one.command}`, because it neither published nor received a message."
         elif seen.faults and not one.faults:
             yield f"Whether `{one.command}` reconnects: no fault ended one of its connections."
+        if unknown := _without_end(seen, one.tasks.acked_at):
+            yield (
+                f"How {len(unknown):,} of the {len(one.tasks.names):,} tasks of `{one.command}` "
+                "ended: it acknowledged them, but no event reported their end."
+            )
         if one.stall and one.stall.has_short_heartbeat:
             yield (
                 f"When `{one.command}` leaves a silent node: it has a heartbeat of "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import re
@@ -53,6 +54,7 @@ START_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 9.5
 """Timeout for a node to stop, after which it is killed. Normally it exits by itself within 9 s."""
 RESTART_DELAY_S = 1.0
+_OWN_LISTENERS = frozenset({"amqp.listen", "peers.listen", "management.listen"})
 _PROTOCOL_HEADER = b"AMQP\x00\x00\x09\x01"
 
 
@@ -183,6 +185,35 @@ def _stream_settings(node_id: int) -> list[str]:
     return [f"--set=stream.{key}={','.join(map(str, getattr(own, key)))}" for key in given]
 
 
+def _listener_settings(node_id: int, node_count: int, own_ports: set[int]) -> list[str]:
+    """Return the `--set` options that give a node its own port for each further listener.
+
+    The first node keeps the port from the environment. The others take the next ports that the
+    cluster doesn't use, because usual ports such as STOMP's 61613 and 61614 are neighbors.
+    """
+    given: dict[str, Any] = {}
+    for name in SETTINGS:
+        if name.endswith("listen") and name not in _OWN_LISTENERS:
+            with suppress(KeyError, ValueError):  # the node will report an invalid value
+                given[name] = SETTINGS[name].parse(os.environ[environment_name(name)])
+    streams = StreamSection(
+        listen=given.pop("stream.listen", ()), tls_listen=given.pop("stream.tls_listen", ())
+    )
+    first_ports = sorted({at.port for addresses in given.values() for at in addresses} - {0})
+    taken, chosen = {*own_ports, *first_ports}, {0: 0}
+    for section in map(streams.for_process, _node_ids(node_count)):
+        taken.update(at.port for at in (*section.listen, *section.tls_listen))
+    for first in first_ports:
+        free = (port for port in itertools.count(first) if port not in taken)
+        ports = [first, *itertools.islice(free, node_count - 1)]
+        taken.update(ports)
+        chosen[first] = ports[node_id - 1]
+    return [
+        f"--set={name}={','.join(str(at._replace(port=chosen[at.port])) for at in addresses)}"
+        for name, addresses in given.items()
+    ]
+
+
 def check_ports(base_port: int, node_count: int, command: str = "cluster") -> None:
     """Check that all ports of a local cluster are free.
 
@@ -291,6 +322,9 @@ class LocalCluster:
         if node.proxy_address is not None:
             command += ["--set", f"amqp.advertise={node.proxy_address}"]
         command += _stream_settings(node.id)
+        own = [(one.address, one.proxy_address, one.management_address) for one in self.nodes]
+        own_ports = {at.port for addresses in own for at in addresses if at}
+        command += _listener_settings(node.id, len(self.nodes), own_ports)
         try:
             log = node.log_file.open("ab")
         except OSError as error:
