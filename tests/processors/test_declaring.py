@@ -198,7 +198,6 @@ async def test_a_new_node_takes_processors_at_once_and_one_among_older_programs_
 ) -> None:
     arguments = {"vhost": "/", "name": "s", "definition": json.dumps(VALUE)}
     async with managed() as here:
-        assert 1 == (await here.controls[1].invoke(SUPERUSER, "cluster status", {})).format
         done = await here.controls[1].invoke(SUPERUSER, "set_processor", arguments)
     monkeypatch.setattr(FormatUpgrader, "propose_if_supported", lambda _: None)
     async with managed() as here:

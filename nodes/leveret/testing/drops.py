@@ -6,14 +6,13 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from unittest.mock import patch
 
 from leveret.broker.clients.services import BrokerServices
 from leveret.broker.directory import ActorDirectory
 from leveret.broker.exchange import RoutingState
 from leveret.broker.policies.system_queues import declared_kind
-from leveret.broker.publishing.batch import PublishBatch
 from leveret.broker.queues.leader import settler
 from leveret.broker.queues.replicated import balance
 from leveret.broker.queues.replicated.state import QueueState
@@ -24,6 +23,9 @@ from leveret.server.consensus_stack import ConsensusStack
 from leveret.task_protocol.names import is_bookkeeping
 
 from .network import Host
+
+if TYPE_CHECKING:
+    from leveret.broker.publishing.batch import PublishBatch
 
 # ruff: noqa: SLF001, ANN401 - production code has no hooks for tests
 
