@@ -255,6 +255,8 @@ class QueueModel:
                 self.forwarded[reason] += 1
             elif self.target == "full" or self._is_at_least_once:
                 self.stuck.append((message, reason))
+                if reason == "maxlen" and self._exceeds_limit([one for one, _ in self.stuck]):
+                    raise Undecidable  # The order of the refusals decides which are dropped.
                 return
         self.removed[reason] += 1
 

@@ -656,7 +656,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a dead letter that its target has refused is never sent again",
         SourceEdit(
             _QUEUES_PACKAGE + "leader.dead_letterer:DeadLetterer._schedule_retry",
-            "self._awaiting_retry.append((sequence, reason, body_bytes))",
+            "self._end_attempt(sequence, queues)",
             "pass",
         ),
         simulator="model",

@@ -76,9 +76,7 @@ def test_the_command_reports_how_much_it_has_checked() -> None:
 
 
 def test_a_failing_script_is_shrunk_to_the_steps_that_matter() -> None:
-    refuses_all = SourceEdit(
-        QUEUES + "replicated.incoming:_is_full", "return (", "return True or ("
-    )
+    refuses_all = SourceEdit(QUEUES + "replicated.incoming:is_full", "return (", "return True or (")
     limited = {"max-length": 50, "overflow": "reject-publish", "max-priority": 3}
     long = script(limited, Consume("c"), Wait(500), burst(8, priority=2), Settle("c"), burst(3, 9))
     with source_edits_applied([refuses_all]):

@@ -92,9 +92,9 @@ async def test_waiting_dead_letters_are_shown_and_purged(autojump_clock) -> None
         limit = {"x-max-length": 5}
         route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
         await channel.declare_queue("dead", arguments=limit | {"x-overflow": "reject-publish"})
-        await channel.declare_queue("q", arguments=limit | route)
+        await channel.declare_queue("q", arguments={"x-max-length": 30} | route)
         await fill(channel, 60)
-        assert (await balance(here))["present_by_state"] == {"ready": 5, "dead_letters": 50}
+        assert (await balance(here))["present_by_state"] == {"ready": 30, "dead_letters": 25}
         assert (await here.api.get("/api/queues/%2F/q"))["messages"] == 55
         assert await channel.purge_queue("q") == 55
         assert await channel.purge_queue("dead") == 5

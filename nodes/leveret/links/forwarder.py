@@ -18,6 +18,7 @@ import trio
 
 from leveret.actors.pacing import STEP_WORK_MAX
 from leveret.amqp import spec
+from leveret.broker.publishing.batch import LINK_PREFIX
 from leveret.client.errors import (
     ChannelClosed,
     ClientError,
@@ -121,7 +122,6 @@ class Forwarder:
         self._can_renumber = False
         self._next_number: tuple[str, int] | None = None
         """The publisher ID and number that the destination gives the next message."""
-        self._has_numbered = False
 
     def add(self, transfer: Transfer) -> None:
         """Accept a delivered message."""
@@ -132,7 +132,6 @@ class Forwarder:
         """Publish on this channel from now on. The previous channel must be closed."""
         self._can_renumber = has_capability(connection, "publisher_renumbering")
         self._channel, self._next_number = channel, None
-        self._has_numbered = False
         self._header_bytes_max = connection._core.wire.payload_max
 
     def send(self) -> float:
@@ -202,15 +201,13 @@ class Forwarder:
         """
         if position is not None:
             block, number = divmod(position.sequence, SINGLE_OUTPUT_BLOCK_SIZE)
-            publisher = f"link.{position.queue}.{block}"
-        elif self._has_numbered:  # numbers can't be turned off, so use some that never repeat
-            publisher, number = channel.publisher, channel.published_count
-        else:
-            return
+            publisher = f"{LINK_PREFIX}{position.queue}.{block}"
+        else:  # These numbers never repeat.
+            publisher, number = LINK_PREFIX + channel.publisher, channel.published_count
         if self._next_number != (publisher, number):
             request = spec.AccessRequest(realm=f"publisher={publisher} after={number}")
             channel.call(request, spec.AccessRequestOk)
-        self._next_number, self._has_numbered = (publisher, number + 1), True
+        self._next_number = publisher, number + 1
 
     def _on_outcome(self, transfer: Transfer, outcome: Outcome[None]) -> None:
         self.in_flight_count -= 1

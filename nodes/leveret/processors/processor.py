@@ -343,6 +343,7 @@ class ProcessorActor(InProcessChannel):
                 run.records,
                 partial(self._on_published, output, run),
                 sequence=run.sequence,
+                is_forwarded=True,
                 is_traced=self._trace_recorder.should_record_output(
                     self.context.source_uid, run.records[0]
                 ),
@@ -361,6 +362,8 @@ class ProcessorActor(InProcessChannel):
             self.stats.waits_for = f"there is no queue {run.routing_key!r}"
             self.context.declare_if_failed_queue(run.routing_key)
             refused += result.unroutable
+        elif refused:
+            self.stats.waits_for = "the destination refuses messages: a queue is full or down"
         output.on_complete(run, refused)
         if output.in_flight_count:
             return

@@ -222,3 +222,51 @@ async def test_a_rejected_retry_needs_room_in_the_next_queue(autojump_clock: Moc
 
         assert (await channel.declare_queue("dead", passive=True)).message_count == 1
         assert await take(channel, "dead", 1) == {b"old"}
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize("limit", [{"x-max-length": 7}, {"x-max-length-bytes": 100}])
+@pytest.mark.parametrize("is_bound_late", [False, True])
+async def test_waiting_dead_letters_keep_their_order(
+    nodes: int, limit: dict[str, Value], is_bound_late: bool, autojump_clock: MockClock
+) -> None:
+    bodies = [b"%d" % number + b" " * (number * 17 % 50) for number in range(150)]
+    async with cluster(nodes) as c, connect(c.urls) as connection, connection.channel() as channel:
+
+        async def send(some: list[bytes]) -> None:
+            for body in some:
+                await channel.publish(body, "work")
+
+        await channel.declare_exchange("dead", "fanout", durable=True)
+        await channel.declare_queue(
+            "small", durable=True, arguments=limit | {"x-overflow": "reject-publish"}
+        )
+        await channel.declare_queue("work", arguments=KEEPS | {"x-message-ttl": 1})
+        if not is_bound_late:
+            await channel.bind_queue("small", "dead", "")
+        await send(bodies[:100])
+        await trio.sleep(3.5)
+        await channel.bind_queue("small", "dead", "")
+        await trio.sleep(3)
+        with trio.fail_after(300):
+            async with trio.open_nursery() as nursery, channel.consume("small", prefetch=2) as came:
+                nursery.start_soon(send, bodies[100:])
+                for body in bodies:
+                    message = await anext(came)
+                    assert message.body == body
+                    await message.ack()
+
+
+async def test_a_dead_letter_that_never_fits_holds_up_no_other(autojump_clock: MockClock) -> None:
+    async with broker() as b, connect(b.url) as connection, connection.channel() as channel:
+        await channel.declare_queue(
+            "dead", arguments={"x-max-length-bytes": 1, "x-overflow": "reject-publish"}
+        )
+        await channel.declare_queue(
+            "work", arguments=keeping_one("dead") | {"x-max-length": 9, "x-message-ttl": 1}
+        )
+        for body in (b"1", b"large", b"2", b"3"):
+            await channel.publish(body, "work")
+        await trio.sleep(5)
+
+        assert await take(channel, "dead", 3) == {b"1", b"2", b"3"}

@@ -207,6 +207,7 @@ class InProcessChannel(Actor[object]):
         sequence: PublisherSequence | None = None,
         cc_keys: tuple[str, ...] = (),
         is_traced: bool = False,
+        is_forwarded: bool = False,
     ) -> None:
         """Publish one or more messages in their stored form, as one batch.
 
@@ -215,6 +216,7 @@ class InProcessChannel(Actor[object]):
             repeated number without storing the message again.
         cc_keys: further routing keys.
         is_traced: trace the messages even if their queues don't ask for it.
+        is_forwarded: the caller keeps refused messages, and repeats them.
         """
         result, vhost = PublishResult(len(records)), self.session.vhost
         batch = PublishBatch(
@@ -230,6 +232,7 @@ class InProcessChannel(Actor[object]):
         self._node_publishes[batch.epoch] = result, on_result
         batch.records, batch.size_bytes = records, sum(map(len, records))
         batch.has_attributes, batch.cc_keys = any_has_attributes(records), cc_keys
+        batch.is_forwarded = is_forwarded
         batch.sender, batch.is_always_traced, batch.is_sent = self.identity, is_traced, True
         known = self.services.catalog.model.exchange(vhost, exchange)
         is_usable = known is not None and not known.internal

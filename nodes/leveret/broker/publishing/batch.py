@@ -20,6 +20,9 @@ if TYPE_CHECKING:
 ALL_MESSAGES: Final = 1 << 62
 """A count larger than any batch, meaning "all of its messages"."""
 
+LINK_PREFIX: Final = "link."
+"""The start of the publisher IDs of shovels and federation links."""
+
 MESSAGE_OVERHEAD_BYTES: Final = 256
 """The fixed size that flow control adds for each message, to limit the number of small messages."""
 
@@ -69,6 +72,7 @@ class PublishBatch:
         "hurry_verification",
         "is_always_traced",
         "is_dropped",
+        "is_forwarded",
         "is_routed",
         "is_sent",
         "lag",
@@ -125,6 +129,10 @@ class PublishBatch:
         """Set while the batch waits for that proof, and called if it waits for nothing else."""
         self.publisher_sequence = publisher_sequence
         """The publisher's ID and starting number for deduplication, or None."""
+        self.is_forwarded = (
+            publisher_sequence is not None and publisher_sequence.publisher[:5] == LINK_PREFIX
+        )
+        """Whether refused messages stay in another queue (see `queues/forwarding.py`)."""
         self.records: list[bytes] = []
         """The messages in their stored form."""
         self.size_bytes = 0
@@ -223,6 +231,7 @@ class PublishBatch:
             batch.size_bytes = len(record)
             batch.has_attributes = self.has_attributes
             batch.needs_verification = self.needs_verification
+            batch.is_forwarded = self.is_forwarded
             batch.cc_keys = self.cc_keys
             batch.firehose_origin = self.firehose_origin
             batch.sender = self.sender

@@ -24,6 +24,7 @@ from .group_headers import FIRST_HEADER
 from .replicated.balance import Fate
 from .replicated.deduplication import RANGES_PER_PUBLISHER_MAX
 from .replicated.message_attributes import mark_delay_elapsed, read_delay_or_none
+from .waiting_lines import NO_QUEUE, WaitingLines
 
 DeadLetterReason = Literal["rejected", "expired", "maxlen", "delivery_limit"]
 
@@ -51,9 +52,11 @@ class DeadLetter(PublishBatch):
         "has_waited",
         "is_at_least_once",
         "is_unroutable",
+        "lines",
         "owner",
         "past_queues",
         "reason",
+        "refused_by",
         "sequence",
         "source",
         "stored_in_queues",
@@ -70,6 +73,7 @@ class DeadLetter(PublishBatch):
         reason: DeadLetterReason,
         now_s: int,
         owner: object = None,
+        lines: WaitingLines | None = None,
         stored_in: frozenset[str] = frozenset(),
         has_waited: bool = False,
         due_ms: int = 0,
@@ -79,6 +83,7 @@ class DeadLetter(PublishBatch):
         sequence: None if the message was refused and never entered the queue.
         ref: the source queue's actor.
         owner: the object that counts this dead letter as in flight.
+        lines: those of the source queue, if it keeps the message when it is refused.
         stored_in: queues that already stored it in an earlier attempt.
         has_waited: whether an earlier attempt has failed.
         due_ms: when the message became due, if it was delayed.
@@ -128,12 +133,21 @@ class DeadLetter(PublishBatch):
         self.sequence = sequence
         self.reason: DeadLetterReason = reason
         self.owner = owner
+        self.lines = lines
+        self.refused_by: tuple[str, ...] = ()
+        """The lines in which the message has to wait."""
+
+    def identity(self) -> str:
+        """Return the message's position in its source queue."""
+        return "" if self.sequence is None else f"{self.source} {self.sequence}"
 
     @property
     def fate(self) -> Fate:
-        """What became of a completed dead letter that wasn't refused."""
+        """What became of a completed dead letter that leaves its queue."""
         if self.stored_in_queues:
             return "forwarded"
+        if self.is_refused:
+            return "refused"
         return "cycle" if self.cycle_count else "unroutable"
 
     def on_queues_excluded(self, queue_count: int) -> None:
@@ -148,6 +162,10 @@ class DeadLetter(PublishBatch):
         """Record that one queue has stored or refused its copy."""
         if copy.is_stored:
             self.stored_in_queues |= {copy.queue}
+        if copy.is_refused:
+            self.refused_by += (copy.queue if copy.keeps_place else NO_QUEUE,)
+        elif self.lines is not None and self.sequence is not None:
+            self.lines.leave(self.sequence, copy.queue)
         self.on_queue_done(accepted=copy.accepted_count)
 
     def complete_unrouted(self) -> None:
@@ -172,7 +190,7 @@ class DeadLetter(PublishBatch):
 class DeadLetterCopy(PublishBatch):
     """The copy of a dead letter for one destination queue, which records that queue's outcome."""
 
-    __slots__ = ("dead_letter", "is_stored", "queue")
+    __slots__ = ("dead_letter", "follows_another", "is_stored", "keeps_place", "queue")
 
     def __init__(self, letter: DeadLetter, queue: str) -> None:
         super().__init__(
@@ -193,6 +211,11 @@ class DeadLetterCopy(PublishBatch):
         self.dead_letter = letter
         self.queue = queue
         self.is_stored = True
+        self.is_forwarded = letter.lines is not None
+        self.keeps_place = True
+        """False if it is larger than the queue, so that it would block its line forever."""
+        self.follows_another = False
+        """Whether its command contains an earlier dead letter of its line."""
 
     def on_queue_deleted(self) -> None:
         """Record that the queue was deleted and hasn't stored the copy."""

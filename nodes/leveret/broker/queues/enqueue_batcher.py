@@ -19,6 +19,7 @@ from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.task_protocol.histories.records import is_history_queue
 
 from .dead_letters import DeadLetterCopy
+from .forwarding import ForwardingGate
 from .group_headers import GROUP_HEADER_ENCODED, turns_groups_on
 from .interfaces import UNREACHABLE
 from .leader.dead_letterer import on_queue_full
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
     from leveret.broker.publishing.batch import PublishBatch
     from leveret.broker.publishing.lag import ConsumerLag
 
-    from .features import QueueFeatures
+    from .features import LengthLimit, QueueFeatures
     from .interfaces import QueueActorState, QueueContext, QueueLog
     from .leader.base import Leader
     from .messages import ConfirmedSettle, LeaderEvent
@@ -81,13 +82,17 @@ class EnqueueBatcher:
         self._verified_batches: Container[PublishBatch] | None = ()
         """The batches for which the features are known to be current. None during that check."""
         self._has_turned_groups_on = False
+        self._gate: ForwardingGate | None = None
+        """Created for the first forwarded message."""
+        self._held_count = 0
+        """How many of the pending publishes the gate has held in this flush."""
         self._format_deadline_ms = 0
         self._has_warned_about_format = False
 
     def submit_publishes(self) -> None:
         """Submit all pending publishes to the log."""
         batches: list[PublishBatch] = []
-        size = 0
+        size = self._held_count = 0
         incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
         if self.features.has_ttl_policy and self._context.may_be_outdated(self._uid, self.features):
             incoming = self._take_verified(incoming)
@@ -98,7 +103,8 @@ class EnqueueBatcher:
         )
         for position, batch in enumerate(incoming):
             if awaits_credit or (batch.has_attributes and not self._prepare_groups(batch.records)):
-                self._actor_state.pending_publishes[:0] = incoming[position:]
+                at = self._held_count
+                self._actor_state.pending_publishes[at:at] = incoming[position:]
                 self._context.after(FORMAT_POLL_INTERVAL_S, self._ref, ResumeWork())
                 break
             if batch.is_queue_move or (
@@ -171,6 +177,12 @@ class EnqueueBatcher:
         limit = features.limit if batches[0].is_queue_move else features.publish_limit
         if limit is not None and self._comes_back(batches[0]):
             limit = None
+        else:
+            for batch in batches:
+                if batch.is_forwarded:
+                    if not (batches := self._pass_gate(batches, limit)):
+                        return
+                    break
         has_attributes = features.needs_message_attributes or limit is not None
         for batch in batches:
             records += batch.records
@@ -193,6 +205,8 @@ class EnqueueBatcher:
                 command = machine.enqueue_with_attributes(*fields, limit)
             else:
                 kinds = self._read_kinds(records, batches[0])
+                if limit[1] is not None and self._gate is not None:
+                    kinds = _keep_order(kinds, batches)
                 command = machine.admit(*fields, limit, kinds, self._log.term)
         elif is_deduplicated:
             command = machine.enqueue_deduplicated(self._uid, records, publisher_ranges(batches))
@@ -213,6 +227,26 @@ class EnqueueBatcher:
             self._log.submit_fan_out(command, stored)
         else:
             self._log.submit(command, stored, durability)
+
+    def _pass_gate(
+        self, batches: list[PublishBatch], limit: LengthLimit | None
+    ) -> list[PublishBatch]:
+        """Answer or hold forwarded batches as the gate says, and return those for the log."""
+        gate = self._gate = self._gate or ForwardingGate(self._uid, self._log, self._context.now_ms)
+        passed = []
+        for batch, verdict in gate.judge(
+            batches, limit, lambda one: self._read_kinds(one.records, one)
+        ):
+            if verdict == "submit":
+                passed.append(batch)
+            elif verdict == "hold":
+                self._actor_state.pending_publishes.insert(self._held_count, batch)
+                self._held_count += 1
+            elif verdict == "confirm":
+                self._on_stored([batch], machine.OK, is_from_log=False)
+            else:
+                batch.on_queue_done(accepted=0)
+        return passed
 
     def _read_kinds(self, records: list[bytes], first: PublishBatch) -> Kinds:
         if first.is_queue_move:
@@ -274,7 +308,13 @@ class EnqueueBatcher:
     def _on_groups_turned_on(self, reply: object) -> None:
         self._has_turned_groups_on = reply == machine.OK
 
-    def _on_stored(self, batches: list[PublishBatch], reply: object) -> None:
+    def _on_stored(
+        self, batches: list[PublishBatch], reply: object, *, is_from_log: bool = True
+    ) -> None:
+        if self._gate is not None and is_from_log:
+            self._gate.on_reply(batches, is_stored=reply == machine.OK)
+            if self._held_count:
+                tell(self._ref, ResumeWork())
         features = self.features
         if self.lag is not None and self.lag.is_behind:
             for batch in batches:
@@ -404,6 +444,16 @@ class EnqueueBatcher:
         else:
             command = machine.settle(self._uid, ranges)
         self._log.submit(command, applied)
+
+
+def _keep_order(kinds: Kinds, batches: list[PublishBatch]) -> Kinds:
+    """Keep a small dead letter from overtaking a larger one that doesn't fit."""
+    follows = (
+        isinstance(one, DeadLetterCopy) and one.follows_another
+        for one in batches
+        for _ in one.records
+    )
+    return [MessageKind.MOVED if next(follows) else kind for kind in kinds]
 
 
 def publisher_ranges(batches: Iterable[PublishBatch]) -> list[PublisherRange]:

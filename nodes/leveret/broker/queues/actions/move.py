@@ -195,7 +195,7 @@ class MoveBatch(PublishBatch):
         self.size_bytes = sum(map(len, records))
         self.has_attributes = any(may_have_attributes(Record(record).header) for record in records)
         self.pending_queue_count = 1
-        self.needs_verification = True
+        self.needs_verification = self.is_forwarded = True
 
     def on_queue_deleted(self) -> None:
         """Report that nothing was stored, so that the source keeps the messages."""

@@ -1,8 +1,8 @@
 """Publishes a queue's dead letters to its dead-letter exchange, then settles them.
 
 A dead letter has to wait if a destination queue is full, or if it is unroutable and the queue uses
-the at-least-once strategy. A few waiting ones are retried every second, and each success releases
-more. So even a large backlog costs little and blocks nothing.
+the at-least-once strategy. It waits in a line for each such destination. The first of a line is
+retried every second, and each success releases more. So even a large backlog costs little.
 
 A waiting dead letter gets an expiry time in the past, so that no later leader delivers it.
 That time also encodes its reason.
@@ -15,21 +15,22 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
-from operator import itemgetter
+from itertools import islice, takewhile
 from typing import Any, Final, cast
 from weakref import WeakMethod
 
 from leveret.actors import Pacer, Ref, tell
 from leveret.amqp.editing import HEADER_BYTES_MAX
 from leveret.broker.publishing.batch import ConnectionMessage, PublishBatch
-from leveret.broker.queues.dead_letters import DeadLetter, DeadLetterCopy, DeadLetterReason
+from leveret.broker.queues.dead_letters import DeadLetter, DeadLetterReason
 from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.interfaces import QueueActorState, QueueContext, QueueLog, read_record
 from leveret.broker.queues.messages import LeaderEvent, ResumeWork
 from leveret.broker.queues.replicated import machine
-from leveret.broker.queues.replicated.balance import outcome_of
+from leveret.broker.queues.replicated.balance import BALANCE_FORMAT, outcome_of
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import QueueState
+from leveret.broker.queues.waiting_lines import NO_QUEUE, WaitingLines
 from leveret.storage import DamagedEntry
 
 from .annotations import MessageAnnotations
@@ -46,8 +47,10 @@ PACED_BYTES_MIN: Final = 1_024
 rewrite."""
 RETRY_DELAY_MS: Final = 1_000
 """The interval between retries of waiting dead letters."""
+RETRY_DELAY_MIN_MS: Final = 20
+"""The interval after a line has moved. It doubles from there."""
 RETRY_MESSAGES_MAX: Final = 32
-"""The maximum number of dead letters that are republished per retry interval."""
+"""The maximum number of unroutable dead letters that are republished per retry interval."""
 WARNING_INTERVAL_MS: Final = 60_000
 """The minimum time between a queue's log warnings of one kind."""
 
@@ -60,6 +63,7 @@ REASON_BY_DEADLINE: Final[dict[int, DeadLetterReason]] = {
 
 _UNUSED: Final[deque[Any]] = deque()
 """Stands in until a queue's first dead letter, because even an empty deque is large."""
+_NO_LINES: Final = WaitingLines()
 
 
 class DeadLetterer:
@@ -91,11 +95,17 @@ class DeadLetterer:
         """The number of published dead letters that haven't completed."""
         self._retrying: set[int] = set()
         """The dead letters that are being retried."""
-        self._awaiting_retry: deque[tuple[int, DeadLetterReason, int]] = _UNUSED
-        """The dead letters that wait for a retry, as (sequence number, reason, body size).
+        self._waiting: dict[int, tuple[DeadLetterReason, int]] = {}
+        """The reason and body size of each dead letter whose first attempt has failed.
 
         The size is 0 if the queue doesn't track body sizes."""
-        self._awaiting_retry_bytes = 0
+        self._waiting_bytes = 0
+        self._lines = _NO_LINES
+        self._sweep: deque[int] = _UNUSED
+        """The unroutable dead letters that the current pass over all of them hasn't reached."""
+        self._probe: int | None = None
+        """The oldest unroutable dead letter, while it is tried ahead of the others."""
+        self._retry_delay_ms = RETRY_DELAY_MS
         self._unmarked: dict[int, DeadLetterReason] = {}
         """The waiting dead letters that still need their expiry time."""
         self._stored_in_queues: dict[int, frozenset[str]] = {}
@@ -113,7 +123,7 @@ class DeadLetterer:
     @property
     def waiting_count(self) -> int:
         """The number of dead letters that no queue has accepted at the first attempt."""
-        return len(self._awaiting_retry) + len(self._retrying)
+        return len(self._waiting)
 
     @property
     def retained_size(self) -> tuple[int, int]:
@@ -123,8 +133,7 @@ class DeadLetterer:
         """
         if not self._features.dead_letters_at_least_once:
             return 0, 0
-        retrying_bytes = sum(self._state.attribute("body", one) for one in self._retrying)
-        return self.waiting_count, self._awaiting_retry_bytes + retrying_bytes
+        return self.waiting_count, self._waiting_bytes
 
     def set_state(self, state: QueueState) -> None:
         """Switch to the queue state that the log has created."""
@@ -138,7 +147,7 @@ class DeadLetterer:
     def dead_letter(self, sequences: Iterable[int], reason: DeadLetterReason) -> None:
         """Dead-letter messages that were taken out of delivery, as the in-flight limit allows."""
         if self._to_publish is _UNUSED:
-            self._to_publish, self._awaiting_retry = deque(), deque()
+            self._to_publish, self._lines = deque(), WaitingLines()
         for sequence in sequences:
             deadline = self._state.attribute("deadline", sequence) if reason == "expired" else 0
             self._to_publish.append((sequence, REASON_BY_DEADLINE.get(deadline, reason)))
@@ -146,14 +155,36 @@ class DeadLetterer:
 
     def take_waiting(self) -> list[int]:
         """Give up the dead letters that wait for a retry or are being retried, for a purge."""
-        sequences = [*self._retrying, *map(itemgetter(0), self._awaiting_retry)]
+        sequences = list(self._waiting)
         if sequences:
             self._to_publish = deque(
                 one for one in self._to_publish if one[0] not in self._retrying
             )
-            self._awaiting_retry, self._awaiting_retry_bytes = deque(), 0
+            self._waiting, self._waiting_bytes = {}, 0
+            self._lines, self._sweep = WaitingLines(), _UNUSED
             self._retrying, self._stored_in_queues = set(), {}
         return sequences
+
+    def has_no_room_for(self, letter: DeadLetter) -> bool:
+        """Return whether to drop a message that both the length limit and a destination refuse.
+
+        Otherwise the limit would bound nothing. One that has begun to wait is never dropped.
+        """
+        sequence, (count_max, bytes_max) = letter.sequence, self._features.limit or (None, None)
+        if (
+            sequence is None
+            or letter.owner is not self
+            or letter.reason != "maxlen"
+            or not letter.refused_by
+            or letter.has_waited
+            or self._state.attribute("deadline", sequence) in REASON_BY_DEADLINE
+            or self._context.cluster_format() < BALANCE_FORMAT
+        ):
+            return False
+        body_bytes = self._waiting_bytes + self._state.attribute("body", sequence)
+        return (count_max is not None and len(self._waiting) >= count_max) or (
+            bytes_max is not None and body_bytes > bytes_max
+        )
 
     def on_complete(self, letter: DeadLetter) -> None:
         """Handle a dead letter that was stored or refused, and publish more.
@@ -166,15 +197,13 @@ class DeadLetterer:
         self.in_flight -= 1
         sequence = letter.sequence
         assert sequence is not None, "a dead letter has a sequence number"
-        was_tried = sequence in self._retrying
-        self._retrying.discard(sequence)
-        is_purged = letter.has_waited and not was_tried
-        if letter.is_refused and not is_purged:
+        is_purged = letter.has_waited and sequence not in self._waiting
+        if letter.is_refused and not is_purged and not self.has_no_room_for(letter):
             if letter.stored_in_queues:
                 self._stored_in_queues[sequence] = letter.stored_in_queues
-            self._schedule_retry(sequence, letter.reason)
-        elif was_tried:
-            self._retry_oldest(2)
+            self._schedule_retry(sequence, letter.reason, letter.refused_by or (NO_QUEUE,))
+        else:
+            self._end_attempt(sequence)
         self._publish_pending()
 
     def on_deadline(self, now_ms: int) -> None:
@@ -182,11 +211,22 @@ class DeadLetterer:
         if self._is_resumed:
             self._is_deferred = self._is_resumed = False
             self._publish_pending()
+        lines = self._lines
+        lines.progress.pop(NO_QUEUE, None)
+        for queue, count in list(lines.progress.items()):
+            if self._retry_line(queue, min(2 * count, IN_FLIGHT_MAX)):
+                del lines.progress[queue]
+                self._retry_delay_ms = RETRY_DELAY_MIN_MS
+                self._next_retry_ms = min(self._next_retry_ms, now_ms + RETRY_DELAY_MIN_MS)
         if self._next_retry_ms <= now_ms:
-            self._next_retry_ms = now_ms + RETRY_DELAY_MS
-            self._retry_oldest(RETRY_MESSAGES_MAX)
-            self._publish_pending()
-        if not self._awaiting_retry and not self._retrying:
+            self._retry_delay_ms = min(2 * self._retry_delay_ms, RETRY_DELAY_MS)
+            self._next_retry_ms = now_ms + self._retry_delay_ms
+            for queue, line in lines.by_queue.items():
+                self._retry_line(queue, 1)
+                if queue == NO_QUEUE:
+                    self._probe = next(iter(line))
+        self._publish_pending()
+        if not self._waiting:
             self._next_retry_ms = math.inf
         self.deadline_ms = self._next_retry_ms
         unmarked, self._unmarked = self._unmarked, {}
@@ -195,19 +235,55 @@ class DeadLetterer:
                 command = machine.set_deadline(self._state.uid, ranges, time_ms)
                 self._log.submit(command, lambda _: None)
 
-    def _retry_oldest(self, count: int) -> None:
-        for _ in range(min(count, len(self._awaiting_retry))):
-            sequence, reason, body_bytes = self._awaiting_retry.popleft()
-            self._awaiting_retry_bytes -= body_bytes
+    def _is_idle(self, sequence: int) -> bool:
+        return sequence in self._waiting and sequence not in self._retrying
+
+    def _retry(self, sequences: Iterable[int]) -> None:
+        for sequence in sequences:
             self._retrying.add(sequence)
-            self._to_publish.append((sequence, reason))
+            self._to_publish.append((sequence, self._waiting[sequence][0]))
+
+    def _retry_line(self, queue: str, count: int) -> bool:
+        """Retry the start of a line. Return False if that is in flight already."""
+        first = list(takewhile(self._is_idle, islice(self._lines.by_queue[queue], count)))
+        self._retry(first)
+        return bool(first)
+
+    def _end_attempt(self, sequence: int, queues: Sequence[str] = ()) -> None:
+        """Let a dead letter wait for `queues`, or forget it if there are none."""
+        lines = self._lines
+        has_found_route = sequence in lines.by_queue.get(NO_QUEUE, ()) and NO_QUEUE not in queues
+        lines.place(sequence, queues)
+        # Unroutable ones may have different keys, so all get a turn. The oldest is tried first: if
+        # it has a route now, the others follow in order.
+        count = 2 if has_found_route else 0
+        if sequence == self._probe:
+            self._probe, count = None, RETRY_MESSAGES_MAX
+            if has_found_route or not self._sweep:
+                self._sweep = deque(lines.by_queue.get(NO_QUEUE, ()))
+        if count:
+            following = (self._sweep.popleft() for _ in range(len(self._sweep)))
+            self._retry(islice(filter(self._is_idle, following), count))
+        self._retrying.discard(sequence)
+        if not queues and sequence in self._waiting:
+            self._waiting_bytes -= self._waiting.pop(sequence)[1]
+            self._stored_in_queues.pop(sequence, None)
+        if lines.progress and self._waiting:
+            self.deadline_ms = 0
 
     def _schedule_retry(
-        self, sequence: int, reason: DeadLetterReason, *, is_refused: bool = True
+        self,
+        sequence: int,
+        reason: DeadLetterReason,
+        queues: Sequence[str] = (NO_QUEUE,),
+        *,
+        is_refused: bool = True,
     ) -> None:
-        body_bytes = self._state.attribute("body", sequence)
-        self._awaiting_retry.append((sequence, reason, body_bytes))
-        self._awaiting_retry_bytes += body_bytes
+        if sequence not in self._waiting:
+            body_bytes = self._state.attribute("body", sequence)
+            self._waiting[sequence] = reason, body_bytes
+            self._waiting_bytes += body_bytes
+        self._end_attempt(sequence, queues)
         now_ms = self._log.now_ms()
         self._next_retry_ms = min(self._next_retry_ms, now_ms + RETRY_DELAY_MS)
         self.deadline_ms = min(self.deadline_ms, self._next_retry_ms)
@@ -228,7 +304,7 @@ class DeadLetterer:
                     "queue": self._features.name,
                     "vhost": self._features.vhost,
                     "exchange": self._features.dead_letter_exchange,
-                    "waiting": len(self._awaiting_retry),
+                    "waiting": len(self._waiting),
                 },
             )
 
@@ -252,11 +328,9 @@ class DeadLetterer:
             sequence, reason = self._to_publish.popleft()
             location = self._state.locate(sequence)
             if location is None:
-                self._retrying.discard(sequence)
-                self._stored_in_queues.pop(sequence, None)
+                self._end_attempt(sequence)
                 continue
             if exchange is None and name is not None and features.dead_letters_at_least_once:
-                self._retrying.discard(sequence)
                 self._schedule_retry(sequence, reason)
                 continue
             if name is not None:
@@ -287,6 +361,7 @@ class DeadLetterer:
                         now_s=self._log.now_ms() // 1000,
                         owner=self,
                         due_ms=self._state.attribute("due", sequence),
+                        lines=self._lines,
                         stored_in=self._stored_in_queues.pop(sequence, frozenset()),
                         has_waited=sequence in self._retrying,
                     )
@@ -300,7 +375,7 @@ class DeadLetterer:
                     self.in_flight += 1
                     continue
                 context.recorder.on_unroutable(features.vhost, letter)
-            self._retrying.discard(sequence)
+            self._end_attempt(sequence)
             lost.setdefault(reason, []).append(sequence)
         for reason, sequences in lost.items():
             drop = self._drop_messages()
@@ -327,7 +402,7 @@ def complete_dead_letter(
         context.recorder.on_unroutable(features.vhost, letter)
     if letter.sequence is None:
         return
-    if not letter.is_refused:
+    if not letter.is_refused or (sender is not None and sender.has_no_room_for(letter)):
         if features.is_delay_queue and letter.fate == "forwarded":
             outcome = outcome_of("moved", "forwarded")
         else:
@@ -369,11 +444,8 @@ def on_queue_full(
 ) -> None:
     """Dead-letter the messages at the positions `refused`, if the queue asks for that."""
     # A message that stays in its source queue would be dead-lettered at each attempt.
-    stays = batch.is_queue_move or (
-        isinstance(batch, DeadLetterCopy) and batch.dead_letter.sequence is not None
-    )
     name = features.dead_letter_exchange
-    if name is None or features.overflow != "reject-publish-dlx" or stays:
+    if name is None or features.overflow != "reject-publish-dlx" or batch.is_forwarded:
         return
     exchange = context.exchange(features.vhost, name)
     for at in refused:

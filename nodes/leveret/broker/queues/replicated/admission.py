@@ -20,7 +20,7 @@ class MessageKind(IntEnum):
 
     ORDINARY = 0
     MOVED = 1
-    """An operator moves it. It must not overtake a message that was refused."""
+    """It is moved or dead-lettered, and must not overtake a message that was refused."""
     RETRY = 2
     """It takes the place of a message that a consumer holds, so it needs no room."""
     CIRCULAR = 3

@@ -31,7 +31,7 @@ Reason = Literal[
     "damaged",
 ]
 """Why a message has left its queue. The positions are stored, so add new reasons at the end."""
-Fate = Literal["ended", "forwarded", "unroutable", "cycle"]
+Fate = Literal["ended", "forwarded", "unroutable", "cycle", "refused"]
 """Whether another queue took the message, or why none took its dead letter. Also stored."""
 
 _REASONS: Final[tuple[Reason, ...]] = get_args(Reason)

@@ -77,7 +77,7 @@ class IncomingMessages:
                 if (
                     _exceeds(limit, queue.live_count + 1, queue.size_bytes + self._sizes[done])
                     if counts_all
-                    else _is_full(queue, limit, body)
+                    else is_full(queue, limit, body)
                 ):
                     return done
                 single = [PublisherRange(origin.publisher, number, number + 1)]
@@ -112,12 +112,8 @@ class IncomingMessages:
             if queue.deduplication is not None and queue.deduplication.has(publisher, number):
                 continue
             kind = kinds[at]
-            needs_room = kind != MessageKind.RETRY and not (
-                kind == MessageKind.CIRCULAR
-                and 0 < queue.attribute("deadline", queue.first_sequence) < self._stamp_ms
-            )
             if (refused and kind == MessageKind.MOVED) or (
-                needs_room and _is_full(queue, limit, bodies[at])
+                is_full(queue, limit, bodies[at]) and needs_room(queue, kind, self._stamp_ms)
             ):
                 refused.append(at)
                 continue
@@ -176,7 +172,15 @@ def _exceeds(limit: LengthLimit, *totals: int) -> bool:
     return any(most is not None and total > most for most, total in zip(limit, totals, strict=True))
 
 
-def _is_full(queue: QueueState, limit: LengthLimit, body_bytes: int) -> bool:
+def needs_room(queue: QueueState, kind: int | tuple[int, int], now_ms: int) -> bool:
+    """Return whether a full queue refuses a message of this kind."""
+    return kind != MessageKind.RETRY and not (
+        kind == MessageKind.CIRCULAR
+        and 0 < queue.attribute("deadline", queue.first_sequence) < now_ms
+    )
+
+
+def is_full(queue: QueueState, limit: LengthLimit, body_bytes: int) -> bool:
     """Return whether another message with this body size would exceed the limit."""
     count_max, bytes_max = limit
     return (count_max is not None and queue.live_count - queue.exempt_count + 1 > count_max) or (
@@ -208,7 +212,7 @@ def move_messages(
             if location is None:
                 continue
             body = 0 if bodies is None else bodies[at]
-            if _is_full(target, limit, body):
+            if is_full(target, limit, body):
                 return to_ranges(moved)
             target.append(
                 location.entry,

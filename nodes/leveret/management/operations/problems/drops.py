@@ -27,6 +27,7 @@ _CAUSES: Final = {
         "Declare the exchange, and bind a queue to it.",
     ),
     "cycle": ("their dead letters went in a circle", "Correct the dead-letter exchanges."),
+    "refused": ("it and its dead-letter queue were both full", "Add consumers, or raise a limit."),
     "expired": ("they expired", f"Add consumers, or raise the time to live. {_KEEP_THEM}"),
     "maxlen": ("it was over its length limit", f"Add consumers, or raise the limit. {_KEEP_THEM}"),
     "rejected": ("consumers rejected them", f"Fix the consumers. {_KEEP_THEM}"),
