@@ -27,6 +27,7 @@ from leveret.protocols.mqtt.packets import (
 from leveret.protocols.mqtt.reasons import ReasonCode
 from leveret.testing import Cluster, cluster
 from tests.protocols.mqtt.talk import ANY, Said, dial, join
+from tests.support.http_api import managed
 
 
 @pytest.fixture(autouse=True)
@@ -337,3 +338,15 @@ async def test_a_session_that_was_to_stay_can_be_given_up(
 
     _, was_there = await join(one, 1, "c", level=5, clean=False, properties=expiry)
     assert not was_there
+
+
+async def test_only_a_message_over_the_clients_size_is_dropped(autojump_clock: MockClock) -> None:
+    async with managed(**{"mqtt.listen": "127.0.0.1:0"}) as here:
+        limit = {Property.MAXIMUM_PACKET_SIZE: 100}
+        client, _ = await join(here.cluster, 1, "c", level=5, properties=limit)
+        await client.subscribe(SubscriptionRequest("a", 1))
+        await client.say(Publish("a", bytes(95)), Publish("a", bytes(94)))
+        await client.hear_all(Publish("a", bytes(94)))
+        await trio.sleep(2)
+        balance = (await here.api.get("/api/vhosts/%2F"))["balance"]["queues"]
+        assert {"rejected": 1, "auto_acknowledged": 1} == balance["removed"]

@@ -140,13 +140,13 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             self._flush_buffered_deliveries()
         except MqttError as error:
             self._on_protocol_error(error)
-        if self._is_channel_open and self._mqtt_session.deliveries.tags_to_ack:
-            tags, self._mqtt_session.deliveries.tags_to_ack = (
-                self._mqtt_session.deliveries.tags_to_ack,
+        if self._is_channel_open and self._mqtt_session.deliveries.to_settle:
+            tags, self._mqtt_session.deliveries.to_settle = (
+                self._mqtt_session.deliveries.to_settle,
                 [],
             )
-            for tag in tags:
-                self._settle_delivery(tag, "auto ack")
+            for tag, outcome in tags:
+                self._settle_delivery(tag, outcome)
         return super().flush()
 
     @property

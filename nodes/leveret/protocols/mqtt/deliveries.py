@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from leveret.amqp.delivery import Record, encode_route, record_offsets
 from leveret.amqp.events import split_route
@@ -103,8 +103,8 @@ class DeliveryState:
         """The unacknowledged deliveries, by packet identifier."""
         self.qos_max = 2
         self.retained_order = RetainedOrder()
-        self.tags_to_ack: list[int] = []
-        """The delivery tags that the broker must acknowledge itself, because the client won't."""
+        self.to_settle: list[tuple[int, Literal["auto ack", "reject"]]] = []
+        """The delivery tags that the broker must settle itself, because the client won't."""
         self._last_packet_id = 0
 
     def allocate_packet_id(self, tag: int, qos: int) -> int:
@@ -186,25 +186,24 @@ class PublishEncoder:
         size = (
             len(options.topic) + len(encoded_properties) + len(record) - body_at + (2 if qos else 0)
         )
-        if (
-            (
-                attributes.retain
-                and deliveries.retained_order.is_outdated(
-                    route, attributes.retain, record[body_at:]
-                )
-            )
+        is_outdated = attributes.retain and deliveries.retained_order.is_outdated(
+            route, attributes.retain, record[body_at:]
+        )
+        is_unwanted = (
+            is_outdated
             or not options.topic
-            or size + 5 > deliveries.packet_size_max
             or (options.no_local and attributes.publisher == deliveries.publisher)
-        ):
+        )
+        encoded_size = encode_varint(size)
+        if is_unwanted or 1 + len(encoded_size) + size > deliveries.packet_size_max:
             if not self._auto_ack:
-                deliveries.tags_to_ack.append(delivery_tag)
+                deliveries.to_settle.append((delivery_tag, "auto ack" if is_unwanted else "reject"))
             return
         if not qos:
             if not self._auto_ack:
-                deliveries.tags_to_ack.append(delivery_tag)
+                deliveries.to_settle.append((delivery_tag, "auto ack"))
             out += (
-                bytes((first_byte,)) + encode_varint(size),
+                bytes((first_byte,)) + encoded_size,
                 options.topic,
                 encoded_properties,
                 record[body_at:],
@@ -214,7 +213,7 @@ class PublishEncoder:
             first_byte |= 8
         packet_id = deliveries.allocate_packet_id(delivery_tag, qos)
         out += (
-            bytes((first_byte,)) + encode_varint(size),
+            bytes((first_byte,)) + encoded_size,
             options.topic,
             packet_id.to_bytes(2, "big"),
             encoded_properties,
