@@ -156,6 +156,50 @@ async def test_a_restart_does_not_bring_back_old_drops(autojump_clock) -> None:
         assert [] == await here.api.get("/api/problems")
 
 
+async def test_drops_right_after_a_change_of_leader_are_listed(autojump_clock) -> None:
+    names = [f"q{number}" for number in range(12)]
+    async with managed(3) as here:
+        async with connect(here.cluster.url) as connection, connection.channel() as channel:
+            for name in names:
+                await channel.declare_queue(name, arguments={"x-message-ttl": 1})
+        await trio.sleep(16)
+        await here.cluster.kill(3)
+        async with connect(here.cluster.url) as connection, connection.channel() as channel:
+            for name in names:
+                await channel.publish(b"", name)
+        await trio.sleep(2)
+        listed = await here.api.get("/api/problems")
+
+    assert set(names) == {one["subject"] for one in listed if "dropped 1 message." in one["text"]}
+
+
+async def test_a_transient_queue_that_is_lost_with_its_node_is_listed(autojump_clock) -> None:
+    async with managed(3) as here:
+        async with connect(here.cluster.urls[2]) as connection, connection.channel() as channel:
+            await channel.declare_queue("jobs", durable=False)
+            await channel.declare_queue("events", durable=False, auto_delete=True)
+            await channel.publish(b"", "jobs")
+        await here.cluster.kill(3)
+        await trio.sleep(15)
+        listed = await here.api.get("/api/problems")
+
+    assert ["jobs"] == [one["subject"] for one in listed if one["kind"] == "dropped"]
+
+
+async def test_a_stream_is_listed_only_if_a_reader_misses_messages(autojump_clock) -> None:
+    async with running() as site:
+        for name, work_s in ("slow", 3_600), ("fast", 0):
+            await site.queue(name, {"x-queue-type": "stream", "x-max-age": "5s"})
+            site.consume(name, work_s)
+            await trio.sleep(1)
+            for _ in range(4):
+                await site.channel.publish(b"", name)
+        found = await site.problems(20)
+
+    assert [("dropped", "slow")] == list(found)
+    assert "dropped 3 messages" in found["dropped", "slow"]
+
+
 async def test_healthy_queues_are_never_listed(autojump_clock) -> None:
     async def poll() -> None:
         while await site.channel.get("polled", no_ack=True):

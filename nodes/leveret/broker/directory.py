@@ -28,6 +28,7 @@ from .catalog_lease import CatalogLease
 from .connection_counts import ConnectionCounts
 from .direct_reply_to import ReplyRouter
 from .exchange import ExchangeActor, ExchangeBalance, RoutingState
+from .policies.system_queues import declared_kind
 from .queues.drops import RecentDrops
 from .queues.expiry_override import effective_arguments
 from .queues.features import as_delay_queue, resolve_features
@@ -238,7 +239,10 @@ class ActorDirectory:
         self.deleted_exchanges: dict[str, ExchangeBalance] = {}
         """The totals of the deleted exchanges on this node, by virtual host."""
         self.abandoned_queues: deque[tuple[Queue, int]] = deque(maxlen=1_000)
-        """The queues that deleted themselves with messages, until the list of problems looks."""
+        """The queues that deleted themselves with messages, until the list of problems looks.
+
+        The count is 0 for a queue that was lost with its node, because only that node knew it.
+        """
         self.drops = RecentDrops(wall_clock_ms, self.system_queues)
         self.audit = AuditTrail(catalog, node, wall_clock_ms)
         self.dropped_calls: Counter[int] = Counter()
@@ -587,6 +591,11 @@ class ActorDirectory:
             queue is not None and is_needed_by_exchange(self.catalog.model, queue)
         )
 
+    def report_lost_queue(self, queue: Queue) -> None:
+        """Report that a transient queue was deleted because its node is gone."""
+        if not (queue.exclusive or queue.auto_delete or declared_kind(queue)):
+            self.abandoned_queues.append((queue, 0))
+
     def delete_queue(self, uid: int, done: Callable[[object], None]) -> None:
         """Delete a queue that is not used any more."""
         queue = self.catalog.model.queue_by_uid(uid)
@@ -691,6 +700,7 @@ class ActorDirectory:
 
     def remove_queue(self, uid: int) -> None:
         """Forget a deleted queue and stop its actor, which first notifies its clients."""
+        self.drops.totals_before.pop(uid, None)
         self.logs.remove(uid)
         ref = self.queue_actors.pop(uid, None)
         self._actor_states.pop(uid, None)

@@ -341,7 +341,7 @@ async def _run_broker(
                 nursery.start_soon(introductions.run)
                 nursery.start_soon(roster.run)
                 nursery.start_soon(context.placer.run)
-                nursery.start_soon(_build_lost_node_detector(stack).run)
+                nursery.start_soon(_build_lost_node_detector(stack, services).run)
             nursery.start_soon((upgrader := _build_format_upgrader(stack)).run)
             nursery.start_soon(context.scrubber.run, config.storage.scrub_interval_s)
             if len(membership.members) < 2:
@@ -617,13 +617,14 @@ def _build_replica_placer(stack: ConsensusStack, alarms: Alarms) -> ReplicaPlace
     )
 
 
-def _build_lost_node_detector(stack: ConsensusStack) -> LostNodeDetector:
+def _build_lost_node_detector(stack: ConsensusStack, services: BrokerServices) -> LostNodeDetector:
     return LostNodeDetector(
         node=stack.node,
         links=stack.peers,
         catalog=stack.catalog,
         is_leader=stack.leads_catalog,
         lost_after_s=stack.config.node.lost_after_s,
+        on_queue_lost=services.directory.report_lost_queue,
     )
 
 

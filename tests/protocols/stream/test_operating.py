@@ -6,6 +6,7 @@ import json
 from urllib.parse import quote
 
 import pytest
+import trio
 from trio.testing import MockClock
 
 from leveret.cli.local import nodes as local
@@ -199,3 +200,16 @@ def test_nodes_of_a_local_cluster_get_ports_of_their_own(monkeypatch) -> None:
     monkeypatch.setenv("LEVERET_STREAM_LISTEN", "127.0.0.1:5552")
 
     assert ["--set=stream.listen=127.0.0.1:5554"] == local._stream_settings(3)
+
+
+async def test_a_subscription_that_misses_messages_is_a_problem(autojump_clock: MockClock) -> None:
+    async with managed(**SETTINGS) as nodes:
+        client = await with_stream(nodes.cluster, max_length_bytes="250")
+        await client.subscribe(0, "s", credit=0)
+        for _ in range(5):
+            await send(client, bytes(50), bytes(50))
+        await trio.sleep(2)
+        await client.say(frames.Credit, 0, 1)
+        assert 6 == (await client.hear(Delivered)).offset
+        (problem,) = await nodes.api.get("/api/problems")
+        assert "dropped 6 messages" in problem["text"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Container
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
@@ -13,7 +14,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import Properties
 from leveret.storage import DamagedEntry, EntryView
 
-from .replicated.balance import Fate, Reason, parse_outcome
+from .replicated.balance import Fate, Reason, Totals, parse_outcome
 
 if TYPE_CHECKING:
     from leveret.broker.publishing.batch import PublishBatch
@@ -70,6 +71,10 @@ class RecentDrops:
         self._now_ms = now_ms
         self._system_queues = system_queues
         self._by_reason: dict[str, dict[tuple[str, str], list[Drop]]] = {}
+        self.totals_before: dict[int, Totals] = {}
+        """Each queue's totals before the drops that the list of problems hasn't seen yet."""
+        self.unread: Counter[int] = Counter()
+        """How many messages the readers of each stream have missed since that list looked."""
 
     def examples(self, vhost: str) -> list[Drop]:
         """Return the examples of a virtual host."""
@@ -95,12 +100,14 @@ class RecentDrops:
     ) -> None:
         """Report that a queue is about to drop `count` messages, starting with number `first`."""
         reason, fate = parse_outcome(outcome)
+        state = log.queue_state(uid)
+        if state is not None and uid not in self.totals_before:
+            self.totals_before[uid] = state.totals()
         if uid in self._system_queues or not (
             drop := self._add(features.vhost, features.name, reason, count)
         ):
             return
         drop.rule = _describe_rule(features, reason, fate)
-        state = log.queue_state(uid)
         if state is None or (location := state.locate(first)) is None:
             return
         with suppress(DamagedEntry, AmqpError):

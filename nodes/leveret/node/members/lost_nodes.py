@@ -18,6 +18,7 @@ import trio
 
 from leveret.catalog import Catalog
 from leveret.catalog.commands import MarkNodeLost
+from leveret.catalog.model import Queue
 from leveret.transport import NodeId, Peers
 
 log = logging.getLogger(__name__)
@@ -40,6 +41,7 @@ class LostNodeDetector:
         catalog: Catalog,
         is_leader: Callable[[], bool],
         lost_after_s: float,
+        on_queue_lost: Callable[[Queue], None] = lambda _: None,
     ) -> None:
         """Create a detector that runs on `node` and watches the other cluster members.
 
@@ -51,6 +53,7 @@ class LostNodeDetector:
         self._catalog = catalog
         self._is_leader = is_leader
         self._lost_after_s = lost_after_s
+        self._on_queue_lost = on_queue_lost
         self._down_since_s: dict[int, float] = {}
         self._pending_losses: set[int] = set()
         """Nodes whose loss has been proposed, but not yet committed."""
@@ -82,11 +85,16 @@ class LostNodeDetector:
         if node_id in self._pending_losses:
             return
         self._pending_losses.add(node_id)
+        queues = list(self._catalog.model.local_queues(node_id))
         log.warning(
             "deleted the transient queues of another node, because that node has exited, or has "
             "been unreachable for too long",
-            extra={"node": node_id, "queues": len(self._catalog.model.local_queues(node_id))},
+            extra={"node": node_id, "queues": len(queues)},
         )
-        self._catalog.submit(
-            MarkNodeLost(node_id, boot), lambda _: self._pending_losses.discard(node_id)
-        )
+
+        def on_applied(_: object) -> None:
+            self._pending_losses.discard(node_id)
+            for queue in queues:
+                self._on_queue_lost(queue)
+
+        self._catalog.submit(MarkNodeLost(node_id, boot), on_applied)

@@ -546,6 +546,9 @@ class StreamConnection(OneChannelConnection[None]):
         self.services.counters.confirmed += messages
         self.channel.counts.confirmed += messages
 
+    def count_unread(self, queue: Queue, messages: int) -> None:
+        self.services.directory.drops.unread[queue.uid] += messages
+
     def count_delivered(self, queue: Queue, messages: int) -> None:
         self.services.counters.count_deliveries(
             self.channel.counts, queue.uid, messages, needs_ack=False

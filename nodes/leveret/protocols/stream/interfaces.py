@@ -47,5 +47,8 @@ class ConnectionHost(Protocol):
     def retry_delivery_later(self) -> None:
         """Retry deliveries after a short delay, in which a damaged log entry may be repaired."""
 
+    def count_unread(self, queue: Queue, messages: int) -> None:
+        """Report messages that were removed before a subscription reached them."""
+
     def count_delivered(self, queue: Queue, messages: int) -> None:
         """Add delivered messages to the metrics."""

@@ -100,7 +100,10 @@ class StreamSubscription:
             return budget_bytes
         if self.credit <= 0 or state.is_paused:
             return budget_bytes
-        position = max(position, state.first_sequence)
+        if position < state.first_sequence:
+            if state.keys is None:  # Compaction removes only what nobody needs.
+                self._host.count_unread(self.queue, state.first_sequence - position)
+            position = state.first_sequence
         committed = state.first_of_last_entry() - 1 if version == 2 else None
         messages = 0
         while self.credit > 0 and budget_bytes > 0 and position < state.next_sequence:

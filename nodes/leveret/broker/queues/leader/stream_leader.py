@@ -489,9 +489,17 @@ class StreamLeader(Leader):
     def _truncate(self, span: tuple[int, int], retention: Retention) -> None:
         if retention == self._retention:
             command = machine.settle(self.uid, [span], outcome=self.outcome("retention"))
-            self._log.submit(command, _ignore, Durability.SYNCED_DEFERRED)
+            self._log.submit(
+                command, partial(self._count_unread, *span), Durability.SYNCED_DEFERRED
+            )
         else:
             self._truncating_through = 0
+
+    def _count_unread(self, first: int, last: int, _reply: object) -> None:
+        """Report the removed messages that the slowest reader hadn't reached."""
+        positions = (one.position for one in self._active_readers.values() if not one.key_search)
+        if (slowest := min(positions, default=UNREACHABLE_SEQUENCE)) <= last:
+            self._context.drops.unread[self.uid] += last + 1 - max(slowest, first)
 
     def _first_within_max_age(self, state: QueueState) -> int:
         if self._retention.max_age_ms is None or state.arrivals is None:
@@ -564,7 +572,3 @@ def _convert_stream_message(
     context: QueueContext, stream: str, message: bytes, value: str | None, sender: AllowedUserId
 ) -> bytes:
     return context.convert_stream_message(stream, message, value, sender)
-
-
-def _ignore(_: object) -> None:
-    pass

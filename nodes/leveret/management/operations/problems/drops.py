@@ -36,6 +36,11 @@ _CAUSES: Final = {
         "it was deleted automatically when nobody used it",
         "Declare it without auto-delete and without `x-expires`.",
     ),
+    "lost": ("it was transient, and its node went down", "Declare it as durable."),
+    "unread": (
+        "the stream removed them before a connected reader got them",
+        "Speed up the reader, or raise the stream's limits.",
+    ),
 }
 """The cause and remedy of each drop that no operator ordered. The most specific come first."""
 
@@ -61,7 +66,12 @@ async def drop_problems(context: NodeContext) -> list[Problem]:
     while directory.abandoned_queues:
         queue, count = directory.abandoned_queues.popleft()
         if not is_inbox(queue):
-            _note(context, ("dropped", queue.vhost, queue.name), count, "abandoned")
+            cause = "abandoned" if count else "lost"
+            _note(context, ("dropped", queue.vhost, queue.name), count, cause)
+    while directory.drops.unread:
+        uid, count = directory.drops.unread.popitem()
+        if uid not in directory.system_queues and (one := context.catalog.model.queue_by_uid(uid)):
+            _note(context, ("dropped", one.vhost, one.name), count, "unread")
     await _note_exchange_drops(context)
     async for (kind, vhost, name), series in paced(list(drops.items())):
         if directory.now_ms() - series.last_ms > SHOWN_MS or not context.catalog.model.vhost(vhost):
@@ -70,6 +80,7 @@ async def drop_problems(context: NodeContext) -> list[Problem]:
         messages = f"{series.messages:,} message{'s' * (series.messages > 1)}"
         if kind == "dropped":
             cause, remedy = _CAUSES[series.cause]
+            messages = "any messages that it held" if series.cause == "lost" else messages
             text = f'Queue "{name}" has dropped {messages}. Latest cause: {cause}.'
         elif series.messages >= UNROUTABLE_MIN:
             text = f'{messages} to exchange "{name}" reached no queue.'

@@ -58,9 +58,13 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
         is_led, balance = directory.logs.is_leader_of(queue), state.totals().to_balance()
         if not is_led or balance.dropped:
             balances[uid] = balance if is_led else None
+        before = None if is_starting else memory.balances.get(uid, Balance())
+        unseen = directory.drops.totals_before.pop(uid, None)
+        if is_led and unseen and not before:  # This node has just become the leader.
+            before = unseen.to_balance()
+        if before and not kind and (is_led or unseen):
+            note_queue_drops(context, queue, before, balance)
         if is_led:
-            if not kind and not is_starting and (before := memory.balances.get(uid, Balance())):
-                note_queue_drops(context, queue, before, balance)
             found += _state_problems(context, queue, state)
             with suppress(StorageError):  # damaged data is a problem of its own
                 if head := _oldest_message(context, queue, state):
