@@ -45,6 +45,7 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
     oldest: dict[int, OldestMessage] = {}
     counted_until, progress = {}, {}
     balances: dict[int, Balance | None] = {}
+    unused, no_removals, totals_before = QueueState(0), Balance(), directory.drops.totals_before
     # Balances are durable, so a restarted node first has to see what was dropped before.
     is_starting = context.has_run_before and memory.searched_s == float("-inf")
     async for queue in paced(select_queues(context.catalog.model, None, None)):
@@ -54,18 +55,21 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
         is_scheduler = kind is not None and queue.name.startswith(SCHEDULER_PREFIXES)
         if kind not in {None, "failed", "timers"} and not is_scheduler:
             continue
-        state = directory.queue_state(uid) or QueueState(uid)
-        is_led, balance = directory.logs.is_leader_of(queue), state.totals().to_balance()
+        state = directory.logs.state(queue) or unused
+        is_led, unseen = directory.logs.is_leader_of(queue), totals_before.pop(uid, None)
+        is_needed = (is_led or unseen) and state.next_sequence - 1 > state.live_count
+        balance = state.totals().to_balance() if is_needed else no_removals
         if not is_led or balance.dropped:
             balances[uid] = balance if is_led else None
-        before = None if is_starting else memory.balances.get(uid, Balance())
-        unseen = directory.drops.totals_before.pop(uid, None)
+        before = None if is_starting else memory.balances.get(uid, no_removals)
         if is_led and unseen and not before:  # This node has just become the leader.
             before = unseen.to_balance()
-        if before and not kind and (is_led or unseen):
+        if before and balance.dropped and not kind:
             note_queue_drops(context, queue, before, balance)
         if is_led:
             found += _state_problems(context, queue, state)
+            if state is unused and not kind and not directory.running_leader(uid):
+                continue
             with suppress(StorageError):  # damaged data is a problem of its own
                 if head := _oldest_message(context, queue, state):
                     oldest[uid] = head
@@ -121,14 +125,24 @@ def _read(context: NodeContext, queue: Queue, sequence: int) -> tuple[Record, in
 def _oldest_message(context: NodeContext, queue: Queue, state: QueueState) -> OldestMessage | None:
     if not state.live_count or is_stream(queue):
         return None
+    known, leader = (
+        context.problems.oldest.get(queue.uid),
+        context.directory.running_leader(queue.uid),
+    )
+    if (
+        known is not None
+        and known.sequence == state.first_sequence
+        and (not isinstance(leader, QueueLeader) or _is_due(leader, known.sequence))
+    ):
+        return known
     sequences: Iterator[int] = (one for one, _ in islice(state.live_from(1), SKIPPED_MAX))
-    if isinstance(leader := context.directory.running_leader(queue.uid), QueueLeader):
+    if isinstance(leader, QueueLeader):
         messages = leader.messages
         if not messages.ready_count:
             return None
-        ready = (s for s in sequences if not messages.is_delayed(s) and messages.is_ready(s))
+        ready = (s for s in sequences if _is_due(leader, s))
         sequences = chain(ready, messages.ready.in_order())
-    sequence, known = next(sequences, None), context.problems.oldest.get(queue.uid)
+    sequence = next(sequences, None)
     if known is not None and known.sequence == sequence:
         return known
     if sequence is None or (stored := _read(context, queue, sequence)) is None:
@@ -137,6 +151,10 @@ def _oldest_message(context: NodeContext, queue: Queue, state: QueueState) -> Ol
     if queue.shard and is_whole_number(delay := header_text(record.header, DELAY_HEADER)):
         since_ms += int(delay)
     return OldestMessage(sequence, since_ms, record.is_dead_letter)
+
+
+def _is_due(leader: QueueLeader, sequence: int) -> bool:
+    return not leader.messages.is_delayed(sequence) and leader.messages.is_ready(sequence)
 
 
 def _state_problems(context: NodeContext, queue: Queue, state: QueueState) -> Iterator[Problem]:
@@ -175,8 +193,8 @@ def _observe(context: NodeContext, queue: Queue, state: QueueState) -> QueueObse
     seen = observe(leader)
     if queue.uid in context.directory.system_queues:  # a wake-up is held while its run works
         return seen._replace(held=0, oldest_ms=0, requeues=0)
-    held_ms = context.directory.now_ms() - seen.oldest_ms
-    if not seen.oldest_ms or held_ms <= ABSENCE_MAX_MS or seen.ready:
+    held_ms = seen.oldest_ms and context.directory.now_ms() - seen.oldest_ms
+    if held_ms <= ABSENCE_MAX_MS or seen.ready:
         return seen
     holders = [one for one in leader.dispatcher.consumers.values() if one.held_messages]
     # A consumer without a timeout, such as an aggregate, keeps messages on purpose.

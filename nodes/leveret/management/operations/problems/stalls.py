@@ -79,7 +79,9 @@ def stall_problems(
 ) -> Iterator[Problem]:
     """Yield the problems of a queue whose messages are meant to be consumed."""
     name, vhost, first, now = queue.name, queue.vhost, progress.samples[0], progress.latest
-    for full in length_limit_bottlenecks(context, queue):
+    # Most queues have no rules, and working out their features is slow.
+    has_rules = any(queue.arguments) or context.directory.policies.queue_definition(queue)
+    for full in length_limit_bottlenecks(context, queue) if has_rules else ():
         yield Problem(
             "queue_full", name, f'Queue "{name}" is full. {full.text}', full.remedy, vhost
         )
@@ -89,7 +91,7 @@ def stall_problems(
         remedy = "Check that their dead-letter exchange exists, and routes to a queue with room."
         yield Problem("dead_letters", name, text, remedy, vhost)
         return
-    if seen.is_paused or is_delay_queue(context, queue):
+    if seen.is_paused or (has_rules and is_delay_queue(context, queue)):
         return
     if head and head.is_dead_letter and not (progress.consumed_ms or progress.active_ms):
         if now.at_ms - progress.arrived_ms < AGE_MAX_MS:
