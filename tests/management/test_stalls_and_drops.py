@@ -205,7 +205,23 @@ async def test_healthy_queues_are_never_listed(autojump_clock) -> None:
         while await site.channel.get("polled", no_ack=True):
             pass
 
+    async def ack_in_batches() -> None:
+        async with site.connection.channel() as channel:
+            messages = channel.consume("bulk", prefetch=100)
+            for _ in range(12):
+                for message in [await anext(messages) for _ in range(50)]:
+                    await message.ack()
+
+    async def send_bulk() -> None:
+        for _ in range(12 * 50):
+            await site.channel.publish(b"", "bulk")
+            await trio.sleep(0.25)
+
     async with running() as site:
+        await site.queue("latest", {"x-max-length": 1}, filled=3)
+        await site.queue("bulk")
+        site.nursery.start_soon(ack_in_batches)
+        site.nursery.start_soon(send_bulk)
         for name in "mail", "celery.beat.farm":
             await site.queue(name)
             site.consume(name)

@@ -9,7 +9,7 @@ from typing import Final
 from leveret.broker.queues.actions.observe import QueueObservation
 from leveret.broker.queues.parking import PARKING_QUEUE
 from leveret.broker.queues.replicated.balance import DROP_REASONS, Balance
-from leveret.catalog.model import Queue
+from leveret.catalog.model import EMPTY_TABLE, Queue
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.problem_state import FlowSample, OldestMessage, Problem, Progress
 from leveret.task_protocol.histories import records
@@ -80,7 +80,7 @@ def stall_problems(
     """Yield the problems of a queue whose messages are meant to be consumed."""
     name, vhost, first, now = queue.name, queue.vhost, progress.samples[0], progress.latest
     # Most queues have no rules, and working out their features is slow.
-    has_rules = any(queue.arguments) or context.directory.policies.queue_definition(queue)
+    has_rules = queue.arguments != EMPTY_TABLE or context.directory.policies.queue_definition(queue)
     for full in length_limit_bottlenecks(context, queue) if has_rules else ():
         yield Problem(
             "queue_full", name, f'Queue "{name}" is full. {full.text}', full.remedy, vhost
@@ -102,6 +102,10 @@ def stall_problems(
     since_ms = min(head.ready_since_ms if head else now.at_ms, seen.oldest_ms or now.at_ms)
     if not (symptom := _symptom(queue, seen, progress, since_ms)):
         return
+    if has_rules and not (progress.consumed_ms or seen.held):
+        features = context.directory.queue_features(queue)
+        if features.max_length == 1 and features.drops_head:
+            return  # It keeps the latest value for whoever asks.
     if context.directory.system_queues.get(queue.uid) == "timers":
         name = records.split_history_queue_name(name)[0]
         text = f'Workflow "{name}" {symptom if seen.consumers else "has no worker"}, so runs wait.'
@@ -146,6 +150,8 @@ def _symptom(queue: Queue, seen: QueueObservation, progress: Progress, since_ms:
         return ""  # Only steady work shows a trend.
     growth, age_ms = now.pending - samples[0].pending, now.at_ms - since_ms
     is_growing = all(a.pending < b.pending for a, b in steps) and now.pending > samples[-2].pending
+    if not seen.ready and seen.held <= min(b.finished - a.finished for a, b in steps):
+        is_growing = False  # A consumer that acknowledges in batches is filling its next one.
     # A busy queue always has a few seconds of messages in passing.
     if is_growing and growth >= max(GROWTH_MIN, (now.arrived - samples[0].arrived) // 20):
         return "gets more messages than it finishes"
