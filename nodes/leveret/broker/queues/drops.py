@@ -95,6 +95,11 @@ class RecentDrops:
             if batch.sender.user:
                 drop.publisher = _printable(f"{batch.sender.user} at {batch.sender.connection}")
 
+    def on_unread(self, uid: int, count: int) -> None:
+        """Report that a stream has removed messages before a reader got them."""
+        if uid not in self._system_queues:
+            self.unread[uid] += count
+
     def on_dropping(
         self, uid: int, features: QueueFeatures, log: _Log, outcome: int, *, first: int, count: int
     ) -> None:

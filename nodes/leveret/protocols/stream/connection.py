@@ -547,7 +547,7 @@ class StreamConnection(OneChannelConnection[None]):
         self.channel.counts.confirmed += messages
 
     def count_unread(self, queue: Queue, messages: int) -> None:
-        self.services.directory.drops.unread[queue.uid] += messages
+        self.services.directory.drops.on_unread(queue.uid, messages)
 
     def count_delivered(self, queue: Queue, messages: int) -> None:
         self.services.counters.count_deliveries(

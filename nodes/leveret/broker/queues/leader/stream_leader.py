@@ -499,7 +499,7 @@ class StreamLeader(Leader):
         """Report the removed messages that the slowest reader hadn't reached."""
         positions = (one.position for one in self._active_readers.values() if not one.key_search)
         if (slowest := min(positions, default=UNREACHABLE_SEQUENCE)) <= last:
-            self._context.drops.unread[self.uid] += last + 1 - max(slowest, first)
+            self._context.drops.on_unread(self.uid, last + 1 - max(slowest, first))
 
     def _first_within_max_age(self, state: QueueState) -> int:
         if self._retention.max_age_ms is None or state.arrivals is None:

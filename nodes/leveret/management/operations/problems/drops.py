@@ -70,7 +70,7 @@ async def drop_problems(context: NodeContext) -> list[Problem]:
             _note(context, ("dropped", queue.vhost, queue.name), count, cause)
     while directory.drops.unread:
         uid, count = directory.drops.unread.popitem()
-        if uid not in directory.system_queues and (one := context.catalog.model.queue_by_uid(uid)):
+        if one := context.catalog.model.queue_by_uid(uid):
             _note(context, ("dropped", one.vhost, one.name), count, "unread")
     await _note_exchange_drops(context)
     async for (kind, vhost, name), series in paced(list(drops.items())):
