@@ -199,3 +199,20 @@ async def test_a_trace_samples_the_same_messages_before_and_after_the_delay(dela
     header = Properties(headers={"a": 1, "x-delay": delay, "z": 2}).encode(1)
     record = encode_record(encode_route("", "q"), header, b"x")
     assert sample_hash(record) == sample_hash(mark_delay_elapsed(record))
+
+
+async def test_a_subscriber_cannot_purge_the_waiting_messages() -> None:
+    async with later() as (here, _):
+        await here.api.call("PUT", "/api/users/ada", {"password": "ada", "tags": "management"})
+        rights = {"configure": "^q$", "write": "^q$", "read": "^(q|later)$"}
+        await here.api.call("PUT", "/api/permissions/%2F/ada", rights)
+        answer = await here.api.as_user("ada").call("DELETE", f"{DELAY_QUEUE}/contents")
+        assert 401 == answer.status
+
+
+async def test_the_delay_queue_does_not_count_for_the_queue_limit() -> None:
+    async with later() as (here, _):
+        await here.api.call("PUT", "/api/vhost-limits/%2F/max-queues", {"value": 1})
+        await here.api.call("DELETE", DELAY_QUEUE)  # It is replaced.
+        answers = [await here.api.call("PUT", f"/api/queues/%2F/{name}", {}) for name in "ab"]
+        assert [201, 400] == [answer.status for answer in answers]

@@ -21,14 +21,13 @@ from leveret.catalog import commands as c
 from leveret.catalog.delay_queues import (
     DELAY_QUEUE_ARGUMENTS,
     DELAY_QUEUE_FORMAT,
-    DELAY_QUEUE_PREFIX,
     DELAYED_MESSAGE,
     delaying_exchange,
     is_needed_by_exchange,
 )
 from leveret.catalog.model import (
+    DELAY_QUEUE_PREFIX,
     EMPTY_TABLE,
-    NO_LIMIT,
     PREDECLARED_EXCHANGES,
     PREDECLARED_NAMES,
     Binding,
@@ -590,11 +589,7 @@ class CatalogMachine:
         old = self.model.queue(command.vhost, command.name)
         if old is not None:
             return c.CommandResult("exists", old)
-        if (
-            vhost.queues_max != NO_LIMIT
-            and not isinstance(command, c.DeclareBuiltInQueue)
-            and (len(self.model.queues(command.vhost)) >= vhost.queues_max)
-        ):
+        if self.model.is_at_queue_limit(vhost) and not isinstance(command, c.DeclareBuiltInQueue):
             return c.Refusal("limit", "queue", command.name, command.vhost, vhost.queues_max)
         shard = 0
         # Before format 5, auto-delete queues were transient. The older commands keep that

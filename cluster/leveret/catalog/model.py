@@ -6,7 +6,7 @@ are dicts, never sets, so that all replicas iterate in the same order.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterable
 from itertools import chain
 from operator import attrgetter
@@ -17,6 +17,10 @@ import msgspec
 from leveret.actors.pacing import Steps, run_at_once
 
 from .sorted_entities import WHOLE_CLUSTER, SortedEntities
+
+DELAY_QUEUE_PREFIX: Final = "amq.delayed."
+RETAINED_STREAM: Final = "amq.mqtt-retained"
+_BUILT_IN_PREFIXES: Final = (DELAY_QUEUE_PREFIX, RETAINED_STREAM)
 
 DestinationKind = Literal["queue", "exchange"]
 ApplyTo = Literal["all", "queues", "classic_queues", "quorum_queues", "streams", "exchanges"]
@@ -355,6 +359,7 @@ class CatalogModel:
         self._topic_permissions: dict[tuple[str, ...], TopicPermission] = {}
         self._exchanges: dict[str, dict[str, Exchange]] = {}
         self._queues: dict[str, dict[str, Queue]] = {}
+        self._built_in_counts: Counter[str] = Counter()
         self._queues_by_uid: dict[int, Queue] = {}
         self._queues_by_shard: dict[int, dict[int, Queue]] = {}
         self._queues_by_home: dict[int, dict[int, Queue]] = {}
@@ -502,6 +507,11 @@ class CatalogModel:
     def queues(self, vhost: str) -> Collection[Queue]:
         return self._queues.get(vhost, {}).values()
 
+    def is_at_queue_limit(self, vhost: VirtualHost) -> bool:
+        """Return whether `max-queues` is reached. The broker's own queues don't count."""
+        built_in = self._built_in_counts[vhost.name] if self.format >= 8 else 0
+        return NO_LIMIT != vhost.queues_max <= len(self.queues(vhost.name)) - built_in
+
     def queues_in_shard(self, shard: int) -> Collection[Queue]:
         """Return the replicated queues that `shard` stores."""
         return self._queues_by_shard.get(shard, {}).values()
@@ -611,7 +621,7 @@ class CatalogModel:
         for table in (self._exchanges, self._queues, self._policies):
             assert not table[vhost.name]
             del table[vhost.name]
-        del self._vhosts[vhost.name]
+        del self._vhosts[vhost.name], self._built_in_counts[vhost.name]
         for index in (self._sorted_exchanges, self._sorted_queues, self._sorted_bindings):
             index.drop(vhost.name)
 
@@ -656,6 +666,8 @@ class CatalogModel:
     def add_queue(self, queue: Queue) -> None:
         self._queues[queue.vhost][queue.name] = queue
         self._queues_by_uid[queue.uid] = queue
+        if queue.name.startswith(_BUILT_IN_PREFIXES):
+            self._built_in_counts[queue.vhost] += 1
         if queue.vhost in self._sorted_queues.lists:
             self._sorted_queues.put(queue.vhost, queue)
         if queue.shard:
@@ -666,6 +678,8 @@ class CatalogModel:
     def remove_queue(self, queue: Queue) -> None:
         del self._queues[queue.vhost][queue.name]
         del self._queues_by_uid[queue.uid]
+        if queue.name.startswith(_BUILT_IN_PREFIXES):
+            self._built_in_counts[queue.vhost] -= 1
         if queue.vhost in self._sorted_queues.lists:
             self._sorted_queues.remove(queue.vhost, queue)
         if queue.shard:

@@ -39,8 +39,14 @@ from leveret.broker.passwords import (
 from leveret.broker.patterns import Pattern
 from leveret.catalog import Catalog, CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import RehashPassword
-from leveret.catalog.delay_queues import DELAY_QUEUE_PREFIX
-from leveret.catalog.model import CatalogModel, PasswordHash, Permission, TopicPermission, User
+from leveret.catalog.model import (
+    DELAY_QUEUE_PREFIX,
+    CatalogModel,
+    PasswordHash,
+    Permission,
+    TopicPermission,
+    User,
+)
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 
 from .password_checks import CONCURRENT_HASHES_MAX, PasswordChecker
@@ -399,6 +405,8 @@ class AccessControl:
             name = name.removeprefix(FAILED_QUEUE_PREFIX)  # failed calls belong to their queue
         elif kind == "queue" and name.startswith(DELAY_QUEUE_PREFIX):
             kind, name = "exchange", name.removeprefix(DELAY_QUEUE_PREFIX)
+            if right == "read":  # Every subscriber has it, but mustn't purge the others' messages.
+                self.check_resource(user, vhost, kind, name, "write")
         if not isinstance(user, str):
             if user.rules is not None:
                 _check_outside_user(user, Question(kind, vhost, name, right))

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from leveret.catalog.commands import UpdateVirtualHost
+from leveret.catalog.model import RETAINED_STREAM
 from leveret.consensus.formats import NEWEST_FORMAT
 from leveret.protocols.mqtt import connection, retained_index, session
 from leveret.protocols.mqtt.fields import Properties, Property
@@ -18,10 +19,10 @@ from leveret.protocols.mqtt.packets import (
     Unsubscribe,
     Will,
 )
-from leveret.protocols.mqtt.queue_names import RETAINED_STREAM
 from leveret.protocols.mqtt.retained import RetainedStore
 from leveret.testing import Cluster, cluster
 from tests.protocols.mqtt.talk import Client, join
+from tests.support.http_api import managed
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 
@@ -166,6 +167,44 @@ async def test_a_subscriber_gets_more_than_its_queue_holds(monkeypatch: pytest.M
         await trio.sleep(1)
 
         assert messages == await drain(client)
+
+
+@pytest.mark.parametrize("clean", [True, False])
+@pytest.mark.parametrize("limit", ["max-length", "max-length-bytes"])
+async def test_a_policy_costs_a_busy_subscriber_no_message(limit: str, clean: bool) -> None:
+    async with managed(1, **SETTINGS) as here:
+        policy = {"pattern": "", "definition": {limit: 4}}
+        await here.api.call("PUT", "/api/policies/%2F/all", policy)
+        props = {Property.RECEIVE_MAXIMUM: 1, Property.SESSION_EXPIRY: 0 if clean else 99}
+        client, _ = await join(here.cluster, 1, "c", level=5, clean=clean, properties=props)
+        messages = [(f"a/{number:02}", b"x") for number in range(20)]
+        for message in messages:
+            await retain(client, *message)
+
+        await client.subscribe(SubscriptionRequest("a/+", 1))
+        first = await client.hear()
+        await retain(client, "b", b"y")  # Both are answered while the others wait for room.
+        await client.subscribe(SubscriptionRequest("b", 1))
+        await client.say(PubAck(first.packet_id))
+
+        assert [*messages[1:], ("b", b"y")] == await drain(client)
+
+
+async def test_the_default_exchange_is_no_way_to_erase_a_message() -> None:
+    async with managed(1, **SETTINGS) as here:
+        await here.api.call("PUT", "/api/users/ada", {"password": "ada", "tags": "management"})
+        rights = {"configure": "^$", "write": "^amq.default$", "read": "^$"}
+        await here.api.call("PUT", "/api/permissions/%2F/ada", rights)
+        client, _ = await join(here.cluster, 1, "c")
+        await retain(client, "a", b"kept")
+
+        message = {"routing_key": RETAINED_STREAM, "properties": {"correlation_id": "a"}}
+        message |= {"payload": "", "payload_encoding": "string"}
+        await here.api.as_user("ada").call(
+            "POST", "/api/exchanges/%2F/amq.default/publish", message
+        )
+
+        assert [("a", b"kept")] == await found(here.cluster, 1)
 
 
 @pytest.mark.parametrize("node", [1, 2])

@@ -420,7 +420,7 @@ async def test_many_retained_messages_come_in_turns(
     sent: list[int] = []
 
     def count(*told: object) -> None:
-        sent.append(len(told[1]))
+        sent.append(len(told[0]._unsent_retained))
         send(*told)
 
     send = connection.MqttConnection._send_retained

@@ -17,7 +17,7 @@ from leveret.broker.access import (
 )
 from leveret.broker.outside_users import Question, Subject, settle
 from leveret.broker.publishing.batch import PublishBatch
-from leveret.catalog.model import Exchange
+from leveret.catalog.model import RETAINED_STREAM, Exchange
 
 from .services import BrokerServices
 from .session import Session
@@ -141,6 +141,8 @@ class ClientPermissions:
                 key.
         """
         self.check_resource("exchange", exchange, "write")
+        if not exchange and routing_key == RETAINED_STREAM:  # It would bypass topic permissions.
+            self.check_resource("queue", routing_key, "write")
         known = self._services.catalog.model.exchange(self._vhost, exchange)
         if known is None:
             return None

@@ -26,8 +26,8 @@ from leveret.broker.routing.load_balancing import (
 from leveret.broker.routing.matcher import PER_MESSAGE_INPUTS, DirectMatcher, FanoutMatcher, Matcher
 from leveret.broker.routing.topic import TopicMatcher
 from leveret.catalog.commands import Changed, Created, Deleted, Event, Restored
-from leveret.catalog.delay_queues import DELAY_QUEUE_PREFIX, DELAYED_MESSAGE, delaying_exchange
-from leveret.catalog.model import Binding, CatalogModel, Exchange, Policy, Queue
+from leveret.catalog.delay_queues import DELAYED_MESSAGE, delaying_exchange
+from leveret.catalog.model import DELAY_QUEUE_PREFIX, Binding, CatalogModel, Exchange, Policy, Queue
 
 Headers = Mapping[str, object]
 

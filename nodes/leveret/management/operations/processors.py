@@ -11,7 +11,7 @@ import msgspec
 
 from leveret.broker.holds import HOLD_REASON, is_held
 from leveret.catalog.commands import ClearParameter
-from leveret.catalog.model import NO_LIMIT, CatalogModel, Parameter
+from leveret.catalog.model import CatalogModel, Parameter
 from leveret.node.definitions.policies import make_processor_command
 from leveret.processors import PARAMETER_COMPONENT
 
@@ -214,9 +214,7 @@ def processor_info(
         elif (queue := model.queue(parameter.vhost, source)) is None:
             state = f"waits: there is no queue {source!r}"
             vhost = model.vhost(parameter.vhost)
-            if vhost is not None and (
-                NO_LIMIT != vhost.queues_max <= len(model.queues(parameter.vhost))
-            ):
+            if vhost is not None and model.is_at_queue_limit(vhost):
                 state += f"; the virtual host has reached its queue limit ({vhost.queues_max})"
         elif (reason := source_queue_problem(queue)) is not None:
             state = f"waits: {reason}"

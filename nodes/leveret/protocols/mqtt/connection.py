@@ -23,6 +23,7 @@ from leveret.broker.connections.messages import ClientDisconnected, Shutdown
 from leveret.broker.connections.one_channel import ONLY_CHANNEL, OneChannelConnection
 from leveret.broker.outside_users import Question
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
+from leveret.catalog.model import RETAINED_STREAM
 
 from .client_registry import TakenOver
 from .codec import PINGRESP, DecodeFailed, Encoder
@@ -42,7 +43,6 @@ from .packets import (
     Subscribe,
     Unsubscribe,
 )
-from .queue_names import RETAINED_STREAM
 from .reasons import MqttError, ReasonCode, reason_code_for
 from .retained import unavailable_error
 from .retained_index import encode_stream_record
@@ -72,6 +72,13 @@ CHECKS_PER_KEEP_ALIVE: Final = 4
 intervals that MQTT specifies."""
 RETAINED_BATCH_MAX: Final = 256
 """The number of retained messages that are sent to a client's queues together."""
+UNSENT_RETAINED_MAX: Final = 200_000
+"""While more retained messages than this wait for room, the client's next SUBSCRIBE waits too."""
+ROOM_POLL_INTERVAL_S: Final = 0.05
+
+
+class _CheckRoom:
+    """Tells the actor to look whether more retained messages fit into the client's queue."""
 
 
 class MqttConnection(OneChannelConnection[PubAck | PubRec]):
@@ -107,6 +114,9 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         self._retained = retained
         self._is_next_retained = False
         """Whether the first packet in the backlog is already stored as a retained message."""
+        self._unsent_retained: list[tuple[str, bytes]] = []
+        """The retained messages that wait for room, as (queue, record) pairs."""
+        self._will_check_room = False
         self._exchange = exchange
         self._expiry_max_s = expiry_max_s
         self._clients = clients
@@ -129,6 +139,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         try:
             if isinstance(message, TakenOver):
                 self._disconnect(ReasonCode.SESSION_TAKEN_OVER)
+            elif isinstance(message, _CheckRoom):
+                self.on_event(message)
             else:
                 super().receive(message)
         except MqttError as error:
@@ -157,7 +169,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
 
     def _must_wait(self, event: object) -> bool:
         return not self._has_sent_connack or isinstance(
-            event, Publish | Subscribe | Unsubscribe | Disconnect | DecodeFailed
+            event, Publish | Subscribe | Unsubscribe | Disconnect | DecodeFailed | _CheckRoom
         )
 
     def _handle_input(self, packet: object) -> None:
@@ -184,10 +196,10 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             case PingReq():
                 self.out.append(PINGRESP)
             case Subscribe():
-                for queue in sorted(self._mqtt_session.unsubscribed_queues):
-                    self._publish_to_queue(queue, BACKLOG_END)
-                self._mqtt_session.unsubscribed_queues.clear()
-                self.start_work(self._subscribe(packet))
+                self._on_subscribe(packet)
+            case _CheckRoom():
+                self._will_check_room = False
+                self.start_work(self._resume_retained())
             case Unsubscribe():
                 self.start_work(self._unsubscribe(packet))
             case Disconnect():
@@ -267,6 +279,18 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             )
         )
 
+    def _on_subscribe(self, packet: Subscribe) -> None:
+        ended = self._mqtt_session.unsubscribed_queues
+        # BACKLOG_END must follow all copies for the ended subscription.
+        if len(self._unsent_retained) > (0 if ended else UNSENT_RETAINED_MAX):
+            self._add_to_backlog(packet, is_first=True)
+            self.start_work(self._resume_retained(ROOM_POLL_INTERVAL_S))
+            return
+        for queue in sorted(ended):
+            self._publish_to_queue(queue, BACKLOG_END)
+        ended.clear()
+        self.start_work(self._subscribe(packet))
+
     async def _subscribe(self, packet: Subscribe) -> WorkCallback:
         self._mqtt_session.deliveries.retained_order.begin_subscribe()
         reasons, retained = await self._mqtt_session.subscribe(packet)
@@ -274,7 +298,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         def on_done() -> None:
             self.out.append(self._encoder.suback(packet.packet_id, reasons))
             self.start_new_consumers()
-            self._send_retained(retained)
+            self._unsent_retained += retained
+            self._send_retained()
 
         return on_done
 
@@ -282,22 +307,31 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         reasons = await self._mqtt_session.unsubscribe(packet)
         return lambda: self.out.append(self._encoder.unsuback(packet.packet_id, reasons))
 
-    def _send_retained(self, retained: list[tuple[str, bytes]]) -> None:
-        """Send retained messages through the client's queues, in steps."""
-        order = self._mqtt_session.deliveries.retained_order
-        for queue, record in retained[:RETAINED_BATCH_MAX]:
+    def _send_retained(self) -> None:
+        """Send retained messages through the client's queues, as far as they have room."""
+        order, unsent = self._mqtt_session.deliveries.retained_order, self._unsent_retained
+        count = self._mqtt_session.count_fitting(unsent[:RETAINED_BATCH_MAX])
+        for queue, record in unsent[:count]:
             order.on_queued(Record(record).route)
             self._publish_to_queue(queue, record)
-        del retained[:RETAINED_BATCH_MAX]
-
-        async def resume() -> WorkCallback:
-            await self._mqtt_session.wait_for_room(retained[0][0])
-            return lambda: self._send_retained(retained)
-
-        if retained:
-            self.start_work(resume())
-        else:
+        del unsent[:count]
+        if not unsent:
             order.end_subscribe()
+        elif count:
+            self.start_work(self._resume_retained())
+        elif not self._will_check_room:
+            # Input mustn't wait for room: the client may publish before it acknowledges.
+            self._will_check_room = True
+            self.start_background(self._check_room_later())
+
+    async def _resume_retained(self, after_s: float = 0) -> WorkCallback:
+        await trio.sleep(after_s)
+        await self.channel.publish_handler.wait_stored()
+        return self._send_retained
+
+    async def _check_room_later(self) -> None:
+        await trio.sleep(ROOM_POLL_INTERVAL_S)
+        tell(self.ref, _CheckRoom())
 
     def _on_disconnect(self, packet: Disconnect) -> None:
         expiry = packet.properties.get(Property.SESSION_EXPIRY)

@@ -12,7 +12,6 @@ from .reasons import MqttError, ReasonCode
 _SESSION_PREFIX: Final = "mqtt-subscription-"
 _SHARED_PREFIX: Final = "mqtt-subscription-share-"
 _RETAINED_PREFIX: Final = "mqtt-retained-"
-RETAINED_STREAM: Final = "amq.mqtt-retained"
 
 NAME_BYTES_MAX: Final = 255
 RETAINED_TOPIC_BYTES_MAX: Final = NAME_BYTES_MAX - len(_RETAINED_PREFIX)

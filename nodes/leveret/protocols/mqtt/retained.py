@@ -36,12 +36,12 @@ from leveret.catalog.commands import (
     Deleted,
     DeleteQueue,
 )
-from leveret.catalog.model import CatalogModel, Queue
+from leveret.catalog.model import RETAINED_STREAM, CatalogModel, Queue
 from leveret.storage import DamagedEntry
 from leveret.transport import NodeId, Peers
 
 from .messages import parse_content_header
-from .queue_names import RETAINED_STREAM, retained_queue_name, retained_routing_key
+from .queue_names import retained_queue_name, retained_routing_key
 from .reasons import MqttError, ReasonCode
 from .retained_index import Page, RetainedIndex, encode_stream_record
 from .topics import SortedKeys

@@ -8,6 +8,7 @@ serving it at once. As in RabbitMQ, the queue is created only when it is needed.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final, TypeVar
 
@@ -15,6 +16,7 @@ import msgspec
 import trio
 
 from leveret.amqp import errors
+from leveret.amqp.delivery import Record
 from leveret.amqp.fields import Value, encode_table
 from leveret.broker.access import AccessRight
 from leveret.broker.arguments import decode_arguments
@@ -84,7 +86,6 @@ TAKEOVER_TIMEOUT_S: Final = 20.0
 """The timeout for a client's previous connection, or that connection's node, to release the
 session."""
 TAKEOVER_RETRY_DELAY_S: Final = 0.1
-ROOM_POLL_INTERVAL_S: Final = 0.05
 
 
 class MqttSession:
@@ -412,15 +413,25 @@ class MqttSession:
         records = await self._retained.find_messages(self._vhost, subscription.filter.pattern)
         return [(queue, record) for record in records]
 
-    async def wait_for_room(self, name: str) -> None:
-        """Wait until a queue of the session can take retained messages without dropping others."""
-        await trio.lowlevel.checkpoint()
-        await self._get_channel().publish_handler.wait_stored()
-        while not self.is_persistent and (queue := names.lookup_queue(self._get_channel(), name)):
-            state = self._services.directory.queue_state(queue.uid)
-            if state is None or state.live_count <= TRANSIENT_QUEUE_LENGTH_MAX // 2:
-                return
-            await trio.sleep(ROOM_POLL_INTERVAL_S)
+    def count_fitting(self, retained: list[tuple[str, bytes]]) -> int:
+        """Return how many of these (queue, record) pairs can be sent now without any drop.
+
+        Half of each length limit stays free for live messages.
+        """
+        queue = names.lookup_queue(self._get_channel(), retained[0][0]) if retained else None
+        if queue is None:
+            return len(retained)
+        directory = self._services.directory
+        state, features = directory.queue_state(queue.uid), directory.queue_features(queue)
+        count, size_bytes = (0, 0) if state is None else (state.live_count, state.body_bytes)
+        count_max = (features.max_length or math.inf) / 2
+        bytes_max = (features.max_length_bytes or math.inf) / 2
+        for at, (name, record) in enumerate(retained):
+            count += 1
+            size_bytes += Record(record).body_size
+            if name != queue.name or (count > 1 and (count > count_max or size_bytes > bytes_max)):
+                return at
+        return len(retained)
 
     async def _set_up_subscription(self, topic_filter: str, subscription: Subscription) -> None:
         """Declare, consume and bind the queue of a subscription."""

@@ -17,12 +17,12 @@ from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.broker.announcements.system_publisher import SystemMessage
 from leveret.broker.queues.replicated.message_attributes import may_have_attributes
 from leveret.catalog.catalog import CatalogTimeout, ChangeRefused
+from leveret.catalog.model import RETAINED_STREAM
 from leveret.transport import NodeId, Peers
 
 from .fields import FieldReader, Property, encode_properties
 from .messages import encode_content_header, encode_retained_copy
 from .packets import Will
-from .queue_names import RETAINED_STREAM
 from .reasons import MqttError
 from .retained import RetainedStore
 from .retained_index import encode_stream_record
