@@ -26,6 +26,8 @@ EXAMPLES_MAX: Final = 3
 """How many examples a queue or an exchange keeps for each reason."""
 SUBJECTS_MAX: Final = 200
 """How many queues or exchanges have examples for one reason."""
+AGE_MAX_MS: Final = 7 * 86_400_000
+"""Older examples make way for new ones."""
 INTERVAL_MS: Final = 1_000
 """Drops within this time after an example only raise its count."""
 HEADER_BYTES_MAX: Final = 4_096
@@ -131,10 +133,13 @@ class RecentDrops:
         if drops and 0 <= now_ms - drops[-1].at_ms < INTERVAL_MS:
             drops[-1].count += count
             return None
-        if len(subjects) > SUBJECTS_MAX:
-            del subjects[next(iter(subjects))]
         drops.append(Drop(vhost=vhost, queue=name, reason=reason, at_ms=now_ms, count=count))
         del drops[:-EXAMPLES_MAX]
+        while (
+            len(subjects) > SUBJECTS_MAX
+            or next(iter(subjects.values()))[-1].at_ms < now_ms - AGE_MAX_MS
+        ):
+            del subjects[next(iter(subjects))]
         return drops[-1]
 
 
@@ -157,5 +162,7 @@ def _describe_rule(features: QueueFeatures, reason: Reason, fate: Fate) -> str:
     rule = " or ".join(rules) or _RULES.get(reason, reason)
     if fate == "ended":
         return rule
-    problem = "leads into a cycle" if fate == "cycle" else "is missing or routes it to no queue"
+    problem = {"cycle": "leads into a cycle", "refused": "leads to a full queue"}.get(
+        fate, "is missing or routes it to no queue"
+    )
     return f"{rule}, and the dead-letter exchange {features.dead_letter_exchange!r} {problem}"
