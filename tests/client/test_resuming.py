@@ -101,6 +101,7 @@ async def test_a_declared_stream_resumes_even_if_the_broker_reports_no_start(
             assert await take_all(deliveries) == list(range(4))
 
 
+@pytest.mark.drops("deleted", "q")
 async def test_a_replaced_stream_is_read_from_its_start(autojump_clock: MockClock) -> None:
     async with channels() as (writer, reader, outage):
         await writer.declare_queue("q", arguments=STREAM)

@@ -81,7 +81,8 @@ def test_a_transient_queue_that_fills_the_memory_blocks_publishers_until_it_is_c
     node.start()
     used_bytes = call_node_blocking(data_of(node), "status", NodeStatus).memory_bytes
     assert used_bytes is not None
-    set_watermark(node, str(used_bytes + (24 << 20)))
+    # About 18 MB stay in use after the queue is empty.
+    set_watermark(node, str(used_bytes + (32 << 20)))
     consuming = connect(node.urls[0]).channel()
     consuming.queue_declare("q", exclusive=False)
     publisher = publish(node.urls[0], "q")

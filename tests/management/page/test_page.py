@@ -297,7 +297,7 @@ async def test_a_queue_of_one_connection_is_shown_without_what_is_in_it(driver) 
 async def test_dead_letters_go_back_where_they_died(driver) -> None:
     def send_back(visitor: Visitor) -> None:
         visitor.log_in()
-        visitor.see("Nothing needs your attention.")
+        visitor.see('Queue "failed" collects dead letters.')
         visitor.click("Dead letters")
         visitor.see("failed 5 invoices, orders", "//tbody")
         visitor.click("failed")
