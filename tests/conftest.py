@@ -23,6 +23,8 @@ FOLDERS = tuple(
 )
 SEED, ONE_IN = 1, 12
 
+pytest.register_assert_rewrite("tests.support.broker")
+
 # No deadline: nothing here judges by time, and machines are shared. In CI the draws are the same
 # each time, so that a commit is judged and not its luck; at home each run looks elsewhere.
 settings.register_profile(

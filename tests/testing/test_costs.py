@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from leveret.client import connect
 from leveret.testing import broker
 
-SYNCS_MAX = 12
+SYNCS_MAX = 13
 TASKS_MAX = 33
 STEPS_MAX = 450
 

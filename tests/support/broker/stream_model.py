@@ -14,6 +14,7 @@ from leveret.broker.queues.messages import StartPosition
 from leveret.broker.queues.queue import QueueMessage
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.incoming import PublisherRange
+from leveret.consensus import NEWEST_FORMAT
 from tests.broker.alone import NODE, Alone
 
 UID = 7
@@ -46,6 +47,9 @@ class Lab(Alone):
         )
 
     # Of the log and the node
+
+    def cluster_format(self) -> int:
+        return NEWEST_FORMAT
 
     def may_be_outdated(self, uid: int, features: object) -> bool:
         return False
