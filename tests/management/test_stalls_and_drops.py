@@ -81,6 +81,7 @@ async def test_unfinished_work_is_listed_with_its_cause(autojump_clock) -> None:
         site.consume("stuck", 3_600, prefetch=0)
         site.consume("loop", 1, requeue=True)
         await site.channel.get("fetched")
+        await site.channel.publish(b"", "fetched")
         await site.queue("half", every_s=2)
         site.consume("half", 3_600)
         site.consume("half")
@@ -108,7 +109,39 @@ async def test_unfinished_work_is_listed_with_its_cause(autojump_clock) -> None:
     }
     assert "has no consumer" in found["backlog", "alone"]
     assert "acknowledged none" in found["backlog", "stuck"]
+    assert "acknowledged none" in found["backlog", "fetched"]
     assert "has been requeued" in found["backlog", "loop"]
+
+
+async def test_endless_retries_are_listed_although_they_pause(autojump_clock) -> None:
+    async def reject_poison() -> None:
+        async for message in site.channel.consume("work"):
+            await (message.nack(requeue=False) if message.body else message.ack())
+
+    retry = {"x-delayed-retry-type": "all", "x-delayed-retry-min": 6000}
+    async with running() as site:
+        await site.queue("wait", {"x-message-ttl": 3100, **dead_letters_to("work")})
+        await site.queue("work", dead_letters_to("wait"), every_s=10)
+        await site.channel.publish(b"poison", "work")
+        site.nursery.start_soon(reject_poison)
+        await site.queue("later", {"x-queue-type": "quorum", **retry}, filled=1)
+        site.consume("later", requeue=True)
+
+        assert {} == await site.problems(50)
+        assert {("dead_letters", "wait"), ("backlog", "later")} == set(await site.problems(90))
+
+
+async def test_bursts_that_drain_are_not_a_growing_backlog(autojump_clock) -> None:
+    async def send_burst() -> None:
+        for _ in range(50):
+            await site.channel.publish(b"", "bursts")
+
+    async with running() as site:
+        await site.queue("bursts")
+        site.consume("bursts", 0.25)
+        site.repeat(17.5, send_burst)
+
+        assert {} == await site.problems(130)
 
 
 async def test_drops_are_listed_for_a_while(autojump_clock) -> None:

@@ -247,6 +247,16 @@ def adopt_death_history(data: bytes) -> bytes:
     return encode_record(record.route, header, record.body, is_dead_letter=True)
 
 
+def count_rejections(record: Record) -> int:
+    """Return how often consumers have rejected a message into a dead-letter exchange."""
+    try:
+        deaths = _earlier_deaths(HeaderEditor(record.header)) if record.is_dead_letter else []
+    except AmqpError:
+        return 0
+    counts = (one.get("count") for one in deaths if one.get("reason") == REJECTED)
+    return sum(count for count in counts if isinstance(count, int))
+
+
 class _DeathHeader(NamedTuple):
     """A dead letter's rewritten content header, and the routing data derived from it."""
 

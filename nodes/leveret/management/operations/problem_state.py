@@ -37,6 +37,7 @@ class OldestMessage(NamedTuple):
     sequence: int
     ready_since_ms: int
     is_dead_letter: bool
+    rejections: int
 
 
 class FlowSample(NamedTuple):
@@ -61,6 +62,8 @@ class Progress:
     rejected: int = 0
     """How many rejected messages the queue had dead-lettered at the latest search."""
     rejected_in_a_row: int = 0
+    retrying_since_ms: int = 0
+    """Since when the queue has always had a message that was requeued several times."""
     consumed_ms: int = 0
     """When the queue last had a consumer."""
     active_ms: int = 0

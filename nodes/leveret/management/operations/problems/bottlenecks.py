@@ -62,6 +62,8 @@ def consumer_bottlenecks(
         yield from _held_message_bottlenecks(observations, out_rate, now_ms)
         return
     if not last.consumers:
+        if not out_rate:
+            yield from _held_message_bottlenecks(observations, out_rate, now_ms)
         if now_ms - last.polled_ms < POLLED_RECENTLY_MS:
             text = f"{waiting}, and clients fetch them one by one with basic.get."
             yield Bottleneck("no_consumer", text, "Use a consumer, which is much faster.")
@@ -80,9 +82,9 @@ def consumer_bottlenecks(
     elif not out_rate:
         held_s = max(now_ms - last.oldest_ms, 0) / 1000
         text = (
-            f"{waiting}. The consumers hold {last.held:,} messages, which is their prefetch "
-            "limit, and acknowledged none in the last second. The oldest was delivered "
-            f"{held_s:,.0f} s ago."
+            f"{waiting}. The consumers hold {last.held:,} message{'s' * (last.held != 1)}, which "
+            "is their prefetch limit, and acknowledged none in the last second. The oldest was "
+            f"delivered {held_s:,.0f} s ago."
         )
         remedy = "Add consumers, or check that your consumers acknowledge their messages."
         yield Bottleneck("slow_consumers", text, remedy)

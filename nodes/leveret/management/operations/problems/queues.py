@@ -12,6 +12,7 @@ from leveret.amqp.delivery import Record
 from leveret.broker.announcements.audit import Origin
 from leveret.broker.policies.system_queues import SCHEDULER_PREFIXES
 from leveret.broker.queues.actions.observe import QueueObservation, observe
+from leveret.broker.queues.dead_letters import count_rejections
 from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.replicated.balance import Balance
 from leveret.broker.queues.replicated.state import QueueState
@@ -150,7 +151,7 @@ def _oldest_message(context: NodeContext, queue: Queue, state: QueueState) -> Ol
     record, since_ms = stored
     if queue.shard and is_whole_number(delay := header_text(record.header, DELAY_HEADER)):
         since_ms += int(delay)
-    return OldestMessage(sequence, since_ms, record.is_dead_letter)
+    return OldestMessage(sequence, since_ms, record.is_dead_letter, count_rejections(record))
 
 
 def _is_due(leader: QueueLeader, sequence: int) -> bool:

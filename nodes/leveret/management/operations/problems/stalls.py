@@ -16,7 +16,12 @@ from leveret.task_protocol.histories import records
 from leveret.task_protocol.ids import UUID_PATTERN
 from leveret.task_protocol.names import BEAT_QUEUE_PREFIX
 
-from .bottlenecks import consumer_bottlenecks, is_delay_queue, length_limit_bottlenecks
+from .bottlenecks import (
+    REQUEUE_LOOP_MIN,
+    consumer_bottlenecks,
+    is_delay_queue,
+    length_limit_bottlenecks,
+)
 
 ABSENCE_MAX_MS: Final = 10_000
 """How long a consumer, worker or scheduler may be away, for example to restart."""
@@ -56,6 +61,8 @@ def track_progress(
     known.rejected = rejected
     if known.finished_ms == now_ms or now_ms - known.arrived_ms > AGE_MAX_MS:
         known.rejected_in_a_row = 0
+    is_retrying = seen.requeues >= REQUEUE_LOOP_MIN
+    known.retrying_since_ms = (known.retrying_since_ms or now_ms) if is_retrying else 0
     if seen.consumers:
         known.consumed_ms = now_ms
     # A poll that keeps or returns its messages does no work.
@@ -91,7 +98,13 @@ def stall_problems(
         remedy = "Check that their dead-letter exchange exists, and routes to a queue with room."
         yield Problem("dead_letters", name, text, remedy, vhost)
         return
-    if seen.is_paused or (has_rules and is_delay_queue(context, queue)):
+    if seen.is_paused:
+        return
+    if has_rules and is_delay_queue(context, queue):
+        if head and head.rejections >= REQUEUES_MAX:
+            text = f'Queue "{name}" retries a message that was rejected {head.rejections:,} times.'
+            remedy = "Fix the consumer, or let it give up when the count in `x-death` is high."
+            yield Problem("dead_letters", name, text, remedy, vhost)
         return
     if head and head.is_dead_letter and not (progress.consumed_ms or progress.active_ms):
         if now.at_ms - progress.arrived_ms < AGE_MAX_MS:
@@ -128,7 +141,9 @@ def stall_problems(
 def _symptom(queue: Queue, seen: QueueObservation, progress: Progress, since_ms: int) -> str:
     """Say how a queue fails to finish the work that has waited since `since_ms`, or return ""."""
     samples, now = progress.samples, progress.latest
-    if seen.requeues >= REQUEUES_MAX:
+    # A message that waits for a delayed retry is neither ready nor held, and so has no age.
+    failing_ms = now.at_ms - max(progress.retrying_since_ms or now.at_ms, progress.finished_ms)
+    if seen.requeues >= REQUEUES_MAX or (seen.delayed and failing_ms > STALL_MAX_MS):
         return "delivers the same message again and again"
     if progress.rejected_in_a_row >= REQUEUES_MAX:
         return f"has had {progress.rejected_in_a_row:,} messages rejected, and none acknowledged"
@@ -150,8 +165,8 @@ def _symptom(queue: Queue, seen: QueueObservation, progress: Progress, since_ms:
         return ""  # Only steady work shows a trend.
     growth, age_ms = now.pending - samples[0].pending, now.at_ms - since_ms
     is_growing = all(a.pending < b.pending for a, b in steps) and now.pending > samples[-2].pending
-    if not seen.ready and seen.held <= min(b.finished - a.finished for a, b in steps):
-        is_growing = False  # A consumer that acknowledges in batches is filling its next one.
+    if now.pending <= samples[-1].finished - samples[-3].finished:
+        is_growing = False  # So little may be a burst or a batch, which the samples happen to hit.
     # A busy queue always has a few seconds of messages in passing.
     if is_growing and growth >= max(GROWTH_MIN, (now.arrived - samples[0].arrived) // 20):
         return "gets more messages than it finishes"
