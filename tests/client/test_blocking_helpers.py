@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import signal
 import threading
 from collections import Counter
@@ -390,7 +389,7 @@ def test_an_exit_of_a_handler_ends_the_run(connection: Connection, channel: Chan
 
 def test_a_signal_may_stop_a_run(connection: Connection, channel: Channel) -> None:
     def handle(value: object, message: Message) -> None:
-        os.kill(os.getpid(), signal.SIGUSR1)
+        signal.raise_signal(signal.SIGUSR1)  # in this thread, so it doesn't wake up the main one
 
     send(connection, 1)
     ours = consumer(connection, handle)

@@ -16,6 +16,7 @@ from leveret.client.errors import ClientError, ConnectionLost, Misuse, TimedOut
 from leveret.client.reconnect import ReconnectPolicy
 
 from .transport import SocketTransport
+from .waits import wait_for_lock
 
 FLUSH_DELAY_S: Final = 0.02
 """Maximum time that output, such as acknowledgements, is buffered to form a batch."""
@@ -172,9 +173,7 @@ class ConnectionIO(BaseConnection):
 
                     outcome.notify = wake
             limit_s = self.timeout_s if timeout_s is None else timeout_s
-            if not outcome.is_done and not woken.acquire(
-                timeout=-1 if limit_s == float("inf") else max(limit_s, 0)
-            ):
+            if not outcome.is_done and not wait_for_lock(woken, limit_s):
                 raise TimedOut(f"the broker did not answer within {limit_s:g} s")
         return outcome.result()
 

@@ -25,6 +25,7 @@ from leveret.client.outcomes import run_blocking
 from .channel import Channel
 from .connection import Connection
 from .message import Message
+from .waits import wait_for_item
 
 Handler = Callable[[Any, Message], object]
 _Job = tuple[Message, bool]
@@ -157,7 +158,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
             self._set_held(len(retries))
             due_s = retries[0].due_at_s - time.monotonic() if retries else float("inf")
             with suppress(Empty):
-                event = _get_with_timeout(self._events, due_s)
+                event = wait_for_item(self._events, due_s)
                 if isinstance(event, _PendingRetry):
                     heapq.heappush(retries, event)
                 elif isinstance(event, int):
@@ -233,15 +234,6 @@ class _PendingRetry(NamedTuple):
 
 
 _retry_tiebreakers = itertools.count()
-
-
-def _get_with_timeout(source: SimpleQueue[T], timeout_s: float) -> T:
-    """Return the next item of a `SimpleQueue`, whose `put` is safe in signal handlers.
-
-    Raises:
-        Empty: no item arrived in time.
-    """
-    return source.get(timeout=None if timeout_s == float("inf") else max(timeout_s, 0))
 
 
 def _take_all(source: SimpleQueue[T]) -> Iterator[T]:

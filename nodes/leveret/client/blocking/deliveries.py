@@ -15,6 +15,7 @@ from leveret.client.errors import ClientError, copy_error
 
 from .declarations import ChannelRequests
 from .message import Message
+from .waits import wait_for_lock
 
 _ACK_FLUSH_THRESHOLD: Final = 32
 """Flush once this many acknowledgements are pending, even if more messages are buffered."""
@@ -146,10 +147,7 @@ class Deliveries:
                 raise copy_error(self._core.error)
             self._waiters.append(woken)
             self._core.notify = self._wake_waiters
-        left_s = deadline - time.monotonic()
-        if left_s == float("inf"):
-            woken.acquire()
-        elif not woken.acquire(timeout=max(left_s, 0)):
+        if not wait_for_lock(woken, deadline - time.monotonic()):
             with self._connection._lock, self._connection._guard:
                 if ready:
                     return

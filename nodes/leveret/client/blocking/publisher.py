@@ -17,6 +17,7 @@ from leveret.client.errors import TimedOut
 from leveret.client.payloads import Payload, encode_payload
 
 from .declarations import ChannelRequests
+from .waits import wait_for_item
 
 
 class Publisher(BasePublisher[ChannelRequests]):
@@ -123,7 +124,7 @@ class Publisher(BasePublisher[ChannelRequests]):
             self._wakeups = SimpleQueue[None]()
         limit_s = self._connection.timeout_s
         try:
-            self._wakeups.get(timeout=None if limit_s == float("inf") else limit_s)
+            wait_for_item(self._wakeups, limit_s)
         except Empty:
             raise TimedOut(
                 f"{self.in_flight} messages were not confirmed within {limit_s:g} s"

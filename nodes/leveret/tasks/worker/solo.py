@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar
 import trio
 from outcome import Outcome, capture
 
+from leveret.client.blocking.waits import wait_for_item
 from leveret.tasks.endpoint.async_bridge import await_future
 from leveret.tasks.execution.runner import TaskKilled
 
@@ -43,7 +44,7 @@ class MainThreadRunner:
 
         signal.signal(_INTERRUPT_SIGNAL, self._on_interrupt)
         threading.Thread(target=run_loop, name="leveret.tasks worker", daemon=True).start()
-        for function, future in iter(self._jobs.get, None):
+        for function, future in iter(lambda: wait_for_item(self._jobs), None):
             with suppress(TaskKilled):
                 self._running = future
                 if future.set_running_or_notify_cancel():
