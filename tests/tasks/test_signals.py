@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from leveret.client import connect
+from leveret.task_protocol.failures import failed_queue_name
 from leveret.tasks import AsyncResult, Task, allow_join_result, signals
 from leveret.tasks.exceptions import TimeLimitExceeded
 from leveret.tasks.signals import Signal
@@ -110,7 +111,6 @@ async def test_a_limit_of_time_reaches_hooks_and_handlers(
     assert "task_failure" in dict(heard)
 
 
-@pytest.mark.drops("rejected", "celery", count=1)
 async def test_what_does_not_run_is_told(app, leveret_worker, heard, autojump_clock):
     @app.task
     async def add():
@@ -121,7 +121,8 @@ async def test_what_does_not_run_is_told(app, leveret_worker, heard, autojump_cl
         late = await app.call_async(add.s(), expires=-1)
         async with connect(app.conf.broker_url) as connection, connection.channel() as channel:
             await channel.publish(b"no task", "celery")
-        await trio.sleep(1)
+            await trio.sleep(1)
+            assert b"no task" == (await channel.get(failed_queue_name("celery"))).body
 
     said = dict(heard)
     assert "nobody" == said["task_unknown"]["name"]

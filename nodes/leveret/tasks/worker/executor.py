@@ -46,7 +46,7 @@ from .decisions import (
 from .delays import overflow_delay_s, postpone, republish
 from .duplicates import REMEMBERED_TASKS_MAX, DuplicateFilter, attempt_key, is_generated_id
 from .events import REASON_EXPIRED, REASON_TERMINATED
-from .failed_calls import CHANNELS_MAX, FailedCallKeeper
+from .failed_calls import CHANNELS_MAX, NOT_A_TASK, FailedCallKeeper
 from .finalizer import TaskFinalizer, is_plain_success
 from .held_messages import HeldMessages, RequeueMessage
 from .permits import WAITING_TASKS_MAX, ClusterLimiter
@@ -160,16 +160,14 @@ class TaskExecutor:
 
     async def _refuse(self, delivery: Message, queue: str, error: Exception) -> None:
         """Fail a message that this worker can't process. Keep it, because another one may."""
-        headers, is_kept = delivery.headers, False
+        headers = delivery.headers
+        unread = Request(str(headers.get("task") or NOT_A_TASK), str(headers.get("id") or ""))
+        unread.reply_to = delivery.properties.reply_to
+        route = {"exchange": delivery.exchange, "routing_key": delivery.routing_key}
+        unread.delivery_info = {"queue": queue, **route}
+        outcome = TaskOutcome(states.FAILURE, error)
         try:
-            if headers.get("task") and headers.get("id"):
-                unread = Request(str(headers["task"]), str(headers["id"]))
-                unread.reply_to = delivery.properties.reply_to
-                route = {"exchange": delivery.exchange, "routing_key": delivery.routing_key}
-                unread.delivery_info = {"queue": queue, **route}
-                is_kept = await self._failed_calls.keep(
-                    unread, TaskOutcome(states.FAILURE, error), delivery
-                )
+            is_kept = await self._failed_calls.keep(unread, outcome, delivery)
         except ClientError as reason:
             log.warning("could not keep a failed call, so it returns to its queue: %s", reason)
             with suppress(RequeueMessage):

@@ -13,9 +13,7 @@ import trio
 from leveret.client import ChannelClosed, ClientError, Properties
 from leveret.client.outcomes import describe_failure, is_dead_lettered, keep_failed
 from leveret.task_protocol import clock
-from leveret.task_protocol.failures import (
-    FAILURE_HEADER,
-)
+from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import states
 from leveret.tasks.execution.step_errors import is_step
@@ -33,6 +31,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("leveret.tasks.worker")
 
+NOT_A_TASK: Final = "(not a task)"
 CHANNELS_MAX: Final = 32
 RETRY_DELAY_MIN_S: Final = 5.0
 RETRY_DELAY_MAX_S: Final = 300.0
@@ -130,7 +129,7 @@ class FailedCallKeeper:
     ) -> Exception | None:
         """Return the error if a requeue wouldn't help, or else raise it."""
         try:
-            if delivery is not None and "task" in delivery.headers:
+            if delivery is not None and ("task" in delivery.headers or request.task == NOT_A_TASK):
                 properties, body = delivery.properties, delivery.body
             else:  # the message was lost with its process, or has protocol 1
                 task = self._app.tasks.find(request.task)
@@ -161,7 +160,7 @@ class FailedCallKeeper:
             retries=request.retries,
             **{name: route.get(name) or "" for name in ("exchange", "routing_key")},
         )
-        properties = _for_rerun(original, request)
+        properties = original if request.task == NOT_A_TASK else _for_rerun(original, request)
         await keep_failed(
             self._connection,
             route["queue"],
