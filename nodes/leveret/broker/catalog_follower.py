@@ -69,7 +69,9 @@ class CatalogFollower:
             self._directory.remove_queue(uid)
 
     def _on_catalog_changed(self, event: Event) -> None:
-        self._update_system_queues(event)
+        if isinstance(event, Created):
+            for changed in self._policies.system_queues.on_created(event.entity):
+                self._directory.refresh_features(changed.uid)
         match event:
             case Created(Binding() as binding) | Deleted(Binding() as binding) if is_expiry_binding(
                 binding
@@ -81,6 +83,8 @@ class CatalogFollower:
                 self._directory.publish_cache_version += 1
                 self._directory.remove_exchange(exchange.vhost, exchange.name)
             case Deleted(Queue() as queue):
+                if self._policies.system_queues.kinds.pop(queue.uid, None) is None:
+                    self._report_deleted_messages(queue)
                 self._directory.remove_queue(queue.uid)
                 if queue.shard:
                     vhost = queue.vhost if self._catalog.model.format >= BALANCE_FORMAT else ""
@@ -112,18 +116,6 @@ class CatalogFollower:
                     # This node may have become a shard's leader before it learned about the shard's
                     # queues.
                     self._on_role_changed(number, shard)
-
-    def _update_system_queues(self, event: Event) -> None:
-        system_queues, changed = self._policies.system_queues, []
-        match event:
-            case Created(entity):
-                changed = system_queues.on_created(entity)
-            case Deleted(Queue() as queue) if queue.uid not in system_queues.kinds:
-                self._report_deleted_messages(queue)
-            case Deleted(Queue() as queue):
-                system_queues.kinds.pop(queue.uid, None)
-        for queue in changed:
-            self._directory.refresh_features(queue.uid)
 
     def _report_deleted_messages(self, queue: Queue) -> None:
         state = self._logs.state(queue)

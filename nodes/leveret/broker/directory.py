@@ -5,7 +5,7 @@ It also implements `QueueContext`, the services that queue actors need from thei
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -111,7 +111,6 @@ class ActorDirectory:
         "_supervisor",
         "_timers",
         "_wall_clock_ms",
-        "abandoned_queues",
         "accepts_confirmed_acks",
         "audit",
         "boot",
@@ -119,7 +118,6 @@ class ActorDirectory:
         "connection_counts",
         "dead_letter_counts",
         "deleted_exchanges",
-        "dropped_calls",
         "drops",
         "events",
         "firehose",
@@ -238,14 +236,8 @@ class ActorDirectory:
         """The routing state and counters of each running exchange actor."""
         self.deleted_exchanges: dict[str, ExchangeBalance] = {}
         """The totals of the deleted exchanges on this node, by virtual host."""
-        self.abandoned_queues: deque[tuple[Queue, int]] = deque(maxlen=1_000)
-        """The queues that deleted themselves with messages, until the list of problems looks.
-
-        The count is 0 for a queue that was lost with its node, because only that node knew it.
-        """
-        self.drops = RecentDrops(wall_clock_ms, self.system_queues)
+        self.drops = RecentDrops(wall_clock_ms, self.system_queues, catalog.model)
         self.audit = AuditTrail(catalog, node, wall_clock_ms)
-        self.dropped_calls: Counter[int] = Counter()
         self.dead_letter_counts: Counter[DeadLetterReason] = Counter()
         """The number of messages dead-lettered by queues that this node leads, by reason.
 
@@ -454,7 +446,7 @@ class ActorDirectory:
         state, leader = self.queue_state(uid), self.running_leader(uid)
         if state is None:
             return Balance()
-        unready = {} if leader is None else leader.count_unready()
+        unready = {} if leader is None or not state.live_count else leader.count_unready()
         ready = max(state.live_count - sum(unready.values()), 0)
         return state.totals().to_balance({"ready": ready, **unready})
 
@@ -594,16 +586,15 @@ class ActorDirectory:
     def report_lost_queue(self, queue: Queue) -> None:
         """Report that a transient queue was deleted because its node is gone."""
         if not (queue.exclusive or queue.auto_delete or declared_kind(queue)):
-            self.abandoned_queues.append((queue, 0))
+            self.drops.report(queue, "lost", 0)  # Only that node knew the count.
 
     def delete_queue(self, uid: int, done: Callable[[object], None]) -> None:
         """Delete a queue that is not used any more."""
         queue = self.catalog.model.queue_by_uid(uid)
         if queue is not None:
             present = self.queue_balance(uid).present_by_state
-            count = present.get("ready", 0) + present.get("delayed", 0)
-            if count and uid not in self.system_queues:
-                self.abandoned_queues.append((queue, count))
+            if count := present.get("ready", 0) + present.get("delayed", 0):
+                self.drops.report(queue, "abandoned", count)
             command = DeleteDelayQueue if delaying_exchange(queue) else DeleteQueue
             self.catalog.submit(command(queue.vhost, queue.name, uid), done)
         else:

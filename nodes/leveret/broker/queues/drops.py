@@ -18,6 +18,7 @@ from .replicated.balance import Fate, Reason, Totals, parse_outcome
 
 if TYPE_CHECKING:
     from leveret.broker.publishing.batch import PublishBatch
+    from leveret.catalog.model import CatalogModel, Queue
 
     from .features import QueueFeatures
     from .replicated.state import QueueState
@@ -26,6 +27,7 @@ EXAMPLES_MAX: Final = 3
 """How many examples a queue or an exchange keeps for each reason."""
 SUBJECTS_MAX: Final = 200
 """How many queues or exchanges have examples for one reason."""
+UNREPORTED_MAX: Final = 1_000
 AGE_MAX_MS: Final = 7 * 86_400_000
 """Older examples make way for new ones."""
 INTERVAL_MS: Final = 1_000
@@ -68,15 +70,19 @@ class _Log(Protocol):
 class RecentDrops:
     """Keeps a few examples for each reason of each queue and exchange."""
 
-    def __init__(self, now_ms: Callable[[], int], system_queues: Container[int]) -> None:
+    def __init__(
+        self, now_ms: Callable[[], int], system_queues: Container[int], model: CatalogModel
+    ) -> None:
         """system_queues: the uids of the queues whose routine drops would crowd out the others."""
-        self._now_ms = now_ms
+        self._now_ms, self._model = now_ms, model
         self._system_queues = system_queues
         self._by_reason: dict[str, dict[tuple[str, str], list[Drop]]] = {}
         self.totals_before: dict[int, Totals] = {}
         """Each queue's totals before the drops that the list of problems hasn't seen yet."""
-        self.unread: Counter[int] = Counter()
-        """How many messages the readers of each stream have missed since that list looked."""
+        self.unreported: Counter[tuple[Queue, str]] = Counter()
+        """The drops that no queue's balance shows, by cause, until that list looks."""
+        self.unroutable: Counter[tuple[str, str]] | None = None
+        """Only for tests, because it has no bound: the drops by exchange or missing queue."""
 
     def examples(self, vhost: str) -> list[Drop]:
         """Return the examples of a virtual host."""
@@ -90,6 +96,8 @@ class RecentDrops:
 
     def on_unroutable(self, vhost: str, batch: PublishBatch) -> None:
         """Report that an exchange has dropped a batch."""
+        if self.unroutable is not None:
+            self.unroutable["unroutable", batch.exchange or batch.routing_key] += len(batch.records)
         if drop := self._add(vhost, batch.exchange, "unroutable", len(batch.records)):
             drop.queue, drop.exchange = "", batch.exchange
             drop.routing_key = _printable(batch.routing_key)
@@ -99,8 +107,13 @@ class RecentDrops:
 
     def on_unread(self, uid: int, count: int) -> None:
         """Report that a stream has removed messages before a reader got them."""
-        if uid not in self._system_queues:
-            self.unread[uid] += count
+        if queue := self._model.queue_by_uid(uid):
+            self.report(queue, "unread", count)
+
+    def report(self, queue: Queue, cause: str, count: int) -> None:
+        """Report a drop that the queue's balance can't show."""
+        if queue.uid not in self._system_queues and len(self.unreported) < UNREPORTED_MAX:
+            self.unreported[queue, cause] += count
 
     def on_dropping(
         self, uid: int, features: QueueFeatures, log: _Log, outcome: int, *, first: int, count: int

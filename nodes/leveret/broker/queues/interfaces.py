@@ -151,8 +151,6 @@ class QueueContext(Protocol):
     node: int
     dead_letter_counts: Counter[DeadLetterReason]
     """Counts of dead-lettered messages by reason, for metrics."""
-    dropped_calls: Counter[int]
-    """The failed calls that were dropped at a limit and not yet reported, by queue uid."""
     drops: RecentDrops
     recorder: TraceRecorder
     lapses: LapseCounter

@@ -102,5 +102,3 @@ class ProblemState:
         """The calls that have failed while this node led their queue, by vhost and task."""
         self.dropped: Counter[tuple[str, str]] = Counter()
         """The failed calls that this node has dropped at a limit, by vhost and queue."""
-        self.recent_drops: dict[tuple[str, str], tuple[int, int]] = {}
-        """The count and the end time of each queue's latest series of drops."""

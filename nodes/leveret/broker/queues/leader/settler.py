@@ -17,7 +17,6 @@ from leveret.broker.queues.replicated.admission import ADMISSION_FORMAT
 from leveret.broker.queues.replicated.balance import BALANCE_FORMAT, DROP_OUTCOMES, outcome_of
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.storage import DamagedEntry
-from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 
 from .annotations import MessageAnnotations
 from .dead_letterer import DeadLetterer
@@ -59,7 +58,6 @@ class Settler:
         self._log = log
         self._context = context
         self._is_counting = False
-        self._holds_failed_calls = messages.features.name.startswith(FAILED_QUEUE_PREFIX)
         self.limit_exemption = LimitExemption(self._uid, log, context)
         self.annotations = MessageAnnotations(log, context)
         self.dead_letterer = DeadLetterer(
@@ -89,8 +87,6 @@ class Settler:
         if reason == "delivery_limit" and old.delivery_limit != new.delivery_limit:
             self.finish_requeue(sequences)
             return
-        if self._holds_failed_calls and reason != "rejected":
-            self._context.dropped_calls[self._uid] += len(sequences)
         if self._messages.features.dead_letter_exchange is None:
             if self._uid not in self._context.recorder.untraced_queues:
                 self.prepare_removal_trace(sequences).report("dropped", reason)

@@ -5,18 +5,21 @@ from __future__ import annotations
 from typing import Final
 
 from leveret.actors import paced
+from leveret.broker.announcements.audit import Origin
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.queues.replicated.balance import Balance
 from leveret.broker.routing.exchange_types import DELAYED_TYPE_ARGUMENT, FEDERATION_UPSTREAM
 from leveret.catalog.model import Queue
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.problem_state import DropSeries, Problem
+from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX, LEASE_EXCHANGE
 
 from .stalls import is_inbox
 
 SHOWN_MS: Final = 600_000
 """A series of drops ends after this time without a drop."""
+FAILED_CALLS_SHOWN_MS: Final = 3_600_000
 UNROUTABLE_MIN: Final = 5
 """Fewer unroutable messages are normal, such as replies to a client that has left."""
 _BROADCAST_TYPES: Final = ("topic", "fanout", "headers", FEDERATION_UPSTREAM)
@@ -51,6 +54,10 @@ def note_queue_drops(context: NodeContext, queue: Queue, before: Balance, now: B
         return
     old, new = ({**one.dropped, **one.lost_dead_letters} for one in (before, now))
     counts = {cause: new.get(cause, 0) - old.get(cause, 0) for cause in _CAUSES}
+    if context.directory.system_queues.get(queue.uid) == "failed":
+        if (count := counts["expired"] + counts["maxlen"] + counts["delivery_limit"]) > 0:
+            _note_dropped_calls(context, queue, count)
+        return
     if not any(counts[cause] for cause in now.lost_dead_letters) and (
         is_inbox(queue) or context.directory.queue_features(queue).max_length == 1
     ):
@@ -60,21 +67,26 @@ def note_queue_drops(context: NodeContext, queue: Queue, before: Balance, now: B
         _note(context, ("dropped", queue.vhost, queue.name), count, cause)
 
 
+def _note_dropped_calls(context: NodeContext, queue: Queue, count: int) -> None:
+    vhost, name = queue.vhost, queue.name.removeprefix(FAILED_QUEUE_PREFIX)
+    context.problems.dropped[vhost, name] += count
+    _note(context, ("failed_calls_dropped", vhost, name), count, "")
+    audit, origin = context.directory.audit, Origin("", context.identity.name)
+    entry = audit.new_entry(origin, "drop_failed_calls", vhost, f"queue={name}", count)
+    audit.record("batches", entry)
+
+
 async def drop_problems(context: NodeContext) -> list[Problem]:
     """Return the queues and exchanges that have recently dropped messages on this node."""
     directory, drops, found = context.directory, context.problems.drops, []
-    while directory.abandoned_queues:
-        queue, count = directory.abandoned_queues.popleft()
-        if not is_inbox(queue):
-            cause = "abandoned" if count else "lost"
+    while directory.drops.unreported:
+        (queue, cause), count = directory.drops.unreported.popitem()
+        if cause == "unread" or not is_inbox(queue):
             _note(context, ("dropped", queue.vhost, queue.name), count, cause)
-    while directory.drops.unread:
-        uid, count = directory.drops.unread.popitem()
-        if one := context.catalog.model.queue_by_uid(uid):
-            _note(context, ("dropped", one.vhost, one.name), count, "unread")
     await _note_exchange_drops(context)
     async for (kind, vhost, name), series in paced(list(drops.items())):
-        if directory.now_ms() - series.last_ms > SHOWN_MS or not context.catalog.model.vhost(vhost):
+        shown_ms = FAILED_CALLS_SHOWN_MS if kind == "failed_calls_dropped" else SHOWN_MS
+        if directory.now_ms() - series.last_ms > shown_ms or not context.catalog.model.vhost(vhost):
             del drops[kind, vhost, name]
             continue
         messages = f"{series.messages:,} message{'s' * (series.messages > 1)}"
@@ -82,12 +94,15 @@ async def drop_problems(context: NodeContext) -> list[Problem]:
             cause, remedy = _CAUSES[series.cause]
             messages = "any messages that it held" if series.cause == "lost" else messages
             text = f'Queue "{name}" has dropped {messages}. Latest cause: {cause}.'
+        elif kind == "failed_calls_dropped":
+            text = f'Queue "{name}" has dropped {series.messages:,} of its failed calls at a limit.'
+            remedy = "Only a back-up still has them."
         elif series.messages >= UNROUTABLE_MIN:
             text = f'{messages} to exchange "{name}" reached no queue.'
             remedy = "Declare or bind a queue for their routing key, or correct the publisher."
         else:
             continue
-        remedy += f" This entry disappears {SHOWN_MS // 60_000} minutes after the last drop."
+        remedy += f" This entry disappears {shown_ms // 60_000} minutes after the last drop."
         found.append(Problem(kind, name, text, remedy, vhost))
     return found
 

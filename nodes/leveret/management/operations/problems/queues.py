@@ -9,7 +9,6 @@ from typing import Final
 
 from leveret.actors import paced
 from leveret.amqp.delivery import Record
-from leveret.broker.announcements.audit import Origin
 from leveret.broker.policies.system_queues import SCHEDULER_PREFIXES
 from leveret.broker.queues.actions.observe import QueueObservation, observe
 from leveret.broker.queues.dead_letters import count_rejections
@@ -31,7 +30,6 @@ from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from .drops import note_queue_drops
 from .stalls import ABSENCE_MAX_MS, AGE_MAX_MS, scheduler_problems, stall_problems, track_progress
 
-DROPS_SHOWN_MS: Final = 3_600_000
 SKIPPED_MAX: Final = 1_000
 """How many delayed or delivered messages the search for the oldest ready one looks at."""
 LIMIT_WARNING_SHARE: Final = 0.9
@@ -65,7 +63,7 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
         before = None if is_starting else memory.balances.get(uid, no_removals)
         if is_led and unseen and not before:  # This node has just become the leader.
             before = unseen.to_balance()
-        if before and balance.dropped and not kind:
+        if before and balance.dropped and kind in {None, "failed"}:
             note_queue_drops(context, queue, before, balance)
         if is_led:
             found += _state_problems(context, queue, state)
@@ -88,29 +86,7 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
             counted_until[uid] = await _count_failures(context, queue, state)
     memory.oldest, memory.counted_until, memory.progress = oldest, counted_until, progress
     memory.balances = balances
-    return [*found, *_dropped_call_problems(context)]
-
-
-def _dropped_call_problems(context: NodeContext) -> Iterator[Problem]:
-    """Report the failed calls that were dropped. The audit trail keeps the report for longer."""
-    directory, recent = context.directory, context.problems.recent_drops
-    audit, now_ms = directory.audit, directory.now_ms()
-    while directory.dropped_calls:
-        uid, count = directory.dropped_calls.popitem()
-        if (queue := context.catalog.model.queue_by_uid(uid)) is not None:
-            key = vhost, name = queue.vhost, queue.name.removeprefix(FAILED_QUEUE_PREFIX)
-            context.problems.dropped[key] += count
-            recent[key] = recent.get(key, (0, 0))[0] + count, now_ms
-            origin = Origin("", context.identity.name)
-            entry = audit.new_entry(origin, "drop_failed_calls", vhost, f"queue={name}", count)
-            audit.record("batches", entry)
-    for (vhost, name), (count, last_ms) in list(recent.items()):
-        if now_ms - last_ms > DROPS_SHOWN_MS:
-            del recent[vhost, name]
-            continue
-        text = f'Queue "{name}" has dropped {count:,} of its failed calls at a limit.'
-        remedy = "Only a back-up still has them. This entry disappears an hour after the last drop."
-        yield Problem("failed_calls_dropped", name, text, remedy, vhost)
+    return found
 
 
 def _read(context: NodeContext, queue: Queue, sequence: int) -> tuple[Record, int] | None:
