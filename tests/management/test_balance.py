@@ -95,6 +95,9 @@ async def test_waiting_dead_letters_are_shown_and_purged(autojump_clock) -> None
         await channel.declare_queue("q", arguments={"x-max-length": 30} | route)
         await fill(channel, 60)
         assert (await balance(here))["present_by_state"] == {"ready": 30, "dead_letters": 25}
+        total = sum(one["messages"] for one in await here.api.get("/api/queues"))
+        assert total == (await here.api.get("/api/vhosts/%2F"))["messages"]
+        assert total == (await here.api.get("/api/overview"))["queue_totals"]["messages"]
         assert (await here.api.get("/api/queues/%2F/q"))["messages"] == 55
         assert await channel.purge_queue("q") == 55
         assert await channel.purge_queue("dead") == 5

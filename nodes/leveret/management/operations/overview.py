@@ -370,8 +370,8 @@ async def _user_totals(call: ApiCall) -> JsonObject:
     queues = [one for one in (await call.invoke(list_queues)).rows if one.system is None]
     traffic = await call.invoke(list_traffic)
     clients = await call.invoke(index_clients)
-    ready = sum(queue.messages_ready or 0 for queue in queues)
     unacknowledged = sum(queue.messages_unacknowledged or 0 for queue in queues)
+    ready = sum(queue.messages or 0 for queue in queues) - unacknowledged
     growing = sum((queue.arriving or 0.0) - (queue.leaving or 0.0) for queue in queues)
     exchanges = await call.invoke(list_exchanges)
     return {

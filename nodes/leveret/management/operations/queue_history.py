@@ -180,5 +180,7 @@ class QueueStatsHistory:
         elif before.arrived < 0:  # this node was a follower
             ready = before.ready - now.unacknowledged
             before = QueueSample(before.arrivals, ready, now.unacknowledged, *before[3:])
+        if now == before:
+            return now, (0.0,) * len(now)
         pairs = zip(now, before, strict=True)
         return now, tuple((after - first) / span_s for after, first in pairs)

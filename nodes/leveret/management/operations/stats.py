@@ -47,16 +47,21 @@ def stats_json(
     totals_and_rates = list(totals_and_rates)
     result: JsonObject = {}
     for name, counter_names in counters_by_stat.items():
-        result[name] = int(sum(net_count(totals, counter_names) for totals, _ in totals_and_rates))
-        rate = sum(net_count(rates, counter_names) for _, rates in totals_and_rates)
+        total = rate = 0.0
+        for totals, rates in totals_and_rates:
+            total += net_count(totals, counter_names)
+            rate += net_count(rates, counter_names)
+        result[name] = int(total)
         result[f"{name}_details"] = {"rate": float(max(rate, 0))}
     return result
 
 
 def net_count(counts: object, names: Sequence[str]) -> float:
     """Return the first named counter minus all the others."""
-    first, *others = (float(getattr(counts, name)) for name in names)
-    return first - sum(others)
+    count = float(getattr(counts, names[0]))
+    for name in names[1:]:
+        count -= getattr(counts, name)
+    return count
 
 
 def add_samples(

@@ -126,7 +126,8 @@ async def sum_counts_by_vhost(
         queue = context.catalog.model.queue_by_uid(report.uid)
         if queue is not None:
             ready, unacknowledged = sums.get(queue.vhost, (0, 0))
-            sums[queue.vhost] = ready + report.ready, unacknowledged + report.unacknowledged
+            ready += report.messages - report.unacknowledged  # with the waiting dead letters
+            sums[queue.vhost] = ready, unacknowledged + report.unacknowledged
     return sums
 
 
