@@ -9,7 +9,7 @@ import itertools
 import struct
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, ClassVar, Final, TypeVar
 
@@ -259,6 +259,11 @@ class AmqpClient(Client):
 
     async def publish(self, messages: Sequence[Message]) -> None:
         await self.write(self.encode_publishes(QUEUE, messages))
+
+    async def publish_empty(self, methods: Iterable[spec.BasicPublish]) -> None:
+        """Send messages that the model doesn't follow."""
+        send, header = self._protocol.send_content, Properties().encode(0)
+        await self.write(b"".join(send(1, method, header, b"") for method in methods))
 
     def encode_publishes(self, queue: str, messages: Sequence[Message]) -> bytes:
         data = b""

@@ -30,6 +30,7 @@ from chaos.model.steps import (
 )
 from chaos.simulation.world import SimulatedCluster
 from leveret.amqp import Method, spec
+from leveret.broker.exchange import ExchangeBalance
 from leveret.management.operations.balance import vhost_balance
 
 STEP_MS: Final = 350
@@ -131,6 +132,7 @@ class QueueRun(Run):
             else:
                 require(not model.waiting, "the model itself doesn't drain")
                 await self._delete()
+                await self._check_exchange_balance()
                 return
             await self._check()
         raise Undecidable
@@ -144,6 +146,29 @@ class QueueRun(Run):
         await self._wait_until_quiet()
         self._model.delete()
         self._model.check_balance(asdict((await self._operate(vhost_balance)).deleted_queues))
+
+    async def _check_exchange_balance(self) -> None:
+        """Have each node route, return and drop messages. The counts must outlive the exchange."""
+        admin, name = await self._client(AmqpClient, "admin"), "counted"
+        await admin.call(spec.ExchangeDeclare(exchange=name, type="direct"), spec.ExchangeDeclareOk)
+        for queue in ("first-copy", "second-copy"):
+            await admin.call(spec.QueueDeclare(queue=queue, durable=True), spec.QueueDeclareOk)
+            bind = spec.QueueBind(queue=queue, exchange=name, routing_key="bound")
+            await admin.call(bind, spec.QueueBindOk)
+        expected = (await self._operate(vhost_balance)).exchanges
+        fates = [("bound", True)] * 2 + [("unbound", True)] * 3 + [("unbound", False)] * 4
+        for node in range(self._script.nodes):
+            client = await self._client(AmqpClient, f"{name}-{node}", node)
+            await client.publish_empty(
+                spec.BasicPublish(exchange=name, routing_key=key, mandatory=is_mandatory)
+                for key, is_mandatory in fates
+            )
+            expected += ExchangeBalance(len(fates), routed=2, returned=3, dropped=4)
+        for _ in ("before its deletion", "after it"):
+            await self._wait_until_quiet()
+            found = (await self._operate(vhost_balance)).exchanges
+            require(found == expected, f"the exchanges have {found}, not {expected}")
+            await admin.call(spec.ExchangeDelete(exchange=name), spec.ExchangeDeleteOk)
 
     # Clients
 

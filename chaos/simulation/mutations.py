@@ -716,6 +716,16 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         simulator="model",
         needs="Settle",
     ),
+    "returned-as-dropped": Mutation(
+        "an exchange counts only one message of a returned batch",
+        SourceEdit(
+            "leveret.broker.exchange:RoutingState.complete_unroutable",
+            "self.returned += len(batch.records)",
+            "self.returned += 1",
+        ),
+        simulator="model",
+        needs="Settle",
+    ),
     "snapshot-forgets-balance": Mutation(
         "a snapshot forgets why messages have left",
         SourceEdit(_REPLICATED_PACKAGE + "state:QueueState.from_wire", "dict(outcomes)", "{}"),
