@@ -52,8 +52,9 @@ CONVERSATIONS = (
 REAL_PROBLEMS = {
     "docs/tutorial/first-program.md": {("backlog", "numbers")},
     "docs/guides/client.md": {("backlog", "guide")},
+    "docs/guides/workflows.md": {("failed_runs", "shop.order")},
 }
-"""These pages leave messages in a queue that nobody reads."""
+"""These pages leave messages in a queue that nobody reads, or let a run fail on purpose."""
 
 
 def name(path: Path) -> str:
@@ -300,15 +301,15 @@ def test_the_programs_of_a_page_print_what_it_says(page: str, tmp_path: Path) ->
     broker.start()
     try:
         run_programs(ROOT / page, tmp_path, broker, arguments)
-        assert set() == listed_problems(tmp_path) - REAL_PROBLEMS.get(page, set())
+        assert set() == listed_problems(tmp_path / "data") - REAL_PROBLEMS.get(page, set())
     finally:
         assert broker.stop() == 0
 
 
 def listed_problems(folder: Path) -> set[tuple[str, str]]:
-    """Return the problems of the node in `folder`, except those of the machine."""
+    """Return the problems of the node with this data folder, except those of the machine."""
     command = [sys.executable, "-m", "leveret.cli.main", "ctl", "list_problems", "--json"]
-    listed = json.loads(subprocess.check_output([*command, "--data-dir", str(folder / "data")]))
+    listed = json.loads(subprocess.check_output([*command, "--data-dir", str(folder)]))
     return {(one["kind"], one["subject"]) for one in listed if one["vhost"]}
 
 
@@ -336,8 +337,10 @@ def run_programs(
 
 @pytest.mark.parametrize("page", ["testing.md", "workflows.md"])
 def test_a_guide_has_tests_that_pass_and_programs_that_print_what_it_says(
-    page: str, tmp_path: Path
+    page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    lister = "tests.support.listed_problems"
     shown = [
         block
         for block in blocks_of(ROOT / "docs/guides" / page)
@@ -349,7 +352,8 @@ def test_a_guide_has_tests_that_pass_and_programs_that_print_what_it_says(
             (tmp_path / file[1]).write_text(block.text, encoding="utf-8")
         elif block.kind == "python":
             assert behind is not None
-            assert behind.text == run_program(block, tmp_path, {})
+            program = block._replace(text=f"import {lister}\n{block.text}")
+            assert behind.text == run_program(program, tmp_path, {})
     # pika.Connection leaves the sockets of its loop to the garbage collector.
     warnings = "filterwarnings =\n  error\n  ignore:unclosed:ResourceWarning\n"
     # pytest-asyncio warns about its own settings.
@@ -358,7 +362,7 @@ def test_a_guide_has_tests_that_pass_and_programs_that_print_what_it_says(
     # By its module: the entry points of an older environment do not have it.
     plugin = ["-p", "no:leveret", "-p", "leveret.pytest_plugin"]
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", *plugin],
+        [sys.executable, "-m", "pytest", *plugin, "-p", lister],
         cwd=tmp_path,
         capture_output=True,
         text=True,
@@ -368,6 +372,10 @@ def test_a_guide_has_tests_that_pass_and_programs_that_print_what_it_says(
 
     assert done.returncode == 0, done.stdout
     assert f"{tests} passed" in done.stdout
+    lists = (tmp_path / "problems.jsonl").read_text(encoding="utf-8").splitlines()
+    assert len(lists) >= tests
+    problems = {tuple(one) for line in lists for one in json.loads(line)}
+    assert set() == problems - REAL_PROBLEMS.get(f"docs/guides/{page}", set())
 
 
 def test_the_guide_to_tasks_has_programs_that_run(
@@ -401,7 +409,7 @@ def test_the_guide_to_tasks_has_programs_that_run(
                 printed[program] = run_program(block, tmp_path, numbers)
         plugin = ["-p", "no:leveret", "-p", "leveret.pytest_plugin"]
         subprocess.run([sys.executable, "-m", "pytest", "-q", *plugin], check=True, timeout=120)
-        assert set() == listed_problems(tmp_path)
+        assert set() == listed_problems(tmp_path / "data")
     finally:
         worker.stop()
         assert broker.stop() == 0
@@ -438,7 +446,7 @@ def test_the_guide_to_tasks_has_a_django_project_that_works(
         worker.launch()
         buy = "from orders.buying import buy; print(buy().get(timeout=30))"
         bought = subprocess.run([*manage, "shell", "-c", buy], stdout=subprocess.PIPE, check=True)
-        assert set() == listed_problems(tmp_path)
+        assert set() == listed_problems(tmp_path / "data")
     finally:
         worker.stop()
         assert broker.stop() == 0
@@ -462,6 +470,7 @@ def test_a_tls_listener_made_as_the_guide_says_serves_a_client(tmp_path: Path) -
     broker.start()
     try:
         printed = run_program(program, tmp_path, {r"\b5671\b": plain + 1})
+        assert set() == listed_problems(tmp_path / "data")
     finally:
         broker.stop()
 
@@ -503,12 +512,14 @@ def test_a_cluster_is_restored_as_the_guide_says(tmp_path: Path) -> None:
         run_program(receive, tmp_path, {r"\b5672\b": port})
         run_command(restore_queue.replace("orders", "greetings"))
         assert run_program(receive, tmp_path, {r"\b5672\b": port}) == "Hello, hare!\n"
+        assert set() == listed_problems(data)
         broker.stop()
         broker = nodes.LeveretProcess(
             [*start.split()[1:], *listen], [port], tmp_path / "restored.log"
         )
         broker.start()
         printed = run_program(receive, tmp_path, {r"\b5672\b": port})
+        assert set() == listed_problems(Path(start.partition("--data-dir ")[2].split()[0]))
     finally:
         broker.stop()
 
