@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import itertools
 import os
+import re
 from collections.abc import Iterator
 from random import Random
 
@@ -20,7 +21,7 @@ from tests.client.brokers import (
     rabbitmq_target,
 )
 from tests.client.fake_broker import FakeCluster
-from tests.support.drops import no_unexpected_drops  # noqa: F401 - a fixture
+from tests.support.drops import add_drops_of_process, no_unexpected_drops  # noqa: F401 - a fixture
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -101,6 +102,13 @@ _numbers = itertools.count(1)
 
 
 @pytest.fixture
-def name() -> str:
-    """A name that no test before used."""
-    return f"c-{os.getpid()}-{next(_numbers)}"
+def name(request: pytest.FixtureRequest, leveret_drops) -> Iterator[str]:
+    """A name that no test before used. On a shared broker, it tells whose drop it was."""
+    shared = {"target", "running"}.intersection(request.fixturenames)
+    target = request.getfixturevalue(shared.pop()) if shared else None
+    yield (name := f"c-{os.getpid()}-{next(_numbers)}")
+    if target and target.kind != "rabbitmq":
+        leveret_drops.expect("deleted", f"{name}*")  # Tests clean up by deleting their queues.
+        target.heal()
+        is_own = re.compile(rf"{name}(?!\d)").search
+        add_drops_of_process(leveret_drops, target.members[0], is_own=is_own)

@@ -130,6 +130,7 @@ async def test_many_tasks_publish_on_one_channel(channel: Channel, queue: str) -
     assert (await channel.declare_queue(queue, passive=True)).message_count == 200
 
 
+@pytest.mark.drops("unroutable", "c-*")
 async def test_a_mandatory_message_that_fits_no_queue_is_an_error(
     channel: Channel, name: str
 ) -> None:
@@ -175,6 +176,7 @@ async def test_of_many_messages_only_the_one_that_the_broker_minds_fails(
     assert failed == [5]
 
 
+@pytest.mark.drops("unroutable", "c-*")
 async def test_exchanges_route_to_what_is_bound(channel: Channel, queue: str, name: str) -> None:
     await channel.declare_exchange(name, "topic", durable=False)
     await channel.declare_exchange(f"{name}-2", "fanout", durable=False)
@@ -206,6 +208,7 @@ async def test_a_confirmed_ack_mixes_with_ordinary_ones(channel: Channel, name: 
     assert (await channel.declare_queue(name, passive=True)).message_count == 0
 
 
+@pytest.mark.drops("purged", "c-*")
 async def test_get_purge_and_delete_tell_what_there_was(channel: Channel, name: str) -> None:
     await channel.declare_queue(name)
     assert await channel.get(name) is None
@@ -272,6 +275,7 @@ async def test_loops_that_break_get_the_messages_in_order(channel: Channel, queu
     await comes_to_hold(channel, queue, 146)
 
 
+@pytest.mark.drops("rejected", "c-*")
 async def test_nack_and_reject_return_or_drop(channel: Channel, queue: str) -> None:
     for number in range(6):
         await channel.publish(b"%d" % number, queue)

@@ -302,6 +302,7 @@ def test_errors_are_those_of_the_other_face(
         other.publish(b"late", queue)
 
 
+@pytest.mark.drops("purged", "c-*")
 def test_get_and_exchanges(channel: Channel, queue: str, name: str) -> None:
     channel.declare_exchange(name, "topic", durable=False)
     channel.bind_queue(queue, name, "a.#")

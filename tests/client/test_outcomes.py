@@ -228,7 +228,9 @@ def test_failed_for_good(node, service, runner, kind):
         ("drop", 0, 0),
     ],
 )
-def test_where_a_failed_message_goes(target, name, runner, set_up, dead, kept):
+def test_where_a_failed_message_goes(target, name, runner, set_up, dead, kept, leveret_drops):
+    if set_up in {"drop", "broken exchange"}:
+        leveret_drops.expect("rejected", name)
     if (target.kind, set_up) == ("rabbitmq", "exchange"):
         kept = 1  # It doesn't reveal the exchange.
     options = {"named": {"dead_letter": "dead" + name}, "drop": {"keep_failed": False}}
@@ -290,6 +292,7 @@ def test_each_attempt_gets_the_whole_consumer_timeout(service, arguments, delive
     assert (len(tags), len(set(tags))) == (3, deliveries)
 
 
+@pytest.mark.drops("rejected", "c-*")
 def test_a_declared_dead_letter_exchange_may_be_missing(target, name):
     def fail(value, message):
         consumer.stop()

@@ -224,6 +224,7 @@ OTHER_KINDS = (owner_of_an_exclusive_queue, owner_of_an_auto_delete_queue, beat)
 @pytest.mark.parametrize("node", [1, *(pytest.param(n, marks=pytest.mark.soak) for n in (2, 3))])
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("kind", EXACT_KINDS + CONSUMER_KINDS + OTHER_KINDS)
+@pytest.mark.drops("deleted", "mine")
 async def test_work_resumes_within_five_seconds(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, kind: Kind, fault: str, node: int
 ) -> None:
@@ -296,6 +297,7 @@ async def test_another_worker_starts_a_held_task_in_time_if_the_node_fails_durin
 @pytest.mark.parametrize("node", [1, 2], ids=["the consumer's node", "the queue's node"])
 @pytest.mark.parametrize("auto_delete", [False, True])
 @pytest.mark.parametrize("durable", [False, True])
+@pytest.mark.drops("deleted", "kept")  # The deletion overtakes the last acknowledgements.
 async def test_a_queue_keeps_its_messages_until_a_node_counts_as_lost(
     autojump_clock: MockClock,
     monkeypatch: pytest.MonkeyPatch,

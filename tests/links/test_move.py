@@ -20,6 +20,7 @@ from leveret.cli.ctl.move.ties import find_groups
 from leveret.cli.main import cli
 from leveret.client import blocking
 from leveret.testing import broker
+from tests.support.drops import add_drops_of_process
 from tests.support.nodes import node
 
 RETRY = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "orders"}
@@ -75,7 +76,7 @@ REAL_POLL = queues.QueueMover.poll
 
 
 @pytest.fixture
-def brokers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Brokers]:
+def brokers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, leveret_drops) -> Iterator[Brokers]:
     monkeypatch.setattr(command, "POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(command, "UNUSED_POLLS", 2)
     new = node(tmp_path)
@@ -85,6 +86,7 @@ def brokers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Brokers
             found = Brokers(old, new, tmp_path, monkeypatch)
             with found.client:
                 yield found
+        add_drops_of_process(leveret_drops, new)
     finally:
         new.kill()
 

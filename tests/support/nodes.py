@@ -219,9 +219,10 @@ def node(folder: Path, *, settings: Sequence[str] = (), data: Path | None = None
     data: the data folder, if it is to be elsewhere.
     """
     port = free_port()
-    arguments = ["node", "--data-dir", str(data or folder / "data")]
+    data = data or folder / "data"
+    arguments = ["node", "--data-dir", str(data)]
     arguments += ["--listen", f"127.0.0.1:{port}", "--log-level", "warning"]
-    return LeveretProcess([*arguments, *_sets(settings)], [port], folder / "node.log")
+    return LeveretProcess([*arguments, *_sets(settings)], [port], folder / "node.log", data=data)
 
 
 def members(folder: Path, *, count: int = 3, settings: Sequence[str] = ()) -> list[LeveretProcess]:

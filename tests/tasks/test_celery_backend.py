@@ -312,6 +312,7 @@ def free_bytes(backend, url, monkeypatch):
             free_bytes.return_value = 1 << 40
 
 
+@pytest.mark.drops("unroutable", "nowhere")
 def test_a_worker_stores_more_than_the_reserve_while_it_empties_its_queue(backend, url, free_bytes):
     with connect(url) as connection, connection.channel() as channel:
         for number in range(30):
@@ -321,6 +322,7 @@ def test_a_worker_stores_more_than_the_reserve_while_it_empties_its_queue(backen
     assert "SUCCESS" == backend.get_state("task-29")
 
 
+@pytest.mark.drops("unroutable", "nowhere")
 def test_a_result_beyond_the_reserve_waits_for_the_end_of_the_alarm(
     backend, free_bytes, monkeypatch
 ):

@@ -103,6 +103,7 @@ async def test_a_call_brings_its_own_key_and_may_hear_of_the_other(
     assert [("bob", 1)] == runs
 
 
+@pytest.mark.drops("rejected", "celery")
 async def test_a_key_is_kept_by_retries_and_free_after_any_end(app, leveret_worker, autojump_clock):
     @app.task(bind=True, unique="way")
     async def end(self, way, tries=0):

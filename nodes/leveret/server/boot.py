@@ -471,6 +471,7 @@ def _build_services(
         trace_bytes=config.tracing.memory_bytes,
         spans=SpanCollector(environment.secure_random_bytes) if config.tracing.otlp_url else None,
     )
+    environment.watch_broker(directory)
     CatalogFollower(directory)
     for number, machine in enumerate(stack.shards, 1):
         directory.logs.add_shard(number, stack.replicas.groups[number], machine)

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     from leveret.actors.pacing import SliceScheduler
     from leveret.broker.access import ThreadRunner
+    from leveret.broker.directory import ActorDirectory
     from leveret.catalog.model import PasswordHash
     from leveret.management.operations.context import NodeContext
     from leveret.management.operations.table import OperationTable
@@ -85,6 +86,7 @@ class Environment:
     keeps_guest: whether a new cluster keeps `guest` even if its definitions have users.
     watch_stalls: reports event loop stalls until cancelled; None disables this.
     newest_format: the newest data format that the node supports; simulations lower it.
+    watch_broker: gets the exchanges and queues at each start, before they follow the catalog.
     """
 
     open_disk: Callable[[NodeConfig], LockedDisk]
@@ -107,6 +109,7 @@ class Environment:
     management: ManagementServer | None = None
     watch_stalls: Callable[[Callable[[], None]], Awaitable[None]] | None = None
     newest_format: int = NEWEST_FORMAT
+    watch_broker: Callable[[ActorDirectory], None] = lambda _: None
 
 
 def open_real_disk(config: NodeConfig) -> RealDisk:

@@ -6,32 +6,23 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Any, Final
-from unittest.mock import patch
+from functools import partial
+from typing import Final
 
-from leveret.broker.clients.services import BrokerServices
 from leveret.broker.directory import ActorDirectory
-from leveret.broker.exchange import RoutingState
 from leveret.broker.policies.system_queues import declared_kind
-from leveret.broker.queues.leader import settler
-from leveret.broker.queues.replicated import balance
+from leveret.broker.queues.replicated.balance import DROP_REASONS
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.commands import Deleted, Event
 from leveret.catalog.model import Queue
-from leveret.server import boot
-from leveret.server.consensus_stack import ConsensusStack
 from leveret.task_protocol.names import is_bookkeeping
 
-from .network import Host
-
-if TYPE_CHECKING:
-    from leveret.broker.publishing.batch import PublishBatch
-
-# ruff: noqa: SLF001, ANN401 - production code has no hooks for tests
+# ruff: noqa: SLF001 - the check's other members aren't public
 
 __all__ = ["DropCheck", "check_drops"]
 
-_REASONS: Final = sorted({*balance.DROP_REASONS, "unroutable"})
+_REASONS: Final = sorted({*DROP_REASONS, "unroutable"})
+_checks: Final[list[DropCheck]] = []
 
 
 @contextmanager
@@ -41,10 +32,21 @@ def check_drops() -> Iterator[DropCheck]:
     Raises:
         AssertionError: at the block's end, if the dropped messages aren't the expected ones.
     """
-    check = DropCheck()
-    with check._watching_queues(), check._watching_exchanges():
+    _checks.append(check := DropCheck())
+    try:
         yield check
+    finally:
+        _checks.remove(check)
     check._verify()
+
+
+def watch_broker(directory: ActorDirectory, *, cluster: object) -> None:
+    """Let the innermost check read a node's balances. `cluster` is any object its peers share."""
+    for check in _checks[-1:]:
+        queues = check._clusters[cluster]
+        queues.directories.append(directory)
+        directory.catalog.on_change(partial(queues.on_event, directory))
+        directory.drops.unroutable = check._drops
 
 
 class DropCheck:
@@ -53,7 +55,7 @@ class DropCheck:
     def __init__(self) -> None:
         self._expected: list[tuple[str, str, int | None]] = []
         self._clusters = defaultdict[object, _ClusterQueues](_ClusterQueues)
-        self._unroutable = Counter[tuple[str, str]]()
+        self._drops = Counter[tuple[str, str]]()
 
     def expect(self, reason: str, name: str = "*", *, count: int | None = None) -> None:
         """Declare that messages may be dropped.
@@ -67,41 +69,8 @@ class DropCheck:
             raise ValueError(f"{reason!r} is no reason for a drop: use {', '.join(_REASONS)}")
         self._expected.append((reason, name, count))
 
-    @contextmanager
-    def _watching_queues(self) -> Iterator[None]:
-        build = boot._build_services
-
-        def build_and_watch(stack: ConsensusStack, *arguments: Any) -> BrokerServices:
-            host = stack.environment.peer_sockets
-            cluster = self._clusters[host._network if isinstance(host, Host) else None]
-            # Subscribe before the broker does, because it forgets a deleted queue's state.
-            stack.catalog.on_change(lambda event: cluster.on_event(services.directory, event))
-            services = build(stack, *arguments)
-            cluster.directories.append(services.directory)
-            return services
-
-        with (
-            patch.object(boot, "_build_services", build_and_watch),
-            # A new cluster would only begin to count with its first upgrade, a moment later.
-            patch.object(balance, "BALANCE_FORMAT", 0),
-            patch.object(settler, "BALANCE_FORMAT", 0),
-        ):
-            yield
-
-    @contextmanager
-    def _watching_exchanges(self) -> Iterator[None]:
-        complete = RoutingState.complete_unroutable
-
-        def complete_and_count(state: RoutingState, batch: PublishBatch) -> None:
-            name, before = batch.exchange or batch.routing_key, state.balance.dropped
-            complete(state, batch)
-            self._unroutable["unroutable", name] += state.balance.dropped - before
-
-        with patch.object(RoutingState, "complete_unroutable", complete_and_count):
-            yield
-
     def _verify(self) -> None:
-        drops = sum((one.count_drops() for one in self._clusters.values()), +self._unroutable)
+        drops = sum((one.count_drops() for one in self._clusters.values()), self._drops)
         self._clusters.clear()
         unexpected, errors = {key for key in drops if not is_bookkeeping(key[1])}, []
         for reason, pattern, count in self._expected:

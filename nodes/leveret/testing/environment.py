@@ -16,6 +16,7 @@ from leveret.server.environment import Environment, ManagementServer
 from leveret.transport import SocketFactory
 
 from .disk import MemoryDisk
+from .drops import watch_broker
 
 T = TypeVar("T")
 
@@ -65,6 +66,7 @@ def make_environment(
         hash_password=_hash_password,
         management=management,
         keeps_guest=True,  # the URLs that tests get log in as guest
+        watch_broker=lambda directory: watch_broker(directory, cluster=clock),
     )
 
 

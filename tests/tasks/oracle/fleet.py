@@ -57,7 +57,7 @@ class Fleet(AbstractContextManager["Fleet"]):
         self._processes: dict[str, subprocess.Popen[str]] = {}
         self._run_numbers = count()
         (folder / "notes").mkdir()
-        node = nodes.node(folder)
+        self.node = node = nodes.node(folder)
         self._stack.callback(node.kill)
         node.start()
         self._url = node.urls[0]

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from tests.support.drops import add_drops_of_process
 from tests.tasks.oracle import search
 from tests.tasks.oracle.fleet import CELERY, LEVERET, Fleet, Setup
 from tests.tasks.oracle.intended import differences
@@ -44,8 +45,9 @@ def test_the_recorded_programs_are_those_of_the_generator():
     ],
     ids=str,
 )
-def test_programs_do_what_celery_was_recorded_to_do(fleet, setup):
+def test_programs_do_what_celery_was_recorded_to_do(fleet, setup, leveret_drops):
     assert [] == search.compare(fleet, setup, *recorded(setup.pool), PATIENT_S)
+    add_drops_of_process(leveret_drops, fleet.node)
 
 
 @pytest.mark.soak

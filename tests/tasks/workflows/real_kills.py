@@ -24,6 +24,7 @@ from pathlib import Path
 
 import trio
 
+from leveret.cli.chaos.drops import read_drops
 from leveret.tasks import App
 from leveret.tasks.worker import Worker
 from leveret.tasks.workflows import activation
@@ -177,6 +178,8 @@ def kill(folder: Path, how: str, orders: int = 1) -> tuple[int, list[str]]:
             for _ in range(1 if how == "points" else 2)
         )
         trio.run(main, _app(cluster.url, payments))
+        cluster.heal()
+        wrong += (f"dropped: {one}" for one in trio.run(read_drops, cluster.members[0].data))
         wrong += payments.problems({number: items_of(number) for number in range(orders)})
         print(f"{len(killed)} nodes were killed; {payments.count()} calls of the payment service")
         print(f"{len(frozen)} processes were frozen, for {sum(frozen):.0f} s in all")
