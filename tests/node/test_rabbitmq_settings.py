@@ -323,6 +323,7 @@ def test_an_error_hides_a_secret(tmp_path, name):
 def test_the_converted_file_can_be_loaded(tmp_path):
     (tmp_path / "rabbitmq.conf").write_text(
         'default_user = ada\ndefault_pass = "\\é\nmqtt.exchange = sensors\nnet_ticktime = 9\n'
+        "mqtt.sparkplug = true\n"
     )
 
     result = CliRunner().invoke(config_command, ["convert", str(tmp_path / "rabbitmq.conf")])
@@ -330,6 +331,7 @@ def test_the_converted_file_can_be_loaded(tmp_path):
     (tmp_path / "leveret.toml").write_text(result.stdout)
     config = load_config(folder=tmp_path, environment={})
     assert ('"\\é', "sensors") == (config.node.default_password, config.mqtt.exchange)
+    assert config.mqtt.keeps_dots
     assert "0.0.0.0:1883" == shown(config, "mqtt.listen")
     assert "net_ticktime" in result.stderr
 

@@ -41,6 +41,7 @@ from leveret.catalog import Catalog, CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import RehashPassword
 from leveret.catalog.model import (
     DELAY_QUEUE_PREFIX,
+    RETAINED_STREAM,
     CatalogModel,
     PasswordHash,
     Permission,
@@ -403,6 +404,8 @@ class AccessControl:
             name = "amq.default"
         elif kind == "queue" and FAILED_QUEUE_PREFIX in name:
             name = name.removeprefix(FAILED_QUEUE_PREFIX)  # failed calls belong to their queue
+        elif kind == "queue" and name == RETAINED_STREAM:
+            name = "mqtt-retained-#"  # Many users have `^amq\.` for their server-named queues.
         elif kind == "queue" and name.startswith(DELAY_QUEUE_PREFIX):
             kind, name = "exchange", name.removeprefix(DELAY_QUEUE_PREFIX)
             if right == "read":  # Every subscriber has it, but mustn't purge the others' messages.

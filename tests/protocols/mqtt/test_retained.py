@@ -190,10 +190,60 @@ async def test_a_policy_costs_a_busy_subscriber_no_message(limit: str, clean: bo
         assert [*messages[1:], ("b", b"y")] == await drain(client)
 
 
-async def test_the_default_exchange_is_no_way_to_erase_a_message() -> None:
+@pytest.mark.parametrize("definition", [{"max-length": 8}, {"message-ttl": 1_000}])
+async def test_a_slow_session_that_reconnects_gets_all_current_values(monkeypatch, definition):
+    find = RetainedStore.find_messages
+
+    async def find_and_change(*arguments: object) -> list[bytes]:
+        monkeypatch.setattr(RetainedStore, "find_messages", find)
+        records = await find(*arguments)
+        await retain(gateway, "c", b"new")
+        return records
+
+    async def resume(node: int) -> Client:
+        props = {Property.RECEIVE_MAXIMUM: 1, Property.SESSION_EXPIRY: 99}
+        return (await join(here.cluster, node, "slow", level=5, clean=False, properties=props))[0]
+
+    monkeypatch.setattr(RetainedStore, "find_messages", find_and_change)
+    async with managed(2, **SETTINGS) as here:
+        policy = {"pattern": "", "definition": definition}
+        await here.api.call("PUT", "/api/policies/%2F/all", policy)
+        gateway, _ = await join(here.cluster, 1, "gateway")
+        values = dict.fromkeys("abcdefgh", b"old")
+        for message in values.items():
+            await retain(gateway, *message)
+        slow = await resume(1)
+        await slow.subscribe(SubscriptionRequest("+", 1))
+        await slow.say(PubAck((await slow.hear()).packet_id))
+        for node in (2, 1):
+            await trio.sleep(0.5)
+            slow = await resume(node)
+        await trio.sleep(3)
+
+        assert list((values | {"c": b"new"}).items()) == await drain(slow)
+        assert [] == await drain(await resume(2))
+
+
+async def test_a_deletion_makes_room_in_a_full_stream() -> None:
+    async with managed(1, **SETTINGS) as here:
+        policy = {"pattern": "", "definition": {"system-max-length": 2}}
+        await here.api.call("PUT", "/api/policies/%2F/all", policy)
+        client, _ = await join(here.cluster, 1, "c", level=5)
+        for topic in "ab":
+            await retain(client, topic, b"x")
+        burst = enumerate([("c", b"x"), ("a", b""), ("d", b"x")], 1)
+        await client.say(*(Publish(*one, 1, retain=True, packet_id=at) for at, one in burst))
+        assert [False, True, False] == [(await client.hear()).reason < 0x80 for _ in range(3)]
+        await trio.sleep(20)
+        await retain(client, "e", b"x")
+
+        assert [("b", b"x"), ("e", b"x")] == await found(here.cluster, 1)
+
+
+async def test_permissions_for_amq_names_are_no_way_to_erase_a_message() -> None:
     async with managed(1, **SETTINGS) as here:
         await here.api.call("PUT", "/api/users/ada", {"password": "ada", "tags": "management"})
-        rights = {"configure": "^$", "write": "^amq.default$", "read": "^$"}
+        rights = dict.fromkeys(("configure", "write", "read"), r"^amq\.")
         await here.api.call("PUT", "/api/permissions/%2F/ada", rights)
         client, _ = await join(here.cluster, 1, "c")
         await retain(client, "a", b"kept")
@@ -203,6 +253,9 @@ async def test_the_default_exchange_is_no_way_to_erase_a_message() -> None:
         await here.api.as_user("ada").call(
             "POST", "/api/exchanges/%2F/amq.default/publish", message
         )
+        for path in (RETAINED_STREAM, f"{RETAINED_STREAM}/contents"):
+            answer = await here.api.as_user("ada").call("DELETE", f"/api/queues/%2F/{path}")
+            assert 401 == answer.status
 
         assert [("a", b"kept")] == await found(here.cluster, 1)
 

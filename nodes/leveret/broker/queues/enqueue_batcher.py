@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING, Final, cast
 
 from leveret.actors import tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX
+from leveret.amqp.delivery import Record
 from leveret.amqp.system_queues import SYSTEM_QUEUES_FORMAT
+from leveret.catalog.model import RETAINED_STREAM
 from leveret.consensus import UnknownReply
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.task_protocol.histories.records import is_history_queue
@@ -109,7 +111,7 @@ class EnqueueBatcher:
                 break
             if batch.is_queue_move or (
                 self.features.publish_limit
-                and (self._comes_back(batch) or self._is_circular(batch))
+                and (self._needs_no_room(batch) or self._is_circular(batch))
             ):
                 if batches:
                     self._submit_batches(batches)
@@ -150,13 +152,15 @@ class EnqueueBatcher:
         count = sum(len(batch.records) for batch in batches)
         return count + (0 if state is None else state.live_count) > count_max
 
-    def _comes_back(self, batch: PublishBatch) -> bool:
-        """Return whether the batch is a dead letter of this very queue.
+    def _needs_no_room(self, batch: PublishBatch) -> bool:
+        """Return whether the batch deletes retained messages, or is this queue's own dead letter.
 
-        Like a requeued message, it needs no room. If it were refused, its ordered group would wait
+        The latter is like a requeued message. If it were refused, its ordered group would wait
         for it, and so the queue might never have room again. The same holds if it returns through
         another queue, as in a retry loop.
         """
+        if self.features.name == RETAINED_STREAM:
+            return not any(Record(one).body_size for one in batch.records)
         return isinstance(batch, DeadLetterCopy) and (
             batch.dead_letter.source == self._uid or batch.queue in batch.dead_letter.past_queues
         )
@@ -175,7 +179,7 @@ class EnqueueBatcher:
         records: list[bytes] = []
         is_deduplicated = is_always_traced = False
         limit = features.limit if batches[0].is_queue_move else features.publish_limit
-        if limit is not None and self._comes_back(batches[0]):
+        if limit is not None and self._needs_no_room(batches[0]):
             limit = None
         else:
             for batch in batches:

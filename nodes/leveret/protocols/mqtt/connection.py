@@ -15,7 +15,7 @@ import trio
 
 from leveret.actors import tell
 from leveret.amqp import errors
-from leveret.amqp.delivery import Record, encode_record, encode_route
+from leveret.amqp.delivery import encode_record, encode_route
 from leveret.broker.channels.operations import names, requests
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.connections.connection import LOGIN_EXPIRED
@@ -159,6 +159,9 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             )
             for tag, outcome in tags:
                 self._settle_delivery(tag, outcome)
+        session = self._mqtt_session
+        if session.unfinished and session.deliveries.retained_order.is_finished:
+            session.finish_retained(session.unfinished)
         return super().flush()
 
     @property
@@ -252,9 +255,16 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
 
         def on_done() -> None:
             self._on_session_opened(packet, will, is_session_present=is_session_present)
+            if self._mqtt_session.unfinished:
+                self._mqtt_session.deliveries.retained_order.begin_subscribe()
+                self.start_work(self._restart_retained())
             self.start_new_consumers()
 
         return on_done
+
+    async def _restart_retained(self) -> WorkCallback:
+        self._unsent_retained = await self._mqtt_session.find_unfinished()
+        return self._send_retained
 
     def _on_session_opened(
         self, packet: Connect, will: Will | None, *, is_session_present: bool
@@ -312,8 +322,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         order, unsent = self._mqtt_session.deliveries.retained_order, self._unsent_retained
         count = self._mqtt_session.count_fitting(unsent[:RETAINED_BATCH_MAX])
         for queue, record in unsent[:count]:
-            order.on_queued(Record(record).route)
-            self._publish_to_queue(queue, record)
+            self._publish_to_queue(queue, order.on_queued(record))
         del unsent[:count]
         if not unsent:
             order.end_subscribe()

@@ -7,12 +7,20 @@ from typing import Final, Literal, NamedTuple
 
 from leveret.amqp.delivery import Record, encode_route, record_offsets
 from leveret.amqp.events import split_route
+from leveret.amqp.properties import Properties
 
 from .fields import Property, encode_properties, encode_varint
-from .messages import EXPIRY_S_MAX, RETAINED_COPY, encode_retained_copy, parse_content_header
+from .messages import (
+    EXPIRY_S_MAX,
+    PUBLISHER_HEADER,
+    RETAINED_COPY,
+    encode_retained_copy,
+    parse_content_header,
+)
 from .packets import V5
 from .reasons import MqttError, ReasonCode
 from .subscriptions import CACHED_ROUTES_MAX, DeliveryOptions, Subscriptions
+from .topics import matches
 
 PACKET_ID_MAX: Final = 65_535
 """The highest packet identifier. Identifiers start at 1."""
@@ -33,25 +41,38 @@ class RetainedOrder:
     """Keeps a topic's old retained message from following its new one.
 
     A new subscription is live before its retained copies are in the client's queue. If a message
-    that replaces a copy gets there first, the copy is skipped.
+    that replaces a copy gets there first, the copy is skipped. A resumed session can't know what
+    got there first, so it replaces the copies that its earlier connections have left.
     """
 
-    __slots__ = ("_is_subscribing", "_live_hashes", "_queued_counts")
-
     def __init__(self) -> None:
-        self._is_subscribing = False
+        self.replaced: frozenset[str] = frozenset()
+        """The key patterns whose copies count only if their publisher is `token`."""
+        self.token = ""
+        self._is_subscribing = self._has_sent = False
         self._queued_counts: dict[bytes, int] = {}
         """The number of copies that are on their way to the client, by route."""
         self._live_hashes: dict[bytes, int] = {}
         """The hash of the last payload that may have overtaken a copy, by route."""
 
+    @property
+    def is_finished(self) -> bool:
+        """Whether the last copy has left the client's queue."""
+        return self._has_sent and not (self._is_subscribing or self._queued_counts)
+
     def begin_subscribe(self) -> None:
         """Watch all topics, because it isn't known yet which of them have a copy."""
         self._is_subscribing = True
 
-    def on_queued(self, route: bytes) -> None:
-        """Note that a copy is on its way."""
-        self._queued_counts[route] = self._queued_counts.get(route, 0) + 1
+    def on_queued(self, record: bytes) -> bytes:
+        """Note that a copy is on its way, and return the record for the queue."""
+        copy = Record(record)
+        self._queued_counts[copy.route] = self._queued_counts.get(copy.route, 0) + 1
+        if not self.replaced:
+            return record
+        properties = Properties.decode(copy.header)
+        properties.headers = {**(properties.headers or {}), PUBLISHER_HEADER: self.token}
+        return copy.with_other(properties.encode(copy.body_size))
 
     def end_subscribe(self) -> None:
         """Watch only the topics whose copies are on their way."""
@@ -59,7 +80,7 @@ class RetainedOrder:
         queued = self._queued_counts
         self._live_hashes = {one: last for one, last in self._live_hashes.items() if one in queued}
 
-    def is_outdated(self, route: bytes, retain: int, payload: bytes) -> bool:
+    def is_outdated(self, route: bytes, retain: int, publisher: str, payload: bytes) -> bool:
         """Note a delivery that has the retain flag, and return whether it must be skipped."""
         if retain != RETAINED_COPY:
             if self._is_subscribing or route in self._queued_counts:
@@ -67,6 +88,11 @@ class RetainedOrder:
             return False
         if not payload:  # see BACKLOG_END
             self._live_hashes.clear()
+        elif publisher != self.token and self.replaced:
+            key = split_route(route)[1]
+            if key in self.replaced or any(matches(pattern, key) for pattern in self.replaced):
+                return True
+        self._has_sent = True
         live_hash = self._live_hashes.get(route)
         if remaining := self._queued_counts.pop(route, 1) - 1:
             self._queued_counts[route] = remaining
@@ -187,7 +213,7 @@ class PublishEncoder:
             len(options.topic) + len(encoded_properties) + len(record) - body_at + (2 if qos else 0)
         )
         is_outdated = attributes.retain and deliveries.retained_order.is_outdated(
-            route, attributes.retain, record[body_at:]
+            route, attributes.retain, attributes.publisher, record[body_at:]
         )
         is_unwanted = (
             is_outdated

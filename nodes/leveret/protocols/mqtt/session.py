@@ -47,7 +47,7 @@ from .queue_names import (
     transient_queue_name,
 )
 from .reasons import MqttError, ReasonCode, reason_code_for
-from .retained import RetainedStore
+from .retained import RETAINED_STREAM_FORMAT, RetainedStore
 from .subscriptions import Subscription, Subscriptions, subscription_from_binding
 from .topics import parse_filter, routing_key_to_topic, topic_to_routing_key
 
@@ -65,6 +65,8 @@ SHARED_TAG_PREFIX: Final = "share "
 GROUP_MEMBERSHIP_EXCHANGE: Final = "amq.direct"
 """The exchange whose bindings record a session's shared subscriptions. These bindings route
 nothing, because nobody publishes to it with a topic filter as the key."""
+UNFINISHED_KEY: Final = "x-mqtt-awaits-retained"
+"""The key of that exchange's bindings that record which subscriptions await retained messages."""
 
 PERSISTENT_QOS_MAX: Final = 1
 """The highest QoS of a persistent session. Packet IDs restart with each connection, so at QoS 2 the
@@ -125,6 +127,8 @@ class MqttSession:
         self._keeps_dots = keeps_dots
         self.unsubscribed_queues: set[str] = set()
         """The queues that may still hold messages of a subscription that has ended."""
+        self.unfinished: set[str] = set()
+        """The key patterns that have a binding with `UNFINISHED_KEY`."""
         self._declare_lock = trio.Lock()
         """The lock that is held while declaring a queue and starting its consumer."""
         self._pending_subscriptions = 0
@@ -236,9 +240,10 @@ class MqttSession:
         """Read the subscriptions of a session from the bindings of its queue."""
         model = self._services.catalog.model
         for binding in model.bindings_to(self._vhost, "queue", name):
-            subscription = subscription_from_binding(
-                binding.routing_key, decode_arguments(binding.arguments)
-            )
+            arguments = decode_arguments(binding.arguments)
+            if isinstance(pattern := arguments.get(UNFINISHED_KEY), str):
+                self.unfinished.add(pattern)
+            subscription = subscription_from_binding(binding.routing_key, arguments)
             if subscription is None:
                 continue
             if binding.source == GROUP_MEMBERSHIP_EXCHANGE:
@@ -251,6 +256,28 @@ class MqttSession:
                     subscription.filter.pattern, keeps_dots=self._keeps_dots
                 )
                 self.subscriptions[topic_filter] = subscription
+        # Only a subscription proves that the user may read these topics.
+        self.unfinished &= {one.filter.pattern for one in self.subscriptions.values()}
+        order = self.deliveries.retained_order
+        order.replaced, order.token = frozenset(self.unfinished), self._connection_token
+
+    async def find_unfinished(self) -> list[tuple[str, bytes]]:
+        """Return the retained messages of subscriptions that were cut off while receiving them."""
+        return [
+            (session_queue_name(self.client_id), record)
+            for pattern in sorted(self.unfinished)
+            for record in await self._retained.find_messages(self._vhost, pattern)
+        ]
+
+    def finish_retained(self, patterns: set[str]) -> None:
+        """Record that these subscriptions await no more retained messages, without waiting."""
+        for pattern in sorted(patterns & self.unfinished):
+            self.unfinished.remove(pattern)
+            self._services.catalog.submit(self._unfinished_command(Unbind, pattern), lambda _: None)
+
+    def _unfinished_command(self, command: type[Bind | Unbind], pattern: str) -> Bind | Unbind:
+        name, table = session_queue_name(self.client_id), encode_table({UNFINISHED_KEY: pattern})
+        return command(self._vhost, GROUP_MEMBERSHIP_EXCHANGE, "queue", name, UNFINISHED_KEY, table)
 
     def delete(self) -> None:
         """Delete the persistent session's queue, without waiting."""
@@ -410,7 +437,12 @@ class MqttSession:
         ):
             return []
         await channel.publish_handler.wait_stored(requests.REQUEST_TIMEOUT_S)
-        records = await self._retained.find_messages(self._vhost, subscription.filter.pattern)
+        pattern = subscription.filter.pattern
+        records = await self._retained.find_messages(self._vhost, pattern)
+        is_supported = self._services.catalog.model.format >= RETAINED_STREAM_FORMAT
+        if records and self.is_persistent and is_supported:
+            self.unfinished.add(pattern)
+            await requests.change_catalog(channel, self._unfinished_command(Bind, pattern))
         return [(queue, record) for record in records]
 
     def count_fitting(self, retained: list[tuple[str, bytes]]) -> int:
@@ -485,6 +517,7 @@ class MqttSession:
         else:
             await self._bind(queue, subscription, is_bind=False)
             self.unsubscribed_queues.add(queue)
+            self.finish_retained({subscription.filter.pattern})
         del self.subscriptions[topic_filter]
         return ReasonCode.SUCCESS
 

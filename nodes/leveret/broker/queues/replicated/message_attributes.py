@@ -16,6 +16,7 @@ from typing import Final, TypeVar
 from leveret.amqp.delivery import Record, record_offsets
 from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
+from leveret.amqp.fields import encode_table
 from leveret.amqp.properties import EXPIRATION, HEADERS, PRIORITY, Properties, flags
 from leveret.broker.policies.merge import stricter_limit
 from leveret.broker.queues.features import GroupSettings, QueueFeatures
@@ -34,6 +35,9 @@ T = TypeVar("T")
 
 DELAY_HEADER_ENCODED: Final = b"x-delay"
 """The bytes to search for, as a quick test of whether a message may have a delay header."""
+
+_RETAINED_COPY: Final = encode_table({"x-mqtt-retain": 2})[4:]
+"""Marks a topic's current value on its way to a new subscriber. Only its own expiry applies."""
 
 _INTEGER: Final = re.compile(r"([+-]?[0-9]+)(.*)", re.ASCII | re.DOTALL)
 
@@ -106,6 +110,8 @@ def read_attributes(records: Iterable[bytes], features: QueueFeatures) -> Messag
         header = data[header_at:body_at]
         present = flags(header)
         ttl, delay, priority = features.message_ttl_ms, None, 0
+        if ttl is not None and _RETAINED_COPY in header and features.name.startswith("mqtt-sub"):
+            ttl = None
         if DELAY_HEADER_ENCODED in header:
             delay = read_delay_or_none(header)
         if present & EXPIRATION or (present & PRIORITY and features.max_priority):

@@ -28,6 +28,7 @@ EQUIVALENTS: Final = {
         )
     },
     "mqtt.exchange": "mqtt.exchange",
+    "mqtt.sparkplug": "mqtt.keeps_dots",
     "mqtt.vhost": "mqtt.vhost",
     "stomp.default_vhost": "stomp.vhost",
     "vm_memory_high_watermark.relative": "node.memory_watermark",
@@ -102,7 +103,7 @@ _FEATURES: Final = (
     r"|motd_file|password_hashing_module|prevent_startup_if_node_was_reset|prometheus\.path"
     r"|ssl_allow_poodle_attack|management\.(oauth_.*|require_auth_for_api_reference)"
     r"|management\.(content_security_policy|strict_transport_security|cors_.*)"
-    r"|mqtt\.(sparkplug|disconnect_on_unauthorized|ssl_cert_login(_san_\w+)?)"
+    r"|mqtt\.(disconnect_on_unauthorized|ssl_cert_login(_san_\w+)?)"
     r"|stomp\.(implicit_connect|hide_server_info|default_(topic_exchange|nack_requeue)|trailing_lf)"
     r"|(stomp|stream)\.ssl_cert_login|web_stomp\.(ws_frame|use_http_auth)"
     r"|(rabbitmq_)?event_exchange\.protocol|auth_cache\.cached_backend"
