@@ -7,6 +7,8 @@ import trio
 
 from leveret.client import connect
 from tests.support.http_api import managed
+from tests.support.management.routes import NAMES, QUERIES
+from tests.support.operated import PATHS
 
 pytestmark = pytest.mark.usefixtures("operated")
 EXPIRING = {"x-expires": 4_000}
@@ -25,6 +27,20 @@ async def test_a_watched_queue_expires_unless_it_is_declared(autojump_clock, nod
             await channel.declare_queue("declared", passive=True)
             await trio.sleep(1)
         assert {"declared"} == queue_names(here)
+
+
+async def test_no_get_route_changes_the_catalog_or_a_message(autojump_clock) -> None:
+    names = NAMES | {"vhost": "%2F", "queue": "mine"}
+    async with managed() as here, connect(here.cluster.url) as one, one.channel() as channel:
+        await channel.declare_queue("mine")
+        await channel.publish(b"x", "mine")
+        await trio.sleep(2)
+        changes: list[object] = []
+        here.parts[1].catalog.on_change(changes.append)
+        for path in PATHS:
+            await here.api.call("GET", path.format_map(names), **QUERIES.get(f"GET {path}", {}))
+        assert ([], {"mine"}) == (changes, {q["name"] for q in await here.api.get("/api/queues")})
+        assert not (await channel.get("mine")).redelivered
 
 
 async def test_a_queue_does_not_expire_while_it_is_being_moved(autojump_clock) -> None:

@@ -142,8 +142,17 @@ async def test_the_locks_and_permits_of_tasks_are_system_queues(autojump_clock) 
         await trio.sleep(15)
         found = await kinds(here.api)
 
-    assert {"lock", "permits"} <= set(found.values())
-    assert not [name for name, kind in found.items() if name.startswith("celery.") and not kind]
+    assert {"lock", "permits", "control"} <= set(found.values())
+    assert not [name for name, kind in found.items() if "celery." in name and not kind]
+
+
+async def test_the_tasks_view_has_no_policy_and_leaves_no_exchange(autojump_clock) -> None:
+    async with managed() as here, connect(here.cluster.url) as one, one.channel() as channel:
+        await set_policy(here.api, {"dead-letter-exchange": "", "dead-letter-routing-key": "dead"})
+        await channel.declare_exchange("celeryev", "topic")
+        await here.api.get("/api/tasks/%2F")
+        assert [""] == [q.get("policy") or "" for q in await here.api.get("/api/queues", name="ev")]
+        assert [] == await here.api.get("/api/exchanges", name="pidbox")
 
 
 def test_the_queues_of_chords_and_schedules_are_recognized() -> None:
@@ -193,3 +202,20 @@ async def test_workers_mark_their_queues_once_all_nodes_know_the_mark(
 
     assert {"history", "timers", "results"} <= {one["system"]["kind"] for one in queues}
     assert {is_upgraded} == {SYSTEM_ARGUMENT in one["arguments"] for one in queues}
+
+
+@pytest.mark.parametrize("is_policy", [True, False])
+async def test_no_consumer_timeout_takes_back_a_permit(autojump_clock, is_policy) -> None:
+    settings = {} if is_policy else {"limits.consumer_timeout_s": 2}
+    async with managed(**settings) as here:
+        await trio.sleep(2)  # the cluster agrees on its format
+        if is_policy:
+            await set_policy(here.api, {"consumer-timeout": 2_000})
+        async with connect(here.cluster.url) as one, one.channel() as channel:
+            await channel.declare_queue("permits", arguments=system_mark("permits"))
+            await channel.publish(b"", "permits")
+            held = []
+            with trio.move_on_after(10):
+                async for permit in channel.consume("permits"):
+                    held += [permit]
+            assert 1 == len(held)

@@ -25,9 +25,11 @@ from tests.support import http_api
 from tests.support.http_api import Api
 from tests.support.management.routes import NAMES, QUERIES, ROUTES
 
-# The aliveness test publishes a message by definition, and hashing only takes time.
-PATHS = [one for one in re.findall(r"GET +(\S+)", ROUTES) if not re.search("alive|hash_", one)]
-OWN_QUEUES = r"^celery\.|^workflow\.|^processor\..*\.plan$|retained|^amq\.(mqtt|delayed)"
+# Hashing only takes time.
+PATHS = [one for one in re.findall(r"GET +(\S+)", ROUTES) if "hash_" not in one]
+OWN_QUEUES = (
+    r"^celery(..)?\.|pidbox$|^workflow\.|^processor\..*\.plan$|retained|^amq\.(mqtt|delayed)"
+)
 MILD_LIMIT = 4_000_000_000
 
 

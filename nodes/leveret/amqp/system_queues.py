@@ -17,6 +17,7 @@ SystemKind = Literal[
     "results",
     "lock",
     "probe",
+    "control",
     "permits",
     "chord",
     "schedule",

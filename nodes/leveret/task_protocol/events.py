@@ -11,6 +11,8 @@ from itertools import islice
 from typing import Any, ClassVar, Final, TypeGuard, TypeVar
 from uuid import uuid4
 
+from leveret.amqp.system_queues import system_mark
+
 from . import clock, states
 
 T = TypeVar("T")
@@ -19,6 +21,7 @@ MONITOR_QUEUE_OPTIONS: Final[Mapping[str, Any]] = {
     "durable": False,
     "exclusive": True,
     "auto_delete": True,
+    "arguments": system_mark("control"),
 }
 """The options of a monitor's queue, which is deleted when the monitor disconnects."""
 TASKS_MAX: Final = 10_000

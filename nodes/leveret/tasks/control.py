@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from uuid import uuid4
 
 from leveret.client import NotFound, Properties
+from leveret.task_protocol.events import MONITOR_QUEUE_OPTIONS
 from leveret.task_protocol.names import (
     REVOCATION_STREAM,
     REVOCATION_STREAM_ARGUMENTS,
@@ -143,9 +144,7 @@ class Control:
             ticket = str(uuid4())
             replies = f"reply.{requests}"
             channel.declare_exchange(replies, "direct", durable=False)
-            queue = channel.declare_queue(
-                f"{ticket}.{replies}", durable=False, exclusive=True, auto_delete=True
-            )
+            queue = channel.declare_queue(f"{ticket}.{replies}", **MONITOR_QUEUE_OPTIONS)
             channel.bind_queue(queue, replies, ticket)
             reply_to = {"exchange": replies, "routing_key": ticket}
             full_request = {**request, "ticket": ticket, "reply_to": reply_to}

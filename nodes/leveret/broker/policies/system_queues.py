@@ -36,6 +36,7 @@ LOSS_BY_KIND: Final[Mapping[SystemKind, str]] = {
     "finished or revoked tasks may run again.",
     "lock": "It is a lock. Without it, work that must happen only once may happen twice.",
     "probe": "It holds a starting worker's test messages. Without it, that start may fail.",
+    "control": "It carries commands, replies or events of workers. Without it, they are missed.",
     "permits": "It holds the permits of a task's rate or concurrency limit. Without them, the "
     "task may stop running.",
     "chord": "It holds the state of chords. Without it, their callbacks never run.",
@@ -56,6 +57,7 @@ _HARMFUL_SETTINGS: Final = frozenset(
         *("message-ttl", "expires", "max-age", "max-length", "max-length-bytes", "overflow"),
         *("delivery-limit", "delayed-retry-type", "delayed-retry-min", "delayed-retry-max"),
         *("dead-letter-exchange", "dead-letter-routing-key", "dead-letter-strategy"),
+        "consumer-timeout",
         *("stream-compact", "stream-delete-retention", "group-by", "group-limit", "group-rate"),
     }
 )
@@ -70,6 +72,7 @@ _WORKFLOW_ARGUMENTS: Final = {"x-queue-type": "classic"}
 _LOCK_EXCHANGE: Final = KEY_QUEUE_PREFIX
 _CHORD_ARGUMENTS: Final = frozenset({"x-max-length", "x-overflow", "x-expires"})
 _RETAINED_PREFIX: Final = "mqtt-retained-"
+_EVENTS_PREFIX: Final = "celeryev."
 _PREFIXES: Final = (_RETAINED_PREFIX, records.QUEUE_PREFIX, "celery.", "processor.")
 _ENCODED_MARK: Final = SYSTEM_ARGUMENT.encode()
 _decode_cached: Final = lru_cache(maxsize=16)(decode_arguments)
@@ -78,14 +81,16 @@ SCHEDULER_PREFIXES: Final = (BEAT_QUEUE_PREFIX, SCHEDULE_QUEUE_PREFIX)
 
 
 def without_harmful_settings(definition: Mapping[str, object]) -> dict[str, object]:
-    """Remove the settings that would drop, refuse or reorder messages, or delete the queue."""
+    """Remove the settings that drop, refuse, reorder or recall messages, or delete the queue."""
     return {key: value for key, value in definition.items() if key not in _HARMFUL_SETTINGS}
 
 
 def is_retention_policy(pattern: str, queue: Queue) -> bool:
-    """Return whether a policy names task results or failed calls, and so may limit them."""
+    """Return whether a policy names results, events or failed calls, and so may limit them."""
     if queue.name.startswith(FAILED_QUEUE_PREFIX):
         return "failed-calls" in pattern
+    if queue.name.startswith(_EVENTS_PREFIX):
+        return "celeryev" in pattern
     return queue.name == RESULT_STREAM and "results" in pattern
 
 
@@ -210,5 +215,6 @@ def declared_kind(queue: Queue) -> SystemKind | None:
     if _ENCODED_MARK not in queue.arguments and not (
         queue.shard and queue.name.startswith(_PREFIXES)
     ):
-        return None
+        is_control = queue.name.endswith(".pidbox") or queue.name.startswith(_EVENTS_PREFIX)
+        return "control" if is_control and queue.auto_delete else None
     return kind_by_declaration(queue.name, _decode_cached(queue.arguments))

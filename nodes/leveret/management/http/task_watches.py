@@ -18,6 +18,7 @@ from typing import Any, Final
 import trio
 
 from leveret.amqp import Properties
+from leveret.amqp.system_queues import system_mark
 from leveret.broker.outside_users import Rules
 from leveret.broker.stream_keys import STREAM_KEYS_FORMAT
 from leveret.management.operations.direct_channel import DirectChannel, direct_channel
@@ -121,9 +122,8 @@ class TaskWatch:
 
     async def _consume_events(self, channel: DirectChannel) -> None:
         name = monitor_queue_name()
-        await channel.declare_queue(
-            name, {"x-max-length": EVENT_MESSAGES_PER_S}, **MONITOR_QUEUE_OPTIONS
-        )
+        arguments = {"x-max-length": EVENT_MESSAGES_PER_S, **system_mark("control")}
+        await channel.declare_queue(name, arguments, exclusive=True, auto_delete=True)
         await channel.bind(EXCHANGE, "queue", name, "#")
         self.events_error = None
         for command, replies in (await _inspect_workers(channel)).items():
@@ -305,8 +305,9 @@ async def _inspect_workers(channel: DirectChannel) -> dict[str, dict[str, Any]]:
 
     Return the replies that arrive within the timeout, keyed by command and then by worker.
     """
+    if channel.services.catalog.model.exchange(channel.channel.vhost, REQUEST_EXCHANGE) is None:
+        return {}
     tickets = {new_id(): command for command in INSPECT_COMMANDS}
-    await channel.declare_exchange(REQUEST_EXCHANGE, "fanout")
     await channel.declare_exchange(REPLY_EXCHANGE, "direct")
     name = f"{next(iter(tickets))}.{REPLY_EXCHANGE}"
     await channel.declare_queue(name, **MONITOR_QUEUE_OPTIONS)

@@ -177,7 +177,7 @@ class DirectChannel(InProcessChannel):
         sequence: PublisherSequence | None = None,
     ) -> PublishOutcome:
         """Like `publish`, but for encoded properties and a body, whose sizes are checked."""
-        await self._wait_while_blocked()
+        await self.wait_while_blocked(is_publisher=self.flow.is_publisher)
         try:
             route = encode_route(exchange, routing_key)
         except ValueError:
@@ -208,17 +208,14 @@ class DirectChannel(InProcessChannel):
         if outcome == "refused":
             raise publish_refused_error(exchange, routing_key)
 
-    async def _wait_while_blocked(self) -> None:
-        """Wait until resource alarms have cleared, if this channel has published before.
-
-        Normal connections are blocked in the same way.
-        """
-        while self.flow.is_publisher and self._context.alarms.reason is not None:  # noqa: ASYNC110 - alarms notify only the listener
+    async def wait_while_blocked(self, *, is_publisher: bool) -> None:
+        """Wait until resource alarms have cleared. As with connections, only publishers wait."""
+        while is_publisher and self._context.alarms.reason is not None:  # noqa: ASYNC110 - alarms notify only the listener
             await trio.sleep(_ALARM_POLL_INTERVAL_S)
 
     async def get(self, queue: str, *, no_ack: bool = False) -> GetOk | None:
         """Take one message from a queue, or return None if the queue is empty."""
-        await self._wait_while_blocked()
+        await self.wait_while_blocked(is_publisher=self.flow.is_publisher)
         encode_shortstr(queue)  # refuses a name that is too long
         taken = await consumers.get_message(self.channel, queue, no_ack=no_ack)
         return None if taken is None else taken[1]

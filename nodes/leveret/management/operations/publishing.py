@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import math
 from contextlib import suppress
 from typing import Any, Final, Literal
 
@@ -141,12 +142,10 @@ async def get_messages(
 
 @operation(access=MANAGEMENT, http="GET /api/aliveness-test/{vhost}")
 async def check_aliveness(context: NodeContext, vhost: str) -> dict[str, str]:
-    """Declare the queue `aliveness-test`, and send a message through it."""
-    queue, body = "aliveness-test", b"test_message"
+    """Check that the node reaches a majority, and that no alarm blocks publishers."""
     async with direct_channel(context, vhost) as channel:
-        await channel.declare_queue(queue)
-        await channel.send("", queue, Properties(delivery_mode=2), body)
-        await channel.get(queue, no_ack=True)
+        await context.catalog.barrier(math.inf)
+        await channel.wait_while_blocked(is_publisher=True)
     return {"status": "ok"}
 
 

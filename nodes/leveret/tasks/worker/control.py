@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from leveret.amqp.system_queues import system_mark
 from leveret.client import Properties
 from leveret.task_protocol.events import EVENT_NUMBER_MAX
 from leveret.task_protocol.ids import new_id
@@ -39,7 +40,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("leveret.tasks.worker")
 
-CONTROL_QUEUE_ARGUMENTS: Final = {"x-expires": 10_000, "x-message-ttl": 300_000}
+CONTROL_QUEUE_ARGUMENTS: Final[dict[str, int | str]] = {
+    "x-expires": 10_000,
+    "x-message-ttl": 300_000,
+    **system_mark("control"),
+}
 
 CommandHandler = Callable[["WorkerState", dict[str, Any]], object]
 COMMANDS: Final[dict[str, CommandHandler]] = {}

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from leveret.amqp.system_queues import system_mark
 from leveret.client import ChannelClosed, ClientError
 from leveret.task_protocol import clock
 from leveret.tasks.calls.message_groups import retry_headers
@@ -39,7 +40,7 @@ RETURN_GAP_S: Final = 0.02
 """Calls return one by one. Of a burst, this worker would again get all that others have no room
 for, and then they would idle."""
 MARKERS_MAX: Final = 100
-MARKER_ARGUMENTS: Final = {"x-expires": 10_000}
+MARKER_ARGUMENTS: Final[dict[str, int | str]] = {"x-expires": 10_000, **system_mark("lock")}
 
 
 @dataclass

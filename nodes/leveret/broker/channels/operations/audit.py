@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from leveret.catalog.commands import Command
     from leveret.catalog.model import Queue
 
-_ROUTINE_KINDS: Final = frozenset({"lock", "permits", "chord"})
+_ROUTINE_KINDS: Final = frozenset({"lock", "permits", "chord", "control"})
 """Workers purge and delete these system queues for every call."""
 
 

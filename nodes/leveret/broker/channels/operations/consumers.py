@@ -150,7 +150,8 @@ async def consume(
     consumer.selector = selector
     consumer.get_unacked_sequences = WeakMethod(channel.delivery_handler.sequences_held_by)
     consumer.timeout_ms = _parse_consumer_timeout(arguments, where=where)
-    consumer.default_timeout_ms = channel.services.consumer_timeout_ms
+    if queue.uid not in channel.services.directory.system_queues:  # Holding may mean owning.
+        consumer.default_timeout_ms = channel.services.consumer_timeout_ms
     entry = ConsumerEntry(
         queue.uid,
         consumer,
