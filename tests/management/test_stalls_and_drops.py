@@ -6,9 +6,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 
+import pytest
 import trio
 
-from leveret.client import Channel, Connection, connect
+from leveret.client import Channel, Connection, PublishRefused, connect
 from leveret.task_protocol.histories import records
 from leveret.testing.disk import MemoryDisk
 from tests.support.http_api import Managed, managed
@@ -172,6 +173,32 @@ async def test_drops_are_listed_for_a_while(autojump_clock) -> None:
     assert {("unroutable", "amq.direct"), *(("dropped", name) for name in lossy)} == set(found)
     for name in lossy:
         assert name in found["dropped", name].partition("dropped 3 messages")[2]
+
+
+async def test_drops_that_no_publisher_hears_of_are_listed(autojump_clock) -> None:
+    async with running() as site, site.connection.channel(confirms=False) as unconfirmed:
+        declare, publish = site.channel.declare_exchange, site.channel.publish
+        for kind in "direct", "topic":
+            await declare(kind, "x-delayed-message", arguments={"x-delayed-type": kind})
+            await publish(b"", "key", exchange=kind, headers={"x-delay": 100})
+        await declare("orders", "topic", arguments={"alternate-exchange": "amq.fanout"})
+        await site.queue("full", {"x-max-length": 0, "x-overflow": "reject-publish"})
+        for _ in range(5):
+            await publish(b"", "key", exchange="orders")
+            await unconfirmed.publish(b"", "full")
+        with pytest.raises(PublishRefused):
+            await publish(b"", "full")
+        for name in "mqtt-subscription-pumpqos1", "celeryev.1":
+            await site.queue(name, {"x-expires": 1000}, filled=1)
+        found = await site.problems(5)
+
+    assert set(found) == {
+        ("dropped", "amq.delayed.direct"),
+        ("dropped", "mqtt-subscription-pumpqos1"),
+        ("dropped", "full"),
+        ("unroutable", "orders"),
+    }
+    assert "dropped 5 messages" in found["dropped", "full"]
 
 
 async def test_a_restart_does_not_bring_back_old_drops(autojump_clock) -> None:

@@ -110,6 +110,11 @@ class RecentDrops:
         if queue := self._model.queue_by_uid(uid):
             self.report(queue, "unread", count)
 
+    def on_refused(self, uid: int, count: int) -> None:
+        """Report that a full queue has refused messages, and their publisher won't find out."""
+        if queue := self._model.queue_by_uid(uid):
+            self.report(queue, "full", count)
+
     def report(self, queue: Queue, cause: str, count: int) -> None:
         """Report a drop that the queue's balance can't show."""
         if queue.uid not in self._system_queues and len(self.unreported) < UNREPORTED_MAX:

@@ -436,7 +436,7 @@ def _count_cycles(
 def on_queue_full(
     uid: int,
     batch: PublishBatch,
-    refused: Iterable[int],
+    refused: list[int],
     *,
     features: QueueFeatures,
     context: QueueContext,
@@ -446,6 +446,8 @@ def on_queue_full(
     # A message that stays in its source queue would be dead-lettered at each attempt.
     name = features.dead_letter_exchange
     if name is None or features.overflow != "reject-publish-dlx" or batch.is_forwarded:
+        if refused and not batch.needs_verification:
+            context.drops.on_refused(uid, len(refused))
         return
     exchange = context.exchange(features.vhost, name)
     for at in refused:

@@ -9,13 +9,14 @@ from leveret.broker.announcements.audit import Origin
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.queues.replicated.balance import Balance
 from leveret.broker.routing.exchange_types import DELAYED_TYPE_ARGUMENT, FEDERATION_UPSTREAM
+from leveret.catalog.delay_queues import delaying_exchange
 from leveret.catalog.model import Queue
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.problem_state import DropSeries, Problem
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX, LEASE_EXCHANGE
 
-from .stalls import is_inbox
+from .stalls import SUBSCRIPTION_PREFIXES, is_inbox
 
 SHOWN_MS: Final = 600_000
 """A series of drops ends after this time without a drop."""
@@ -39,6 +40,18 @@ _CAUSES: Final = {
         "it was deleted automatically when nobody used it",
         "Declare it without auto-delete and without `x-expires`.",
     ),
+    "session": (
+        "the subscriber's session expired before it came back",
+        "Check the subscriber, or raise its session expiry.",
+    ),
+    "due": (
+        "no queue matched them when their delay ended",
+        "Declare the delayed-message exchange, and bind a queue to it.",
+    ),
+    "full": (
+        "it was full, and refused them from a publisher without confirms",
+        "Turn on publisher confirms, and send refused messages again.",
+    ),
     "lost": ("it was transient, and its node went down", "Declare it as durable."),
     "unread": (
         "the stream removed them before a connected reader got them",
@@ -57,6 +70,10 @@ def note_queue_drops(context: NodeContext, queue: Queue, before: Balance, now: B
     if context.directory.system_queues.get(queue.uid) == "failed":
         if (count := counts["expired"] + counts["maxlen"] + counts["delivery_limit"]) > 0:
             _note_dropped_calls(context, queue, count)
+        return
+    if (exchange := delaying_exchange(queue)) is not None:
+        if counts["unroutable"] > 0 and not _is_broadcast(context, queue.vhost, exchange):
+            _note(context, ("dropped", queue.vhost, queue.name), counts["unroutable"], "due")
         return
     if not any(counts[cause] for cause in now.lost_dead_letters) and (
         is_inbox(queue) or context.directory.queue_features(queue).max_length == 1
@@ -81,7 +98,10 @@ async def drop_problems(context: NodeContext) -> list[Problem]:
     directory, drops, found = context.directory, context.problems.drops, []
     while directory.drops.unreported:
         (queue, cause), count = directory.drops.unreported.popitem()
-        if cause == "unread" or not is_inbox(queue):
+        is_lasting = queue.durable and not (queue.exclusive or queue.auto_delete)
+        if cause == "abandoned" and is_lasting and queue.name.startswith(SUBSCRIPTION_PREFIXES):
+            cause = "session"  # Its client asked for the messages that arrive while it is away.
+        if cause in {"unread", "session"} or not is_inbox(queue):
             _note(context, ("dropped", queue.vhost, queue.name), count, cause)
     await _note_exchange_drops(context)
     async for (kind, vhost, name), series in paced(list(drops.items())):
@@ -117,11 +137,18 @@ async def _note_exchange_drops(context: NodeContext) -> None:
             continue
         totals[state] = total
         count = total - context.problems.unroutable.get(state, 0)
-        if count and (exchange := context.catalog.model.exchange(vhost, name)):
-            routing = decode_arguments(exchange.arguments).get(DELAYED_TYPE_ARGUMENT, exchange.type)
-            if routing not in _BROADCAST_TYPES:
-                _note(context, ("unroutable", vhost, name or "amq.default"), count, "")
+        if count and not _is_broadcast(context, vhost, name):
+            _note(context, ("unroutable", vhost, name or "amq.default"), count, "")
     context.problems.unroutable = totals
+
+
+def _is_broadcast(context: NodeContext, vhost: str, name: str) -> bool:
+    """Return whether an exchange needs no subscribers. An alternate exchange says that it does."""
+    exchange = context.catalog.model.exchange(vhost, name)
+    if exchange is None or context.directory.policies.alternate_exchange(exchange) is not None:
+        return False
+    routing = decode_arguments(exchange.arguments).get(DELAYED_TYPE_ARGUMENT, exchange.type)
+    return routing in _BROADCAST_TYPES
 
 
 def _note(context: NodeContext, key: tuple[str, str, str], count: int, cause: str) -> None:

@@ -52,7 +52,7 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
         if kind and uid in directory.queue_actors and directory.logs.is_leader_of(queue):
             found += _bound_problems(context, queue)
         is_scheduler = kind is not None and queue.name.startswith(SCHEDULER_PREFIXES)
-        if kind not in {None, "failed", "timers"} and not is_scheduler:
+        if kind not in {None, "failed", "timers", "delayed"} and not is_scheduler:
             continue
         state = directory.logs.state(queue) or unused
         is_led, unseen = directory.logs.is_leader_of(queue), totals_before.pop(uid, None)
@@ -63,9 +63,9 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
         before = None if is_starting else memory.balances.get(uid, no_removals)
         if is_led and unseen and not before:  # This node has just become the leader.
             before = unseen.to_balance()
-        if before and balance.dropped and kind in {None, "failed"}:
+        if before and balance.dropped and kind in {None, "failed", "delayed"}:
             note_queue_drops(context, queue, before, balance)
-        if is_led:
+        if is_led and kind != "delayed":
             found += _state_problems(context, queue, state)
             if state is unused and not kind and not directory.running_leader(uid):
                 continue

@@ -31,7 +31,8 @@ SAMPLE_INTERVAL_MS: Final = 14_000
 SAMPLES_MAX: Final = 4
 GROWTH_MIN: Final = 20
 REQUEUES_MAX: Final = 20
-_INBOX_PREFIXES: Final = ("amq.gen-", "mqtt-subscription-", "stomp-subscription-", "celeryev.")
+SUBSCRIPTION_PREFIXES: Final = ("mqtt-subscription-", "stomp-subscription-")
+_INBOX_PREFIXES: Final = ("amq.gen-", "celeryev.", *SUBSCRIPTION_PREFIXES)
 
 
 def is_inbox(queue: Queue) -> bool:
