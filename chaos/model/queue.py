@@ -99,6 +99,7 @@ class QueueModel:
         self._header_limit = math.inf
         self._delivered: set[Message] = set()
         self._burst: set[Message] = set()
+        self._stuck_before: set[Message] = set()
         self._uncovered: set[str] = set()
         """The groups whose retry one of several consumers has just got. Nobody sees whether the
         others chose before that, when the priority of the message behind it didn't count yet."""
@@ -126,7 +127,7 @@ class QueueModel:
         if may_reorder and len(messages) > 1:
             self._require_known_drops(messages)
         accepted: list[Message] = []
-        self._burst = set(messages)
+        self._burst, self._stuck_before = set(messages), {one for one, _ in self.stuck}
         for position, message in enumerate(messages, 1):
             if self._admit(message, accepted if may_reorder else ()):
                 self._enqueue(message)
@@ -151,6 +152,13 @@ class QueueModel:
         """
         is_accepted = self._seen.take_confirm(message)
         overflow = self.settings.get("overflow", "drop-head")
+        stuck = [one for one, _ in self.stuck]
+        if self._drops_head and self._exceeds_limit(stuck) and not self._is_retry(message):
+            is_blocked = self._exceeds_limit([one for one in stuck if one in self._stuck_before])
+            require(
+                not (is_blocked and is_accepted), f"message {message.id} passed a blocked queue"
+            )
+            return is_accepted
         if overflow == "drop-head" or self._is_retry(message):
             require(is_accepted, f"message {message.id} was refused, although it needs no room")
             return True
@@ -226,7 +234,7 @@ class QueueModel:
     def _counted(self) -> list[Message]:
         """Return the messages that count toward the length limit."""
         messages = (entry.message for entry in self.waiting if not entry.is_delayed)
-        kept = [message for message, _ in self.stuck if self._is_at_least_once]
+        kept = [message for message, _ in self.stuck if not self._drops_head]
         return [message for message in messages if not self._is_retry(message)] + kept
 
     def _exceeds_limit(self, messages: Sequence[Message]) -> bool:

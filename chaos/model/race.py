@@ -137,7 +137,10 @@ class RaceModel:
         if life.is_accepted is False and not self._is_near(
             self.crashes_ms, life.sent_ms - RECOVERY_MS, life.sent_ms
         ):
-            may_refuse = set(self._values("overflow")) - {"drop-head"}
+            may_refuse = set(self._values("overflow")) - {"drop-head"} or (
+                "full" in self.target_states
+                and [*self._values("max-length"), *self._values("max-length-bytes")]
+            )
             require(may_refuse or life.publisher.startswith("rollback"), f"{name} was refused")
             require(not life.attempts or self._is_cyclic, f"{name} was refused, but delivered")
 

@@ -596,7 +596,6 @@ def test_a_delayed_exchange_has_a_queue_from_format_8_on(machine: CatalogMachine
     (queue,) = machine.model.queues("/")
     assert queue.shard
     assert encode_table(system_mark("delayed")) == queue.arguments
-    clean_up = c.DeleteDelayQueue("/", "amq.delayed.x", queue.uid)
-    assert "in_use" == outcome(machine, clean_up)
-    do(machine, c.DeleteExchange("/", "x", False))
+    clean_up = c.DeleteQueue("/", "amq.delayed.x", queue.uid)
     assert "deleted" == outcome(machine, clean_up)
+    assert [queue.uid + 1] == [one.uid for one in machine.model.queues("/")]

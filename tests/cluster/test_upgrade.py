@@ -125,6 +125,41 @@ def test_the_balance_of_a_full_queue_is_exact_after_an_upgrade(
     wait_alike(members)
 
 
+@pytest.mark.parametrize("old_format", [7])
+def test_delayed_messages_survive_an_upgrade(
+    members: list[LeveretProcess], connect: Opener
+) -> None:
+    def send(member: LeveretProcess, body: bytes) -> None:
+        with connect(member.urls[0]) as connection:
+            channel = connection.channel()
+            channel.confirm_delivery()
+            arguments = {"x-delayed-type": "fanout"}
+            channel.exchange_declare(
+                "later", "x-delayed-message", durable=True, arguments=arguments
+            )
+            channel.queue_declare(QUEUE, durable=True)
+            channel.queue_bind(QUEUE, "later")
+            for delay_ms in 3_600_000, 10_000:
+                properties = pika.BasicProperties(headers={"x-delay": delay_ms})
+                channel.basic_publish("later", "", body, properties)
+
+    for number, member in enumerate(members):
+        send(members[0], b"%d" % number)
+        assert 0 == member.stop()
+        member.environment = None
+        member.start()
+    for member in members:
+        wait_format(member, NEWEST_FORMAT)
+    send(members[0], b"3")
+
+    with connect(members[1].urls[0]) as connection:
+        came = connection.channel().consume(QUEUE, auto_ack=True, inactivity_timeout=60)
+        assert {next(came)[2] for _ in range(4)} == {b"0", b"1", b"2", b"3"}
+    rows = call_node_blocking(members[0].data, "list_queues", ClusterListing[QueueInfo]).rows
+    delayed = {row.name: row.balance.present_by_state["delayed"] for row in rows}
+    assert delayed == {QUEUE: 3, "amq.delayed.later": 1}
+
+
 @pytest.mark.parametrize("old_format", [1, 3, 4, pytest.param(5, marks=pytest.mark.soak), 6, 7])
 def test_a_cluster_is_upgraded_node_by_node_and_back_by_one_under_load(
     members: list[LeveretProcess],

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 
 import pytest
 import trio
 
 from leveret.amqp.delivery import encode_record, encode_route
 from leveret.broker.queues.leader import dead_letterer
+from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.admission import Intake
 from leveret.broker.queues.replicated.message_attributes import mark_delay_elapsed
 from leveret.broker.tracing.fingerprints import sample_hash
-from leveret.client import Properties, connect
+from leveret.catalog.commands import DeleteQueue
+from leveret.client import Properties, PublishRefused, connect
 from tests.support.http_api import managed
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -216,3 +220,79 @@ async def test_the_delay_queue_does_not_count_for_the_queue_limit() -> None:
         await here.api.call("DELETE", DELAY_QUEUE)  # It is replaced.
         answers = [await here.api.call("PUT", f"/api/queues/%2F/{name}", {}) for name in "ab"]
         assert [201, 400] == [answer.status for answer in answers]
+
+
+def hold_back(patch, log, is_slow) -> list:
+    """Keep some commands from a log, as a slow link would. Return the calls that submit them."""
+    held, submit = [], log.submit
+
+    def submit_or_hold(command, *rest) -> None:
+        call = partial(submit, command, *rest)
+        held.append(call) if is_slow(command) else call()
+
+    patch.setattr(log, "submit", submit_or_hold)
+    return held
+
+
+@pytest.mark.parametrize("arrival", ["before the check", "before the deletion", "after it"])
+async def test_a_message_that_races_with_the_deletion_is_kept_or_refused(
+    arrival, monkeypatch
+) -> None:
+    confirmed = []
+
+    async def send_late(channel) -> None:
+        with suppress(PublishRefused):
+            await send(channel, b"late", headers={"x-delay": 40_000})
+            confirmed.append(b"late")
+
+    async with later() as (here, channel):
+        await trio.sleep(5)
+        directory = here.parts[1].directory
+        shard = directory.logs.log_for(directory.catalog.model.queue("/", "amq.delayed.later"))
+        with monkeypatch.context() as patch, trio.fail_after(60):
+            publishes = hold_back(patch, shard, lambda command: bytes(command).endswith(b"late"))
+            deletions = hold_back(
+                patch, directory.catalog, lambda command: isinstance(command, DeleteQueue)
+            )
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(send_late, channel)
+                await trio.sleep(1)
+                await here.api.call("DELETE", "/api/exchanges/%2F/later")
+                await trio.sleep(0 if arrival == "before the check" else 25)
+                for call in (
+                    deletions + publishes if arrival == "after it" else publishes + deletions
+                ):
+                    call()
+                    await trio.sleep(1)
+        await trio.sleep(25)
+        await declare_later(channel)
+        await bind(channel, "q")
+        await send(channel, b"next")
+        await trio.sleep(25)
+        assert [*confirmed, b"next"] == [one.body for one in await take(channel, "q")]
+        assert confirmed or arrival != "before the check"
+
+
+async def test_a_seal_survives_snapshots_and_any_delay() -> None:
+    shard, seal = machine.ShardMachine(), machine.set_intake(1, Intake.SEALED)
+    reopen, late = machine.set_intake(1, Intake.OPEN), machine.enqueue_deduplicated(1, [], [])
+    for day, command in enumerate([seal, reopen, *map(machine.drop_queue, (1, 1, 2))], 1):
+        shard.apply(day, day * 86_400_000, command, 0)
+        shard.restore(shard.snapshot())
+        assert machine.GONE == shard.apply(day, day * 86_400_000, bytes(late), 0)
+    shard.apply(9, 0, bytes(machine.enqueue(3, [b"kept"])), 0)
+    assert machine.STALE == shard.apply(10, 0, machine.set_intake(3, Intake.SEALED), 0)
+
+
+async def test_due_messages_that_wait_for_room_can_be_listed_and_cancelled() -> None:
+    async with later() as (here, channel):
+        await bind(channel, "full", arguments={"x-max-length": 1, "x-overflow": "reject-publish"})
+        for body in b"fits", b"cancelled", b"waits":
+            await send(channel, body)
+        await trio.sleep(25)
+        first, _ = [one["sequence"] for one in (await here.api.get("/api/delayed"))["items"]]
+        assert 204 == (await here.api.call("DELETE", f"{DELAY_QUEUE}/delayed/{first}")).status
+        got = await take(channel, "full")
+        await trio.sleep(5)
+        assert [b"fits", b"waits"] == [one.body for one in got + await take(channel, "full")]
+        assert 0 == (await here.api.get("/api/delayed"))["messages"]

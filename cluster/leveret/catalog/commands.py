@@ -14,7 +14,6 @@ from typing import Annotated, Any, Final, Generic, Literal, TypeAlias, TypeVar, 
 
 import msgspec
 
-from leveret.catalog.delay_queues import DELAY_QUEUE_FORMAT
 from leveret.catalog.model import (
     ApplyTo,
     Binding,
@@ -446,10 +445,6 @@ class AsUser(Command[Entity], frozen=True, gc=False, tag=35):
     command: bytes
 
 
-class DeleteDelayQueue(DeleteQueue, frozen=True, gc=False, tag=36):
-    """Delete a delay queue, unless its exchange exists. `DeleteQueue` would replace it then."""
-
-
 AUDIT_FORMAT: Final = 7
 
 _REQUIRED_FORMATS: Final[dict[type, int]] = {
@@ -463,7 +458,6 @@ _REQUIRED_FORMATS: Final[dict[type, int]] = {
     DeclareQueueOnPreferredShards: 4,
     RehashPassword: 5,
     DeclareAutoDeleteQueue: 5,
-    DeleteDelayQueue: DELAY_QUEUE_FORMAT,
     AppendAudit: AUDIT_FORMAT,
     AsUser: AUDIT_FORMAT,
     DeclareBuiltInQueue: 8,

@@ -2,6 +2,7 @@
 
 The command that creates the exchange also creates the queue, so every catalog that routes a message
 has both. The queue outlives the exchange until it is empty, because the exchange may come back.
+Its leader seals it through its own log before deleting it, so a late message is kept or refused.
 """
 
 from __future__ import annotations

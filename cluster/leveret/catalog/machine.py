@@ -95,7 +95,6 @@ class CatalogMachine:
             c.DeclareQueueOnPreferredShards: self._declare_queue,
             c.DeclareAutoDeleteQueue: self._declare_queue,
             c.DeleteQueue: self._delete_queue,
-            c.DeleteDelayQueue: self._delete_queue,
             c.RegisterNode: self._register_node,
             c.AdmitNode: self._admit_node,
             c.RemoveNode: self._remove_node,
@@ -631,8 +630,6 @@ class CatalogMachine:
             return c.CommandResult("absent", None)
         if not is_needed_by_exchange(self.model, queue):
             yield from self._drop_queue(queue)
-        elif isinstance(command, c.DeleteDelayQueue):
-            return c.Refusal("in_use", "queue", queue.name, queue.vhost)
         else:
             run_at_once(self._drop_queue(queue))  # No message may be routed in between.
             self._add_delay_queue(queue.vhost, queue.name.removeprefix(DELAY_QUEUE_PREFIX))

@@ -33,7 +33,7 @@ paused replicas on full disks; announced pauses; attachments of frames.
 8: balances; released messages; receipts for requeues;
 the stream of retained messages; ended MQTT sessions;
 counts that are no use of a queue; marked and bounded system queues;
-the delay queues of exchanges;
+the delay queues of exchanges; blocked and sealed queues; asking a leader for room;
 leases; nodes compare their clocks; quorum reads of the catalog.
 """
 

@@ -14,7 +14,7 @@ from leveret.actors.pacing import PacedQueue
 from leveret.broker.announcements.audit import AuditTrail
 from leveret.broker.queues.interfaces import LeaderStatus
 from leveret.broker.queues.logs.spill import SpillStore
-from leveret.catalog.commands import DeleteDelayQueue, DeleteQueue
+from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.delay_queues import delaying_exchange, is_needed_by_exchange
 from leveret.catalog.model import Queue
 from leveret.task_protocol.histories.records import is_history_queue
@@ -548,12 +548,12 @@ class ActorDirectory:
         return self.parking.park(vhost, letter)
 
     def leads_back(self, target: QueueFeatures, letter: DeadLetter) -> bool:
-        """Return whether at-least-once queues would pass `letter` from `target` to its source."""
+        """Return whether queues with limits would pass `letter` from `target` to its source."""
         path, seen = [(target, letter.routing_key)], set[int]()
         for features, old_key in path:
             exchange, key = features.dead_letter_exchange, features.dead_letter_routing_key
             router = None if exchange is None else self._routers.router(features.vhost, exchange)
-            if router is None or not features.dead_letters_at_least_once:
+            if router is None or features.limit is None:
                 continue
             key = old_key if key is None else key
             for queue in router.route(key, partial(headers_of, letter.records[0])):
@@ -595,8 +595,7 @@ class ActorDirectory:
             present = self.queue_balance(uid).present_by_state
             if count := present.get("ready", 0) + present.get("delayed", 0):
                 self.drops.report(queue, "abandoned", count)
-            command = DeleteDelayQueue if delaying_exchange(queue) else DeleteQueue
-            self.catalog.submit(command(queue.vhost, queue.name, uid), done)
+            self.catalog.submit(DeleteQueue(queue.vhost, queue.name, uid), done)
         else:
             done(None)
 

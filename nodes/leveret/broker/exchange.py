@@ -11,6 +11,7 @@ import msgspec
 
 from leveret.actors import Actor, EndBatch, EndSlice, Latch, Pacer, tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX, STEP_WORK_MAX
+from leveret.catalog.delay_queues import delaying_exchange
 
 from .direct_reply_to import REPLY_PREFIX
 from .publishing.batch import BatchReturned, PublishBatch
@@ -308,11 +309,11 @@ class ExchangeActor(Actor[PublishBatch]):
             while state.targets:
                 if self._work_done >= STEP_WORK_MAX:
                     return False
-                ref = self._find_queue(state.targets[0].uid)
-                queue_batch = part.copy_for_queue(state.targets.popleft().name)
-                if ref is None:
+                target = state.targets.popleft()
+                ref, queue_batch = self._find_queue(target.uid), part.copy_for_queue(target.name)
+                if ref is None and not delaying_exchange(target):
                     queue_batch.on_queue_deleted()
-                elif not tell(ref, queue_batch):
+                elif ref is None or not tell(ref, queue_batch):
                     queue_batch.on_queue_done(accepted=0)
                 self._work_done += WORK_PER_QUEUE + len(part.records)
             state.sub_batches.popleft()

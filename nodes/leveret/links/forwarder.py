@@ -58,12 +58,14 @@ class Output(NamedTuple):
 class Transfer:
     """A message between its delivery and its confirm."""
 
-    __slots__ = ("is_suspect", "message", "output", "position", "was_refused")
+    __slots__ = ("is_suspect", "message", "number", "output", "position", "was_refused")
 
     def __init__(self, message: BaseMessage, output: Output, position: Position | None) -> None:
         self.message = message
         self.output = output
         self.position = position
+        self.number = None if position is None else (position.queue, position.sequence)
+        """The source and number by which the destination recognizes a repeat."""
         self.is_suspect = False
         """Whether it was unconfirmed when the destination closed a channel. It is then sent alone,
         so that one bad message doesn't take others down, or have them stored again and again."""
@@ -142,6 +144,8 @@ class Forwarder:
         if self._postponed and now_s >= self._retry_at_s:
             self._retry_postponed(now_s)
         if self._returned:
+            if self.in_flight_count:  # Those may return too, and must keep their order.
+                return math.inf
             self._waiting = deque(sorted([*self._returned, *self._waiting], key=_delivery_order))
             self._returned.clear()
         waiting = self._waiting
@@ -171,9 +175,10 @@ class Forwarder:
         if len(header) > self._header_bytes_max:
             self._postpone(transfer, "a message's properties don't fit into a frame")
             return
+        number = transfer.number or (channel.publisher, channel.published_count)
         try:
             if self._can_renumber:
-                self._announce_number(channel, transfer.position)
+                self._announce_number(channel, *number)
             pending = channel.publish(
                 exchange, routing_key, header, message.body, mandatory=self._is_mandatory
             )
@@ -184,6 +189,7 @@ class Forwarder:
                 return
             self._waiting.appendleft(transfer)
             raise
+        transfer.number = number  # Only now is it used up.
         pending.notify = partial(self._on_outcome, transfer)
         self.in_flight_count += 1
         self._is_suspect_in_flight = transfer.is_suspect
@@ -193,17 +199,14 @@ class Forwarder:
         if self._acks_early and not message.is_settled:
             message._ack()
 
-    def _announce_number(self, channel: ChannelCore, position: Position | None) -> None:
+    def _announce_number(self, channel: ChannelCore, source: str, sequence: int) -> None:
         """Make the next message's number depend only on its position at the source.
 
         As with processors, the publisher ID changes after each block of positions, because a queue
         remembers only so many gaps in the numbers of one publisher.
         """
-        if position is not None:
-            block, number = divmod(position.sequence, SINGLE_OUTPUT_BLOCK_SIZE)
-            publisher = f"{LINK_PREFIX}{position.queue}.{block}"
-        else:  # These numbers never repeat.
-            publisher, number = LINK_PREFIX + channel.publisher, channel.published_count
+        block, number = divmod(sequence, SINGLE_OUTPUT_BLOCK_SIZE)
+        publisher = f"{LINK_PREFIX}{source}.{block}"
         if self._next_number != (publisher, number):
             request = spec.AccessRequest(realm=f"publisher={publisher} after={number}")
             channel.call(request, spec.AccessRequestOk)

@@ -111,6 +111,8 @@ class OutputBatch:
         """Return the runs to publish now. Pass each one to `on_complete` afterwards."""
         runs, self._unsent = self._unsent, []
         self.in_flight_count += len(runs)
+        if len(runs) > 1 and runs[0].sequence:  # Refusals arrive in any order.
+            runs.sort(key=attrgetter("sequence"))
         return runs
 
     def on_complete(self, run: OutputRun, refused: Collection[int]) -> None:

@@ -132,6 +132,11 @@ class ProcessorActor(InProcessChannel):
         match message:
             case _LabelsFetched():
                 self._process_labelled()
+            case _RetryPublish() if any(
+                one.in_flight_count and one.destination == message.destination
+                for one in self._unconfirmed_batches.values()
+            ):
+                self._retry_later(message)  # Those may be refused too, and must keep their order.
             case _RetryPublish():
                 for output in self._postponed_batches.pop(message.destination, ()):
                     self._send_batch(output)

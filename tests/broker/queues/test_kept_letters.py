@@ -189,14 +189,16 @@ async def test_a_retry_loop_of_two_full_queues_drains(autojump_clock: MockClock)
         assert await take(channel, "work", 2) == {b"1", b"2"}
 
 
+@pytest.mark.parametrize("strategy", ["at-least-once", "at-most-once"])
 @pytest.mark.parametrize(("last_target", "moving_count"), [("a", 3), ("nowhere", 0)])
 async def test_full_queues_exceed_their_limits_only_if_they_wait_for_each_other(
-    last_target: str, moving_count: int, autojump_clock: MockClock
+    strategy: str, last_target: str, moving_count: int, autojump_clock: MockClock
 ) -> None:
     targets = {"a": "b", "b": "c", "c": last_target}
     async with broker() as b, connect(b.url) as connection, connection.channel() as channel:
         for name, target in targets.items():
-            await channel.declare_queue(name, arguments=keeping_one(target))
+            own = {} if target == "nowhere" else {"x-dead-letter-strategy": strategy}
+            await channel.declare_queue(name, arguments=keeping_one(target) | own)
             await channel.publish(name.encode(), name)
         for name in targets:
             await (await channel.get(name)).reject()

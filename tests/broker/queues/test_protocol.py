@@ -60,6 +60,8 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
     (protocol.RecentlyRejected([5]), ("rejected", (5,))),
     (protocol.RecoveryReported(2), ("reported", 2)),
     (protocol.RequestRecoveryReport(2), ("recover", 2)),
+    (protocol.AskForRoom((5, None), 9, False), ("ask-room", (5, None), 9, False)),
+    (protocol.HasRoom(), ("room",)),
     (protocol.HadConsumer(), ("consumed",)),
     (protocol.Cancel(1, 4), ("cancel", 1, 4)),
     (protocol.Get(1, 4, no_ack=True), ("get", 1, 4, True)),

@@ -190,7 +190,7 @@ class DeadLetter(PublishBatch):
 class DeadLetterCopy(PublishBatch):
     """The copy of a dead letter for one destination queue, which records that queue's outcome."""
 
-    __slots__ = ("dead_letter", "follows_another", "is_stored", "keeps_place", "queue")
+    __slots__ = ("dead_letter", "is_stored", "keeps_place", "queue")
 
     def __init__(self, letter: DeadLetter, queue: str) -> None:
         super().__init__(
@@ -214,8 +214,6 @@ class DeadLetterCopy(PublishBatch):
         self.is_forwarded = letter.lines is not None
         self.keeps_place = True
         """False if it is larger than the queue, so that it would block its line forever."""
-        self.follows_another = False
-        """Whether its command contains an earlier dead letter of its line."""
 
     def on_queue_deleted(self) -> None:
         """Record that the queue was deleted and hasn't stored the copy."""

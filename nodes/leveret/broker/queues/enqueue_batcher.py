@@ -21,14 +21,14 @@ from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.task_protocol.histories.records import is_history_queue
 
 from .dead_letters import DeadLetterCopy
-from .forwarding import ForwardingGate
+from .forwarding import ForwardingGate, keep_order
 from .group_headers import GROUP_HEADER_ENCODED, turns_groups_on
 from .interfaces import UNREACHABLE
 from .leader.dead_letterer import on_queue_full
 from .logs.transient import RemoteTransientLog
 from .messages import ResumeWork
 from .replicated import machine
-from .replicated.admission import ADMISSION_FORMAT, Kinds, MessageKind
+from .replicated.admission import ADMISSION_FORMAT, INTAKE_FORMAT, Kinds, MessageKind
 from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, BALANCE_FORMAT, DROP_OUTCOMES
 from .replicated.incoming import PublisherRange
 from .replicated.message_attributes import read_attributes, read_kinds
@@ -53,6 +53,8 @@ COMMAND_BYTES_MAX: Final = 1 << 20
 FORMAT_POLL_INTERVAL_S: Final = 0.05
 FORMAT_WAIT_MS: Final = 5_000
 """The longest wait for the cluster to agree on a format. It can't while a member is down."""
+_UNLESS_BLOCKED: Final = (None, None)
+"""The limit with which only a blocked queue refuses messages."""
 
 
 class EnqueueBatcher:
@@ -84,7 +86,7 @@ class EnqueueBatcher:
         self._verified_batches: Container[PublishBatch] | None = ()
         """The batches for which the features are known to be current. None during that check."""
         self._has_turned_groups_on = False
-        self._gate: ForwardingGate | None = None
+        self.gate: ForwardingGate | None = None
         """Created for the first forwarded message."""
         self._held_count = 0
         """How many of the pending publishes the gate has held in this flush."""
@@ -110,7 +112,10 @@ class EnqueueBatcher:
                 self._context.after(FORMAT_POLL_INTERVAL_S, self._ref, ResumeWork())
                 break
             if batch.is_queue_move or (
-                self.features.publish_limit
+                (
+                    self.features.publish_limit
+                    or (self.features.drops_head and self._may_be_blocked())
+                )
                 and (self._needs_no_room(batch) or self._is_circular(batch))
             ):
                 if batches:
@@ -152,6 +157,15 @@ class EnqueueBatcher:
         count = sum(len(batch.records) for batch in batches)
         return count + (0 if state is None else state.live_count) > count_max
 
+    def _may_be_blocked(self) -> bool:
+        if (state := self._log.queue_state(self._uid)) is not None:
+            return bool(state.intake)
+        return (
+            self.features.dead_letter_exchange is not None
+            and not self._log.is_leader
+            and self._context.cluster_format() >= INTAKE_FORMAT
+        )
+
     def _needs_no_room(self, batch: PublishBatch) -> bool:
         """Return whether the batch deletes retained messages, or is this queue's own dead letter.
 
@@ -169,7 +183,6 @@ class EnqueueBatcher:
         """Return whether the batch is a dead letter whose source this queue may be waiting for."""
         return (
             isinstance(batch, DeadLetterCopy)
-            and batch.dead_letter.is_at_least_once
             and batch.dead_letter.has_waited
             and self._context.leads_back(self.features, batch.dead_letter)
         )
@@ -179,6 +192,8 @@ class EnqueueBatcher:
         records: list[bytes] = []
         is_deduplicated = is_always_traced = False
         limit = features.limit if batches[0].is_queue_move else features.publish_limit
+        if limit is None and features.drops_head and self._may_be_blocked():
+            limit = _UNLESS_BLOCKED
         if limit is not None and self._needs_no_room(batches[0]):
             limit = None
         else:
@@ -209,8 +224,8 @@ class EnqueueBatcher:
                 command = machine.enqueue_with_attributes(*fields, limit)
             else:
                 kinds = self._read_kinds(records, batches[0])
-                if limit[1] is not None and self._gate is not None:
-                    kinds = _keep_order(kinds, batches)
+                if limit[1] is not None and self.gate is not None:
+                    kinds = keep_order(kinds, batches, limit)
                 command = machine.admit(*fields, limit, kinds, self._log.term)
         elif is_deduplicated:
             command = machine.enqueue_deduplicated(self._uid, records, publisher_ranges(batches))
@@ -221,7 +236,7 @@ class EnqueueBatcher:
         # for single messages, because under load it would produce many small log entries.
         if len(records) == 1 and (self.has_no_sync_consumer or not durability.waits_for_sync):
             durability = durability.immediate
-        stored = partial(self._on_stored, batches)
+        stored = partial(self._on_stored, batches, limit=limit)
         cannot_be_refused = limit is None and not batches[0].is_queue_move
         if (
             isinstance(self._log, RemoteTransientLog)
@@ -236,7 +251,7 @@ class EnqueueBatcher:
         self, batches: list[PublishBatch], limit: LengthLimit | None
     ) -> list[PublishBatch]:
         """Answer or hold forwarded batches as the gate says, and return those for the log."""
-        gate = self._gate = self._gate or ForwardingGate(self._uid, self._log, self._context.now_ms)
+        gate = self.gate = self.gate or ForwardingGate(self._uid, self._log, self._context)
         passed = []
         for batch, verdict in gate.judge(
             batches, limit, lambda one: self._read_kinds(one.records, one)
@@ -313,10 +328,15 @@ class EnqueueBatcher:
         self._has_turned_groups_on = reply == machine.OK
 
     def _on_stored(
-        self, batches: list[PublishBatch], reply: object, *, is_from_log: bool = True
+        self,
+        batches: list[PublishBatch],
+        reply: object,
+        *,
+        limit: LengthLimit | None = None,
+        is_from_log: bool = True,
     ) -> None:
-        if self._gate is not None and is_from_log:
-            self._gate.on_reply(batches, is_stored=reply == machine.OK)
+        if self.gate is not None and is_from_log:
+            self.gate.on_reply(batches, is_stored=reply == machine.OK)
             if self._held_count:
                 tell(self._ref, ResumeWork())
         features = self.features
@@ -333,12 +353,21 @@ class EnqueueBatcher:
                 batch.on_queue_done()
             return
         if reply == machine.GONE:
-            for batch in batches:
-                batch.on_queue_deleted()
+            self.on_queue_deleted(batches)
             return
-        self._complete_refused(batches, reply)
+        self._complete_refused(batches, reply, limit)
 
-    def _complete_refused(self, batches: list[PublishBatch], reply: object) -> None:
+    def on_queue_deleted(self, batches: list[PublishBatch]) -> None:
+        """Complete batches that came too late. Those for a delay queue were meant for others."""
+        for batch in batches:
+            if self.features.is_delay_queue and not batch.is_queue_move:
+                batch.on_queue_done(accepted=0)
+            else:
+                batch.on_queue_deleted()
+
+    def _complete_refused(
+        self, batches: list[PublishBatch], reply: object, limit: LengthLimit | None
+    ) -> None:
         """Complete batches that the queue may have stored only in part."""
         features, is_full = self.features, True
         everything = range(sum(len(batch.records) for batch in batches))
@@ -349,22 +378,26 @@ class EnqueueBatcher:
             case ("full", int(taken)):
                 refused = everything[taken:]
             # A lost reply may have been a refusal, and a duplicate is better than a loss.
-            case UnknownReply.REPLY if features.publish_limit is not None:
+            case UnknownReply.REPLY if limit or features.is_delay_queue:
                 refused, is_full = everything, False
             case _:
                 is_lost = reply in (UNREACHABLE, machine.INVALID)
                 refused, is_full = everything if is_lost else (), False
-        first = 0
+        first, refusals = 0, []
         for batch in batches:
             own = [at for at in range(len(batch.records)) if first + at in refused]
             first += len(batch.records)
             if own:
                 self._context.recorder.on_refused(self._uid, batch, own)
+                refusals.append((batch, own))
             if is_full:
                 on_queue_full(
                     self._uid, batch, own, features=features, context=self._context, ref=self._ref
                 )
             batch.on_queue_refused(own)
+        if self.gate is not None and limit:
+            for batch, own in reversed(refusals):  # Each sender's first refusal counts.
+                self.gate.expect_repeat(batch, own, limit)
 
     def start_counting(self) -> None:
         """Check the cluster's format, and make sure that the log knows the queue's virtual host.
@@ -448,16 +481,6 @@ class EnqueueBatcher:
         else:
             command = machine.settle(self._uid, ranges)
         self._log.submit(command, applied)
-
-
-def _keep_order(kinds: Kinds, batches: list[PublishBatch]) -> Kinds:
-    """Keep a small dead letter from overtaking a larger one that doesn't fit."""
-    follows = (
-        isinstance(one, DeadLetterCopy) and one.follows_another
-        for one in batches
-        for _ in one.records
-    )
-    return [MessageKind.MOVED if next(follows) else kind for kind in kinds]
 
 
 def publisher_ranges(batches: Iterable[PublishBatch]) -> list[PublisherRange]:

@@ -3,6 +3,9 @@
 These senders keep a refused message and repeat it. The log decides what fits, so each attempt would
 write the whole message to every replica. The gate answers the attempts that can't change anything.
 If it refuses by an outdated replica, the message only waits for its next attempt.
+
+The gate also keeps each sender's order. Dead letters stand in `waiting_lines`. Processors and links
+use go-back-N: after a refusal, the gate refuses everything until the sender repeats that message.
 """
 
 from __future__ import annotations
@@ -14,24 +17,24 @@ from typing import TYPE_CHECKING, Final, Literal
 from leveret.amqp.delivery import Record
 
 from .dead_letters import DeadLetterCopy
-from .replicated.admission import MessageKind
+from .protocol import AskForRoom
+from .replicated.admission import INTAKE_FORMAT, MessageKind
 from .replicated.deduplication import DeduplicationTable
 from .replicated.incoming import is_full, needs_room
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from leveret.broker.publishing.batch import PublishBatch
 
     from .features import LengthLimit
-    from .interfaces import QueueLog
+    from .interfaces import QueueContext, QueueLog
     from .replicated.admission import Kinds
+    from .replicated.state import QueueState
     from .waiting_lines import WaitingLines
 
-PROBE_INTERVAL_MS: Final = 900
-"""How often a node without a replica tries a full queue. Senders retry once a second."""
 WATCH_MS: Final = 30_000
-"""How long after a refusal the gate checks for room. That is longer than any sender's pause."""
+"""How long the gate remembers a refusal. That is longer than any sender's pause."""
 
 Verdict = Literal["submit", "hold", "refuse", "confirm"]
 
@@ -39,16 +42,20 @@ Verdict = Literal["submit", "hold", "refuse", "confirm"]
 class ForwardingGate:
     """Decides which forwarded batches go to one queue's log."""
 
-    def __init__(self, uid: int, log: QueueLog, now_ms: Callable[[], int]) -> None:
+    def __init__(self, uid: int, log: QueueLog, context: QueueContext) -> None:
         self._uid = uid
         self._log = log
-        self._now_ms = now_ms
-        self._was_full = False
-        self._probed_at_ms = self._watch_until_ms = 0
+        self._context = context
+        self._now_ms = context.now_ms
+        self.was_full = False
+        self._watch_until_ms = 0
+        self._expected: dict[object, tuple[str, int, int]] = {}
+        """Each sender's first refused message: its publisher, its number, and until when the gate
+        waits for it. It never comes back if it was purged or has another route by now."""
         self._sent_count = self._sent_bytes = 0
         """The room that was given away since the last reply, which the replica doesn't show yet."""
         self._undecided: PublishBatch | None = None
-        """A dead letter of the command that the log may yet refuse. Later ones wait for that."""
+        """A batch of the command that the log may yet refuse. Later ones wait for that."""
         self._confirmed = DeduplicationTable()
         """What this queue has stored, but another queue may have refused. The replica's own table
         isn't enough for a confirm, because it includes entries that aren't committed."""
@@ -63,15 +70,18 @@ class ForwardingGate:
         must_hold = self._undecided is not None
         passed: Counter[WaitingLines] = Counter()
         for batch in batches:
-            if not batch.is_forwarded:
+            if not batch.is_forwarded or batch.is_queue_move:  # A move doesn't retry.
                 yield batch, "submit"
             elif self._is_confirmed(batch):
+                self._try_resume(batch)
                 yield batch, "confirm"
-            elif not isinstance(batch, DeadLetterCopy):
-                yield batch, "refuse" if self._lacks_room(batch, limit, kinds_of) else "submit"
             elif must_hold:
                 yield batch, "hold"
-            elif self._is_next(batch, limit, kinds_of, passed):
+            elif (
+                self._is_next(batch, limit, kinds_of, passed)
+                if isinstance(batch, DeadLetterCopy)
+                else self._is_expected(batch, limit, kinds_of)
+            ):
                 self._undecided = batch if limit else None
                 yield batch, "submit"
             else:
@@ -79,7 +89,7 @@ class ForwardingGate:
 
     def on_reply(self, batches: list[PublishBatch], *, is_stored: bool) -> None:
         """Learn from the log's reply to a command."""
-        self._was_full = not is_stored
+        self.was_full = not is_stored
         self._sent_count = self._sent_bytes = 0
         if not is_stored:
             self._watch_until_ms = self._now_ms() + WATCH_MS
@@ -97,6 +107,48 @@ class ForwardingGate:
                     batch.publisher_sequence.publisher,
                 )
                 self._confirmed.add(publisher, first, first + len(batch.records), self._now_ms())
+
+    def expect_repeat(
+        self, batch: PublishBatch, refused: Iterable[int], limit: LengthLimit
+    ) -> None:
+        """Let no later message of this sender pass the first refused one that can ever fit."""
+        if not batch.is_forwarded or batch.publisher_sequence is None:
+            return
+        for at in refused:
+            if not _never_fits(batch.records[at], limit):
+                publisher, now_ms = batch.publisher_sequence.publisher, self._now_ms()
+                self._expected = {
+                    key: one for key, one in self._expected.items() if one[2] > now_ms
+                }
+                number = batch.first_publisher_sequence + at
+                self._expected[_sender(batch)] = publisher, number, now_ms + WATCH_MS
+                return
+
+    def _try_resume(self, batch: PublishBatch) -> bool:
+        """Let a sender continue, unless it has yet to go back to its refused message."""
+        if batch.publisher_sequence and (expected := self._expected.get(_sender(batch))):
+            publisher, number, until_ms = expected
+            if self._now_ms() < until_ms and (
+                batch.publisher_sequence.publisher != publisher
+                or batch.first_publisher_sequence > number
+            ):
+                return False
+            del self._expected[_sender(batch)]
+        return True
+
+    def _is_expected(
+        self,
+        batch: PublishBatch,
+        limit: LengthLimit | None,
+        kinds_of: Callable[[PublishBatch], Kinds],
+    ) -> bool:
+        """Return whether a processor's or link's batch may fit, and overtakes no refused one."""
+        if not self._try_resume(batch):
+            return MessageKind.RETRY in kinds_of(batch)
+        if limit and self._lacks_room(batch, limit, kinds_of):
+            self.expect_repeat(batch, range(len(batch.records)), limit)
+            return False
+        return True
 
     def _is_next(
         self,
@@ -120,7 +172,6 @@ class ForwardingGate:
         first = next(islice(lines.by_queue[copy.queue], passed[lines], None), None)
         if first != sequence or self._lacks_room(copy, limit, kinds_of):
             return False
-        copy.follows_another = passed[lines] > 0
         passed[lines] += 1
         return True
 
@@ -131,17 +182,21 @@ class ForwardingGate:
         kinds_of: Callable[[PublishBatch], Kinds],
     ) -> bool:
         state, now_ms = self._log.queue_state(self._uid), self._now_ms()
-        if limit is None or batch.is_queue_move:  # A move doesn't retry.
+        if limit is None:
             return False
         if state is None:
-            if not self._was_full or MessageKind.RETRY in kinds_of(batch):
-                return False
-            if 0 <= now_ms - self._probed_at_ms < PROBE_INTERVAL_MS or all(
-                _never_fits(record, limit) for record in batch.records
+            if (
+                not self.was_full
+                or self._log.is_leader
+                or MessageKind.RETRY in (kinds := kinds_of(batch))
+                or self._context.cluster_format() < INTAKE_FORMAT
             ):
-                return True
-            self._probed_at_ms = now_ms
-            return False
+                return False
+            if self._log.leader is not None and self._log.leader in self._context.peers():
+                size = min(Record(record).body_size for record in batch.records)
+                question = AskForRoom(limit, size, MessageKind.CIRCULAR in kinds)
+                self._context.send_to_peer(self._log.leader, self._uid, question)
+            return True
         if now_ms >= self._watch_until_ms or _has_all(state.deduplication, batch):
             return False
         sizes = [Record(record).body_size for record in batch.records]
@@ -164,6 +219,31 @@ class ForwardingGate:
             and _has_all(self._confirmed, batch)
             and _has_all(state.deduplication, batch)
         )
+
+
+def has_room(state: QueueState, question: AskForRoom, now_ms: int) -> bool:
+    """Answer the gate of a node without a replica."""
+    return not is_full(state, question.limit, question.body_bytes) or (
+        question.is_circular and not needs_room(state, MessageKind.CIRCULAR, now_ms)
+    )
+
+
+def keep_order(kinds: Kinds, batches: list[PublishBatch], limit: LengthLimit) -> Kinds:
+    """Keep a command's small forwarded messages from passing a large one that doesn't fit."""
+    ordered, senders = list(kinds), set[object]()
+    for at, (batch, record) in enumerate((one, each) for one in batches for each in one.records):
+        if not batch.is_forwarded or kinds[at] == MessageKind.RETRY:
+            continue
+        if _never_fits(record, limit):
+            break  # It would hold up the others forever.
+        if _sender(batch) in senders:
+            ordered[at] = MessageKind.MOVED
+        senders.add(_sender(batch))
+    return ordered
+
+
+def _sender(batch: PublishBatch) -> object:
+    return batch.connection, batch.channel, batch.exchange
 
 
 def _never_fits(record: bytes, limit: LengthLimit) -> bool:

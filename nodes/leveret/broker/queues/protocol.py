@@ -368,6 +368,18 @@ class HadConsumer(_WireMessage, frozen=True, tag="consumed"):
     """Tells the other nodes that an auto-delete queue has had a consumer."""
 
 
+class AskForRoom(_WireMessage, frozen=True, tag="ask-room"):
+    """Asks a replica to send `HasRoom` if a message would fit. Needs format 8."""
+
+    limit: tuple[int | None, int | None]
+    body_bytes: int
+    is_circular: bool
+
+
+class HasRoom(_WireMessage, frozen=True, tag="room"):
+    """Tells a node without a replica that another attempt is worth a log entry."""
+
+
 class QueueUnavailable(_WireMessage, frozen=True, tag="failed"):
     """The queue is unavailable for now."""
 
@@ -457,7 +469,16 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
     answer: LeaderReply | ConsumerNotice
 
 
-ToFollower = Deliver | Reply | Resync | RequestRecoveryReport | HadConsumer | QueueUnavailable
+ToFollower = (
+    Deliver
+    | Reply
+    | Resync
+    | RequestRecoveryReport
+    | HadConsumer
+    | QueueUnavailable
+    | AskForRoom
+    | HasRoom
+)
 
 # Messages between the node that stores a transient queue and the other nodes
 

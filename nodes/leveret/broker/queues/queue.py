@@ -35,6 +35,7 @@ from .actions.action import LeaderAction, NotLeader
 from .actions.move import ResumeMove
 from .dead_letters import DeadLetter
 from .enqueue_batcher import EnqueueBatcher
+from .forwarding import has_room
 from .interfaces import QueueActorState, QueueContext, QueueLog
 from .leader.base import Leader
 from .leader.dead_letterer import complete_dead_letter
@@ -233,7 +234,7 @@ class QueueActor(Actor[QueueMessage]):
                     raise EndBatch
             case PublishBatch():
                 if self._is_deleted:
-                    message.on_queue_deleted()
+                    self._batcher.on_queue_deleted([message])
                 else:
                     self._actor_state.pending_publishes.append(message)
             case Settle():
@@ -507,6 +508,13 @@ class QueueActor(Actor[QueueMessage]):
                 self._recovery_reporter.on_request(node, body.recovery_id)
                 if node == self._log.leader:
                     self._proxy.reattach_all()
+            case protocol.AskForRoom():
+                state = self._log.queue_state(self.uid)
+                if state is None or has_room(state, body, self._context.now_ms()):
+                    self._context.send_to_peer(node, self.uid, protocol.HasRoom())
+            case protocol.HasRoom():
+                if self._batcher.gate is not None:
+                    self._batcher.gate.was_full = False
             case protocol.HadConsumer():
                 self._actor_state.had_consumer = True
             case protocol.QueueUnavailable():
@@ -525,8 +533,7 @@ class QueueActor(Actor[QueueMessage]):
         self._recovery_reporter.pending_requests.clear()
         self._proxy.fail_all(None)
         incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
-        for batch in incoming:
-            batch.on_queue_deleted()
+        self._batcher.on_queue_deleted(incoming)
 
     # Leadership
 

@@ -37,8 +37,8 @@ class WaitingLines:
         if not self.by_queue[queue]:
             del self.by_queue[queue], self.progress[queue]
 
-    def place(self, sequence: int, queues: Collection[str]) -> None:
-        """Stand in exactly these lines."""
+    def assign(self, sequence: int, queues: Collection[str]) -> None:
+        """Put a message into exactly these lines. It keeps the positions that it has."""
         for queue in self._queues_of.get(sequence, ()):
             if queue not in queues:
                 self.leave(sequence, queue)

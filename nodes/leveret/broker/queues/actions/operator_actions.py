@@ -17,6 +17,7 @@ from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.storage import DamagedEntry
 
 from .action import LeaderAction, NotLeader
+from .peek import next_delayed
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -81,9 +82,10 @@ class CancelDelayed(LeaderAction[int]):
             self.fail(NotLeader())  # The caller tries again, until all delays are known.
             return
         if self._sequence is None:
-            chosen = messages.timers.next_delayed(CANCEL_MESSAGES_MAX)
+            chosen = next_delayed(leader, CANCEL_MESSAGES_MAX)
         else:
-            chosen = [self._sequence] if messages.is_delayed(self._sequence) else []
+            is_overdue = self._sequence in leader.dead_letterer.overdue
+            chosen = [self._sequence] if is_overdue or messages.is_delayed(self._sequence) else []
         if not chosen:
             self.reply(0)
             return
@@ -133,7 +135,11 @@ def _remove_messages(leader: QueueLeader, chosen: Sequence[int], action: LeaderA
     if leader.is_running_action:
         action.fail(LeaderBusy())
         return
-    withdraw_messages(leader, chosen)
+    others = [one for one in chosen if one not in leader.dead_letterer.overdue]
+    if not leader.dead_letterer.try_withdraw(chosen):
+        action.fail(NotLeader())  # The caller tries again.
+        return
+    withdraw_messages(leader, others)
     removal_trace = leader.settler.prepare_removal_trace(chosen)
     if chosen:
         leader.settler.report_drop(outcome_of("cancelled"), chosen[0], len(chosen))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from leveret.amqp.delivery import Record
@@ -65,7 +66,7 @@ class PeekMessages(LeaderAction["list[PeekedMessage]"]):
         """Reply at once with the messages."""
         leader.scan_new_messages()
         if self._only_delayed:
-            first_due = leader.messages.timers.next_delayed(self._offset + self._count)
+            first_due = next_delayed(leader, self._offset + self._count)
             chosen = list(enumerate(first_due))[self._offset :]
         else:
             first = leader.state.nth_live(self._offset)
@@ -118,7 +119,7 @@ def peek_message(
     status: MessageStatus = "leaving"
     if holder is not None:
         status = "unacknowledged"
-    elif messages.is_delayed(sequence):
+    elif messages.is_delayed(sequence) or sequence in leader.dead_letterer.overdue:
         status = "delayed"
     elif messages.is_ready(sequence):
         status = "ready"
@@ -154,6 +155,12 @@ def describe_record(
     )
 
 
+def next_delayed(leader: QueueLeader, count: int) -> list[int]:
+    """Return the first delayed messages, starting with those that are due but wait for room."""
+    overdue = list(islice(leader.dead_letterer.overdue, count))
+    return overdue + leader.messages.timers.next_delayed(count - len(overdue))
+
+
 class CountDelayed(LeaderAction[tuple[int, list[int]]]):
     """Returns the number of delayed messages, and when the first `count` are due."""
 
@@ -164,9 +171,9 @@ class CountDelayed(LeaderAction[tuple[int, list[int]]]):
     def execute(self, leader: QueueLeader) -> None:
         """Reply at once. The times are in milliseconds since 1970."""
         leader.scan_new_messages()
-        first = leader.messages.timers.next_delayed(self._count)
+        first = next_delayed(leader, self._count)
         times = [leader.state.attribute("due", sequence) for sequence in first]
-        self.reply((len(leader.messages.timers.delayed), times))
+        self.reply((len(leader.messages.timers.delayed) + len(leader.dead_letterer.overdue), times))
 
     def execute_on_stream(self, leader: StreamLeader) -> None:
         """Reply with 0, because a stream has no delayed messages."""

@@ -7,6 +7,9 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from leveret.broker.queues.features import DELAY_QUEUE_EXPIRES_MS
+from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.admission import Intake
 from leveret.transport.timing import AUTO_DELETE_GRACE_S
 
 if TYPE_CHECKING:
@@ -47,7 +50,7 @@ class AutoDeleter:
         """When a client last used the queue."""
         self._grace_ends_ms: float = math.inf
         """The time at which the queue is deleted if it still has no consumer."""
-        self._is_auto_delete_deferred = False
+        self._is_auto_delete_deferred = self._is_needed = False
         self.deadline_ms: float = 0
         """When `on_deadline` should be called next. Using the queue doesn't move it."""
 
@@ -95,11 +98,12 @@ class AutoDeleter:
 
     def on_deadline(self, now_ms: int) -> None:
         """Delete the queue if it has expired."""
+        if self._features.is_delay_queue:
+            self._check_delay_queue(now_ms)
+            return
         if self._dispatcher.subscribed_count:
             self.deadline_ms = self._grace_ends_ms = math.inf
             return
-        if self._is_needed_for_delays():
-            self.last_used_ms = now_ms
         self.deadline_ms = self._grace_ends_ms
         if (expires_ms := self._features.expires_ms) is not None:
             self.deadline_ms = min(self.deadline_ms, self.last_used_ms + expires_ms)
@@ -109,8 +113,20 @@ class AutoDeleter:
                 partial(self._delete_if_unchanged, self._features, self.last_used_ms)
             )
 
-    def _is_needed_for_delays(self) -> bool:
-        return self._features.is_delay_queue and self._context.is_delay_queue_needed(self._uid)
+    def _check_delay_queue(self, now_ms: int) -> None:
+        """Delete it only once it is sealed, because a message may still be on its way."""
+
+        def on_reply(reply: object) -> None:
+            if reply == machine.OK:
+                self._context.delete_queue(self._uid, _ignore)
+
+        state = self._log.queue_state(self._uid)
+        # The pause spares the publishers of an exchange that is declared again at once.
+        was_needed = self._is_needed or not self.deadline_ms
+        self._is_needed = self._context.is_delay_queue_needed(self._uid)
+        self.deadline_ms = now_ms + DELAY_QUEUE_EXPIRES_MS
+        if (state and state.intake == Intake.SEALED) or not (was_needed or self._is_needed):
+            self._log.submit(machine.set_intake(self._uid, Intake.SEALED), on_reply)
 
     def _delete_if_unchanged(self, features: QueueFeatures, last_used_ms: int) -> None:
         is_unused = last_used_ms == self.last_used_ms and not self._dispatcher.subscribed_count
@@ -124,11 +140,7 @@ class AutoDeleter:
 
         def delete() -> None:
             is_used = self._dispatcher.subscribed_count or self.last_used_ms > unless_used_since_ms
-            if (
-                is_used
-                or self._is_needed_for_delays()
-                or self._leader_epoch != self._log.leader_epoch
-            ):
+            if is_used or self._leader_epoch != self._log.leader_epoch:
                 on_done(None)
             else:
                 self._context.delete_queue(self._uid, on_done)

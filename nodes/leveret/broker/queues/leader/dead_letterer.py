@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import nullcontext
 from itertools import islice, takewhile
 from typing import Any, Final, cast
@@ -27,7 +27,9 @@ from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.interfaces import QueueActorState, QueueContext, QueueLog, read_record
 from leveret.broker.queues.messages import LeaderEvent, ResumeWork
 from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.admission import INTAKE_FORMAT, Intake
 from leveret.broker.queues.replicated.balance import BALANCE_FORMAT, outcome_of
+from leveret.broker.queues.replicated.incoming import exceeds
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.waiting_lines import NO_QUEUE, WaitingLines
@@ -118,7 +120,7 @@ class DeadLetterer:
         self._pacer = Pacer()
         self._is_deferred = False
         """Whether the pacer has deferred publishing so that other clients are served."""
-        self._is_resumed = False
+        self._is_resumed = self._is_setting_intake = False
 
     @property
     def waiting_count(self) -> int:
@@ -127,13 +129,37 @@ class DeadLetterer:
 
     @property
     def retained_size(self) -> tuple[int, int]:
-        """The count and size of the at-least-once dead letters that wait for a retry.
-
-        They count toward the queue's length limit.
-        """
-        if not self._features.dead_letters_at_least_once:
-            return 0, 0
+        """The count and size of the waiting dead letters, which count toward the length limit."""
         return self.waiting_count, self._waiting_bytes
+
+    def update_intake(self) -> None:
+        """Block a `drop-head` queue while its waiting dead letters alone exceed its limit."""
+        limit = self._features.limit if self._features.drops_head else None
+        intake = Intake.BLOCKED if limit and exceeds(limit, *self.retained_size) else Intake.OPEN
+        if (
+            self._state.intake not in (intake, Intake.SEALED)
+            and not self._is_setting_intake
+            and self._context.cluster_format() >= INTAKE_FORMAT
+        ):
+            self._is_setting_intake = True
+            self._log.submit(machine.set_intake(self._state.uid, intake), self._on_intake_set)
+
+    def _on_intake_set(self, reply: object) -> None:
+        self._is_setting_intake = reply == machine.GONE
+        tell(self._ref, ResumeWork())
+
+    @property
+    def overdue(self) -> Collection[int]:
+        """The due messages of a delay queue that wait for room, oldest first."""
+        return self._waiting if self._features.is_delay_queue else ()
+
+    def try_withdraw(self, sequences: Sequence[int]) -> bool:
+        """Stop retrying these messages, unless one is on its way and so may still arrive."""
+        if not self._retrying.isdisjoint(sequences):
+            return False
+        for sequence in self._waiting.keys() & sequences:
+            self._end_attempt(sequence)
+        return True
 
     def set_state(self, state: QueueState) -> None:
         """Switch to the queue state that the log has created."""
@@ -170,7 +196,7 @@ class DeadLetterer:
 
         Otherwise the limit would bound nothing. One that has begun to wait is never dropped.
         """
-        sequence, (count_max, bytes_max) = letter.sequence, self._features.limit or (None, None)
+        sequence, limit = letter.sequence, self._features.limit or (None, None)
         if (
             sequence is None
             or letter.owner is not self
@@ -182,9 +208,7 @@ class DeadLetterer:
         ):
             return False
         body_bytes = self._waiting_bytes + self._state.attribute("body", sequence)
-        return (count_max is not None and len(self._waiting) >= count_max) or (
-            bytes_max is not None and body_bytes > bytes_max
-        )
+        return exceeds(limit, len(self._waiting) + 1, body_bytes)
 
     def on_complete(self, letter: DeadLetter) -> None:
         """Handle a dead letter that was stored or refused, and publish more.
@@ -253,7 +277,7 @@ class DeadLetterer:
         """Let a dead letter wait for `queues`, or forget it if there are none."""
         lines = self._lines
         has_found_route = sequence in lines.by_queue.get(NO_QUEUE, ()) and NO_QUEUE not in queues
-        lines.place(sequence, queues)
+        lines.assign(sequence, queues)
         # Unroutable ones may have different keys, so all get a turn. The oldest is tried first: if
         # it has a route now, the others follow in order.
         count = 2 if has_found_route else 0

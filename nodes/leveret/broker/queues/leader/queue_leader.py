@@ -307,7 +307,7 @@ class QueueLeader(Leader):
                 if has_attributes:  # They may have requeued expired messages.
                     self._expire_and_scan(now_ms)
             self._deliverer.dispatch()
-        if has_attributes or features.limit is not None:
+        if has_attributes or features.limit is not None or self._state.intake:
             self._enforce_limits(now_ms)
         # If messages are dropped or skipped, the cursor doesn't show how fast the consumers are.
         skips_messages = has_attributes or features.drops_head or messages.selections
@@ -345,6 +345,8 @@ class QueueLeader(Leader):
                 settler.dead_letter_or_drop(messages.fire_timers(now_ms), "expired")
             if messages.timers.needs_due_watermark:
                 self._deliverer.set_due_watermark()
+        if self._state.intake or (features.drops_head and self.dead_letterer.waiting_count):
+            self.dead_letterer.update_intake()
         is_claiming = self._unfinished_claims or self._claimed_sequences
         if features.limit is None or messages.is_catching_up or is_claiming:
             return

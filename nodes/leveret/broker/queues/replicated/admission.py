@@ -13,6 +13,17 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 ADMISSION_FORMAT: Final = 7
+INTAKE_FORMAT: Final = 8
+
+
+class Intake(IntEnum):
+    """Whether a queue takes messages at all. Its leader sets this through the log."""
+
+    OPEN = 0
+    BLOCKED = 1
+    """Waiting dead letters exceed the limit, so the queue is full although it drops its head."""
+    SEALED = 2
+    """The queue is about to be deleted. Only an empty queue can be sealed, and it stays empty."""
 
 
 class MessageKind(IntEnum):
@@ -20,7 +31,7 @@ class MessageKind(IntEnum):
 
     ORDINARY = 0
     MOVED = 1
-    """It is moved or dead-lettered, and must not overtake a message that was refused."""
+    """It is moved or forwarded, and must not overtake a message that was refused."""
     RETRY = 2
     """It takes the place of a message that a consumer holds, so it needs no room."""
     CIRCULAR = 3

@@ -75,7 +75,7 @@ class IncomingMessages:
             for number in range(origin.first, origin.stop):
                 body = 0 if bodies is None else bodies[done]
                 if (
-                    _exceeds(limit, queue.live_count + 1, queue.size_bytes + self._sizes[done])
+                    exceeds(limit, queue.live_count + 1, queue.size_bytes + self._sizes[done])
                     if counts_all
                     else is_full(queue, limit, body)
                 ):
@@ -168,7 +168,8 @@ class IncomingMessages:
             passed = start
 
 
-def _exceeds(limit: LengthLimit, *totals: int) -> bool:
+def exceeds(limit: LengthLimit, *totals: int) -> bool:
+    """Return whether a count or a size is above its limit."""
     return any(most is not None and total > most for most, total in zip(limit, totals, strict=True))
 
 
@@ -182,6 +183,8 @@ def needs_room(queue: QueueState, kind: int | tuple[int, int], now_ms: int) -> b
 
 def is_full(queue: QueueState, limit: LengthLimit, body_bytes: int) -> bool:
     """Return whether another message with this body size would exceed the limit."""
+    if queue.intake:
+        return True
     count_max, bytes_max = limit
     return (count_max is not None and queue.live_count - queue.exempt_count + 1 > count_max) or (
         bytes_max is not None and queue.body_bytes - queue.exempt_bytes + body_bytes > bytes_max

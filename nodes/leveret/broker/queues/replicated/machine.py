@@ -60,6 +60,7 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
 - ``(SET_DEADLINE, uid, bounds, time)``: replace the expiry time of these messages. Needs format 7.
 - ``(SET_VHOST, uid, vhost)``: name the virtual host that inherits the totals. Needs format 8.
 - ``(DROP, uid, vhost)``: like SET_VHOST followed by DROP. Needs format 8.
+- ``(SET_INTAKE, uid, intake)``: open, block or seal the queue (see `admission`). Needs format 8.
 - ``(FORGET_VHOST, 0, vhost)``: forget the totals of a deleted virtual host. Needs format 8.
 
 From format 8 on, each head that removes messages ends with their outcome (see `balance`).
@@ -90,7 +91,7 @@ from leveret.consensus.errors import StateChanged
 from leveret.storage import NewerFormat
 
 from . import stream_commands
-from .admission import Kinds, Presumed
+from .admission import Intake, Kinds, Presumed
 from .arrivals import ArrivalTimes
 from .balance import Totals
 from .incoming import IncomingMessages, PublisherRange, move_messages
@@ -148,6 +149,7 @@ PURGE: Final = 49
 PURGE_FORMAT: Final = 7
 SET_VHOST: Final = 56
 FORGET_VHOST: Final = 57
+SET_INTAKE: Final = 58
 
 OK: Final = "ok"
 GONE: Final = "gone"
@@ -227,8 +229,8 @@ class GroupPauseChanged:
         self.uid, self.name = uid, name
 
 
-class BodySizesMeasured:
-    """The effect of recording the body sizes of more messages."""
+class RoomChanged:
+    """The effect of recording the body sizes of more messages, or of setting the intake."""
 
     __slots__ = ("uid",)
 
@@ -252,7 +254,7 @@ Effect = (
     | RequeueCounted
     | PauseChanged
     | GroupPauseChanged
-    | BodySizesMeasured
+    | RoomChanged
     | ConsumerGroupChanged
 )
 
@@ -506,6 +508,11 @@ def set_vhost(uid: int, vhost: str) -> bytes:
     return _encode_command((SET_VHOST, uid, vhost))
 
 
+def set_intake(uid: int, intake: Intake) -> bytes:
+    """Return the command that opens, blocks or seals a queue. The reply is OK if it has."""
+    return _encode_command((SET_INTAKE, uid, intake))
+
+
 def forget_vhost(vhost: str) -> bytes:
     """Return the command that forgets the totals of a deleted virtual host."""
     return _encode_command((FORGET_VHOST, 0, vhost))
@@ -595,6 +602,8 @@ class ShardMachine:
             at_ms, old = heappop(heap)
             if self.tombstones.get(old) == at_ms:
                 del self.tombstones[old]
+        if (queue and queue.intake == Intake.SEALED) or self.tombstones.get(uid) == TIME_MAX_MS:
+            timestamp_ms = TIME_MAX_MS  # A seal holds however late a message comes.
         self.tombstones[uid] = timestamp_ms
         heappush(heap, (timestamp_ms, uid))
         return OK if queue is None else queue.live_count
@@ -625,6 +634,8 @@ class ShardMachine:
         counts_all: bool = False,  # noqa: FBT001, FBT002 - a field of the command
     ) -> object:
         """Append the messages that aren't duplicates, and that fit."""
+        if queue.intake == Intake.SEALED:
+            return GONE
         index, offset, timestamp_ms = origin
         sizes, first = _unpack_sizes(packed_sizes), queue.next_sequence
         if sum(flat[2::3]) != len(sizes):
@@ -775,9 +786,15 @@ class ShardMachine:
         queue.credit, queue.credit_term = max(credit - unseen.credit, 0), term
         return OK
 
+    def _set_intake(self, queue: QueueState, _: _Origin, intake: int) -> object:
+        if queue.intake != Intake.SEALED and not (intake == Intake.SEALED and queue.live_count):
+            queue.intake = Intake(intake)
+            self._effects.append(RoomChanged(queue.uid))
+        return OK if queue.intake == intake else STALE
+
     def _measure(self, queue: QueueState, _: _Origin, first: int, packed_sizes: bytes) -> object:
         queue.set_body_sizes(first, _unpack_sizes(packed_sizes))
-        self._effects.append(BodySizesMeasured(queue.uid))
+        self._effects.append(RoomChanged(queue.uid))
         return OK
 
     # Operator actions
@@ -907,6 +924,7 @@ class ShardMachine:
         LABEL: (_label, False),
         EXEMPT: (_exempt, False),
         REPORT_ROOM: (_report_room, True),
+        SET_INTAKE: (_set_intake, True),
         MEASURE: (_measure, False),
         PAUSE: (_pause, True),
         SET_GROUPS: (_set_groups, True),

@@ -22,7 +22,7 @@ from itertools import accumulate, compress, islice, starmap
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, cast
 
-from .admission import Presumed
+from .admission import Intake, Presumed
 from .arrivals import ArrivalTimes
 from .balance import Totals
 from .deduplication import DeduplicationTable
@@ -217,6 +217,7 @@ class QueueState:
         "exempt_bytes",
         "exempt_count",
         "fencing_token",
+        "intake",
         "is_paused",
         "keys",
         "labels",
@@ -287,6 +288,7 @@ class QueueState:
         """The Raft term of the leader that reported `credit`."""
         self.presumed: Presumed | None = None
         """None until a command of `admission` has reached the queue."""
+        self.intake = Intake.OPEN
         self.is_paused = False
         """Whether an operator has paused deliveries."""
         self.paused_groups: set[bytes] | None = None
@@ -807,8 +809,8 @@ class QueueState:
             wire += [*[None] * (_FORMAT_7_POSITION - len(wire)), fields]
         if self.purge_counts:
             wire += [*[None] * (_PURGE_COUNTS_POSITION - len(wire)), self.purge_counts]
-        if self.outcomes or self.vhost:
-            balance = self.vhost, sorted(self.outcomes.items())
+        if self.outcomes or self.vhost or self.intake:
+            balance = self.vhost, sorted(self.outcomes.items()), self.intake
             wire += [*[None] * (_BALANCE_POSITION - len(wire)), balance]
         return wire
 
@@ -823,8 +825,8 @@ class QueueState:
         )[:7]
         state = cls(cast("int", uid))
         if len(wire) > _BALANCE_POSITION:
-            state.vhost, outcomes = cast("Sequence[Any]", wire[_BALANCE_POSITION])
-            state.outcomes = dict(outcomes)
+            state.vhost, outcomes, intake = cast("Sequence[Any]", wire[_BALANCE_POSITION])
+            state.outcomes, state.intake = dict(outcomes), Intake(intake)
         if len(wire) > _PURGE_COUNTS_POSITION and wire[_PURGE_COUNTS_POSITION] is not None:
             state.purge_counts = cast("tuple[tuple[str, int], ...]", wire[_PURGE_COUNTS_POSITION])
         if len(wire) > _FORMAT_7_POSITION and wire[_FORMAT_7_POSITION] is not None:
