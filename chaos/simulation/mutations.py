@@ -772,7 +772,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a new command is used before all members know it",
         SourceEdit(
             "leveret.node.members.placement:ReplicaPlacer._register_location",
-            "model.format >= NON_MEMBERS_FIRST_FORMAT",
+            "model.format >= Format.PLACEMENT",
             "True",
         ),
         kinds=("kill",),

@@ -55,13 +55,12 @@ from leveret.node.configuration.sections import (
 )
 from leveret.node.configuration.units import StaticMember
 from leveret.node.endpoints import Endpoints
-from leveret.node.members import cluster_clock
 from leveret.node.members.membership import MEMBER_FILE
 from leveret.node.repair.folder import DataLost
 from leveret.server import boot
 from leveret.server.environment import Environment, ManagementServer
 from leveret.storage import CorruptJournal, CorruptSnapshot, SyncFailed
-from leveret.transport import Address, NodeId, TransportConfig
+from leveret.transport import Address, Format, NodeId, TransportConfig
 
 T = TypeVar("T")
 
@@ -244,7 +243,7 @@ class SimulatedCluster:
 
     async def _run_node(self, host: SimulatedHost) -> None:
         host.start_count += 1
-        self._has_run_old_release |= host.newest_format < cluster_clock.FIRST_FORMAT
+        self._has_run_old_release |= host.newest_format < Format.CLUSTER_CLOCK
         process = host.process = SimulatedNodeProcess(host.name, host.address, self.apply_recorder)
         self.trace(f"{host.name} starts, life {host.start_count}")
 

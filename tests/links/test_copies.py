@@ -12,10 +12,10 @@ import trio
 
 from leveret.amqp import Properties
 from leveret.broker.labels import MessageLabels
-from leveret.broker.queues.replicated import machine
-from leveret.consensus.formats import NEWEST_FORMAT
 from leveret.links.shovel import BOOKMARK_TIMEOUT_S
 from leveret.processors.web_calls import WebCaller
+from leveret.transport import Format
+from leveret.transport.formats import NEWEST_FORMAT
 
 from .harness import LOCAL, Site, numbered, site
 
@@ -101,7 +101,7 @@ async def test_labels_that_copies_share_are_found(monkeypatch) -> None:
 
 
 async def test_a_source_without_labels_repeats_rather_than_loses(monkeypatch) -> None:
-    monkeypatch.setattr(machine, "LABEL_FORMAT", NEWEST_FORMAT + 1)  # as during an upgrade
+    monkeypatch.setattr(Format, "LABELS", NEWEST_FORMAT + 1)  # as during an upgrade
     assert await find_lost("push", 0, monkeypatch) == set()
 
 

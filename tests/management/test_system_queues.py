@@ -8,12 +8,12 @@ import pytest
 import trio
 
 from leveret.amqp.system_queues import SYSTEM_ARGUMENT, system_mark
-from leveret.broker.connections import server_info
 from leveret.broker.policies.system_queues import kind_by_declaration
 from leveret.client import Properties, PublishRefused, connect
 from leveret.tasks.calls.dynamic_schedule import schedule_queue
 from leveret.tasks.calls.planner import chord_parts_queue
 from leveret.testing.tasks import worker
+from leveret.transport import Format
 from tests.support.http_api import managed
 from tests.support.management.workflows import RUNS, Shop, shop_on
 
@@ -195,7 +195,7 @@ async def test_workers_mark_their_queues_once_all_nodes_know_the_mark(
     autojump_clock, monkeypatch, is_upgraded
 ) -> None:
     if not is_upgraded:
-        monkeypatch.setattr(server_info, "SYSTEM_QUEUES_FORMAT", 1_000)
+        monkeypatch.setattr(Format, "SYSTEM_QUEUES", 1_000)
     async with shop_on() as (shop, here):
         await shop.start()
         queues = [one for one in await here.api.get("/api/queues") if "system" in one]

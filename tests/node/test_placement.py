@@ -10,9 +10,8 @@ import trio.testing
 
 from leveret.catalog import Catalog
 from leveret.consensus import Replicas
-from leveret.consensus.group.non_members import NON_MEMBERS_FIRST_FORMAT
 from leveret.node.members.placement import ReplicaPlacer
-from leveret.transport import NodeId
+from leveret.transport import Format, NodeId
 
 
 async def test_groups_whose_members_were_all_removed_get_copies_again() -> None:
@@ -20,7 +19,7 @@ async def test_groups_whose_members_were_all_removed_get_copies_again() -> None:
     placements = {0: (1,), 1: (1,), 2: (2, 3, 4), 3: (2, 3, 4)}
     model = SimpleNamespace(
         cluster=SimpleNamespace(shards=3),
-        format=NON_MEMBERS_FIRST_FORMAT,
+        format=Format.PLACEMENT,
         is_placement_paused=False,
         replica_nodes=lambda group: placements.get(group, ()),
         nodes=lambda: [SimpleNamespace(id=node) for node in (1, 5, 6)],
@@ -56,7 +55,7 @@ async def test_the_first_node_awaits_copies_on_nodes_that_were_admitted_a_moment
     nodes = [SimpleNamespace(id=1)]
     model = SimpleNamespace(
         cluster=SimpleNamespace(shards=1),
-        format=NON_MEMBERS_FIRST_FORMAT,
+        format=Format.PLACEMENT,
         is_placement_paused=False,
         replica_nodes=lambda _: (),
         nodes=lambda: nodes,

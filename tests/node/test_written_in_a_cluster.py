@@ -9,9 +9,8 @@ from chaos.simulation.mutations import mutated
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import Ack, ContentReceived, spec
 from leveret.consensus import NEWEST_FORMAT
-from leveret.consensus.raft import speculative_apply
 from leveret.consensus.replicas.replicas import LOG_CHANNEL_PREFIX
-from leveret.transport import NodeId
+from leveret.transport import Format, NodeId
 from tests.support.node.replication import (
     SHARD,
     connected,
@@ -62,9 +61,7 @@ def test_a_synced_message_that_is_treated_like_its_neighbour_is_noticed() -> Non
 
 
 def test_messages_wait_for_the_disk_until_all_nodes_are_upgraded() -> None:
-    assert [] == what_comes_before_the_disk(
-        "written", 1, speculative_apply.SPECULATIVE_APPLY_FIRST_FORMAT - 1
-    )
+    assert [] == what_comes_before_the_disk("written", 1, Format.SPECULATIVE_APPLY - 1)
 
 
 def is_confirmed_by_the_leader_alone() -> bool:

@@ -13,8 +13,7 @@ from trio.testing import MockClock
 
 from chaos.simulation.network import SimulatedNetwork
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess
-from leveret.transport import Address, NodeId
-from leveret.transport.link import LINK_RESUME_FIRST_FORMAT, PAUSE_FIRST_FORMAT
+from leveret.transport import Address, Format, NodeId
 from leveret.transport.relay import TUNNEL_WINDOW_BYTES
 
 from .support import ONE, THREE, TWO, Node, identity, reason
@@ -35,7 +34,7 @@ class Mesh:
         self._processes: dict[int, SimulatedProcess] = {}
 
     async def start(
-        self, node: int, *, boot: int = 1, newest_format: int = LINK_RESUME_FIRST_FORMAT
+        self, node: int, *, boot: int = 1, newest_format: int = Format.LINK_RESUME
     ) -> None:
         me = identity(node, boot=boot, newest_format=newest_format)
         self.nodes[node] = Node(me, members=self.members, listen=self.members[me.node])
@@ -78,7 +77,7 @@ async def mesh(size: int = 3, *, seed: int = 0, old: int = 0) -> AsyncIterator[M
         made = Mesh(nursery, size, seed)
         nursery.start_soon(made.network.run)
         for node in made.members:
-            await made.start(node, newest_format=LINK_RESUME_FIRST_FORMAT - (node == old))
+            await made.start(node, newest_format=Format.LINK_RESUME - (node == old))
             await trio.sleep(made.network.rng.random())
         await trio.sleep(1)
         yield made
@@ -157,7 +156,7 @@ async def test_a_majority_gives_up_first_unless_the_silence_is_announced(
     async with mesh() as m:
         for node in m.members:
             m.kill(node)
-            await m.start(node, boot=2, newest_format=PAUSE_FIRST_FORMAT)
+            await m.start(node, boot=2, newest_format=Format.ANNOUNCED_PAUSES)
         await trio.sleep(2)
         caplog.clear()
         async with m.nodes[1].peers.announced_pause() if is_announced else nullcontext():

@@ -11,7 +11,6 @@ import trio
 from leveret.actors import Latch, require_task
 from leveret.catalog.apply_tracker import ApplyProgress, ApplyTracker
 from leveret.catalog.commands import (
-    AUDIT_FORMAT,
     AsUser,
     Command,
     CommandResult,
@@ -22,12 +21,12 @@ from leveret.catalog.commands import (
     adapt_to_format,
     encode,
 )
-from leveret.catalog.delay_queues import DELAY_QUEUE_FORMAT, DELAYED_MESSAGE
+from leveret.catalog.delay_queues import DELAYED_MESSAGE
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import Binding, CatalogModel, Entity
 from leveret.catalog.quorum_reads import QuorumReads
 from leveret.consensus import NEWEST_FORMAT, UnknownReply
-from leveret.transport import Peers
+from leveret.transport import Format, Peers
 
 E = TypeVar("E", bound=Entity)
 
@@ -127,7 +126,7 @@ class Catalog:
         """
         command = adapt_to_format(command, self.model.format)
         try:
-            if user and self.model.format >= AUDIT_FORMAT and self.needs_users():
+            if user and self.model.format >= Format.AUDIT and self.needs_users():
                 command = cast("Command[E]", AsUser(user, encode(command)))
             encoded = encode(command)
         except UnicodeEncodeError:
@@ -193,7 +192,7 @@ class Catalog:
         """
         needed = adapt_to_format(command, NEWEST_FORMAT).required_format
         if isinstance(command, DeclareExchange) and command.type == DELAYED_MESSAGE:
-            needed = DELAY_QUEUE_FORMAT
+            needed = Format.DELAY_QUEUES
         if self._may_wait_for_format and needed > command.required_format:
             await require_task()
             with trio.move_on_after(FORMAT_UPGRADE_TIMEOUT_S):

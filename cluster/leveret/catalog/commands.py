@@ -2,7 +2,7 @@
 
 A command is encoded as a version byte and a MessagePack array `[op code, argument, ...]`. A
 released command never changes. Instead, add a new command whose `required_format` is the format
-version that introduces it (see `leveret.consensus.formats`).
+version that introduces it (see `leveret.transport.formats`).
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from leveret.catalog.model import (
     User,
     VirtualHost,
 )
+from leveret.transport import Format
 
 ENCODING_VERSION: Final = 1
 SHARDS_MAX: Final = 64
@@ -445,22 +446,20 @@ class AsUser(Command[Entity], frozen=True, gc=False, tag=35):
     command: bytes
 
 
-AUDIT_FORMAT: Final = 7
-
 _REQUIRED_FORMATS: Final[dict[type, int]] = {
-    ReportNodeVersion: 2,
-    SetParameter: 3,
-    ClearParameter: 3,
-    PlaceGroup: 3,
-    ReportLocation: 3,
-    PausePlacement: 3,
-    GrowShards: 3,
-    DeclareQueueOnPreferredShards: 4,
-    RehashPassword: 5,
-    DeclareAutoDeleteQueue: 5,
-    AppendAudit: AUDIT_FORMAT,
-    AsUser: AUDIT_FORMAT,
-    DeclareBuiltInQueue: 8,
+    ReportNodeVersion: Format.NODE_VERSIONS,
+    SetParameter: Format.PARAMETERS,
+    ClearParameter: Format.PARAMETERS,
+    PlaceGroup: Format.PLACEMENT,
+    ReportLocation: Format.PLACEMENT,
+    PausePlacement: Format.PLACEMENT,
+    GrowShards: Format.PLACEMENT,
+    DeclareQueueOnPreferredShards: Format.PREFERRED_SHARDS,
+    RehashPassword: Format.PASSWORD_REHASH,
+    DeclareAutoDeleteQueue: Format.AUTO_DELETE_QUEUES,
+    AppendAudit: Format.AUDIT,
+    AsUser: Format.AUDIT,
+    DeclareBuiltInQueue: Format.SYSTEM_QUEUES,
 }
 
 Outcome = Literal["created", "exists", "changed", "deleted", "absent"]

@@ -12,8 +12,6 @@ from typing import Final
 from leveret.catalog.model import DELAY_QUEUE_PREFIX, CatalogModel, Queue
 
 DELAYED_MESSAGE: Final = "x-delayed-message"
-DELAY_QUEUE_FORMAT: Final = 8
-"""Before this format, the exchange routes at once, and messages wait in their destinations."""
 DELAY_QUEUE_ARGUMENTS: Final = b"\0\0\0\x1d\x10x-leveret-systemS\0\0\0\x07delayed"
 """The encoded mark of a system queue."""
 

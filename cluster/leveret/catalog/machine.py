@@ -20,7 +20,6 @@ from leveret.actors.pacing import Steps, run_at_once
 from leveret.catalog import commands as c
 from leveret.catalog.delay_queues import (
     DELAY_QUEUE_ARGUMENTS,
-    DELAY_QUEUE_FORMAT,
     DELAYED_MESSAGE,
     delaying_exchange,
     is_needed_by_exchange,
@@ -49,6 +48,7 @@ from leveret.catalog.model import (
 from leveret.catalog.placement import pick_shard
 from leveret.catalog.users import UserCommandHandlers
 from leveret.storage import NewerFormat
+from leveret.transport import Format
 
 SNAPSHOT_VERSION: Final = 6
 """The version of the catalog's snapshot encoding.
@@ -488,7 +488,7 @@ class CatalogMachine:
         model, name = self.model, DELAY_QUEUE_PREFIX + exchange
         if (
             model.cluster is not None
-            and model.format >= DELAY_QUEUE_FORMAT
+            and model.format >= Format.DELAY_QUEUES
             and len(name.encode()) <= 255
             and model.queue(vhost, name) is None
         ):

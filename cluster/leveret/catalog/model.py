@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, TypeVar, cast
 import msgspec
 
 from leveret.actors.pacing import Steps, run_at_once
+from leveret.transport import Format
 
 from .sorted_entities import WHOLE_CLUSTER, SortedEntities
 
@@ -509,7 +510,7 @@ class CatalogModel:
 
     def is_at_queue_limit(self, vhost: VirtualHost) -> bool:
         """Return whether `max-queues` is reached. The broker's own queues don't count."""
-        built_in = self._built_in_counts[vhost.name] if self.format >= 8 else 0
+        built_in = self._built_in_counts[vhost.name] if self.format >= Format.SYSTEM_QUEUES else 0
         return NO_LIMIT != vhost.queues_max <= len(self.queues(vhost.name)) - built_in
 
     def queues_in_shard(self, shard: int) -> Collection[Queue]:

@@ -16,6 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from leveret.actors import current_turn
+from leveret.transport import Format
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     from leveret.transport import NodeId, Peers
 
 CHANNEL: Final = "quorum"
-QUORUM_READS_FORMAT: Final = 8
 
 
 class QuorumReads:
@@ -54,7 +54,7 @@ class QuorumReads:
         members = self._group.member.engine.configuration
         self._voters = members.voters
         self.is_needed = len(members.nodes) != 1
-        self._is_supported = self._group.member.formats.agreed() >= QUORUM_READS_FORMAT
+        self._is_supported = self._group.member.formats.agreed() >= Format.QUORUM_READS
         # In other clusters, the replication of a message may not reach a majority of the catalog.
         self._can_piggyback = not members.learners and members.is_majority(2)
 

@@ -25,8 +25,6 @@ from leveret.consensus.errors import (
     MachineFailed,
     SafetyViolation,
 )
-from leveret.consensus.formats import NEWEST_FORMAT as NEWEST_FORMAT
-from leveret.consensus.formats import FormatVersions
 from leveret.consensus.group.clock import SLEW_RATE, GroupClock
 from leveret.consensus.group.group import Group
 from leveret.consensus.group.status import GroupStatus, PeerStatus
@@ -37,6 +35,8 @@ from leveret.consensus.snapshots.backup import FetchResult, GroupBackup, GroupBa
 from leveret.consensus.snapshots.force_new_cluster import force_single_member
 from leveret.consensus.state.applier import PoisonCommand, StateMachine
 from leveret.consensus.state.sessions import UnknownReply
+from leveret.transport.formats import NEWEST_FORMAT as NEWEST_FORMAT
+from leveret.transport.formats import FormatVersions
 
 __all__ = [
     "NEWEST_FORMAT",

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Final
 
 from leveret.consensus.membership import Configuration
-
-PAUSED_REPLICAS_FIRST_FORMAT: Final = 7
-"""The first format version in which every leader can do without a follower whose disk is full."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,6 @@ from operator import attrgetter, methodcaller
 from typing import Final, NamedTuple
 
 from leveret.consensus.errors import BadEntry
-from leveret.consensus.formats import NEWEST_FORMAT
 from leveret.consensus.membership import (
     Configuration,
     decode_configuration,
@@ -30,6 +29,7 @@ from leveret.consensus.membership import (
 from leveret.storage import EntryView, NewerFormat
 from leveret.storage.sparse import SPARSE_MAGIC, SparseEntry
 from leveret.transport import BufferList, NodeId
+from leveret.transport.formats import NEWEST_FORMAT
 
 NO_OP = b"\x01"
 """The entry that PySyncObj appends at the start of each term, and at index 1 of every log."""

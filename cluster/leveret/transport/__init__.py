@@ -6,10 +6,11 @@ Other packages use the links only through `Peers`.
 from .buffers import ATTACHMENT_BYTES_MIN, BufferList, attach_if_large
 from .config import TransportConfig
 from .errors import FrameError, HandshakeRefused, TransportError
+from .formats import Format
 from .identity import Address, Identity, NodeId
 from .join_client import JoinResult, JoinUnreachable, join_cluster
 from .join_frames import JoinAdmission, JoinRequest
-from .leases import LEASE_FORMAT, LapseCounter
+from .leases import LapseCounter
 from .peers import Peers
 from .security import (
     CertificateAuthority,
@@ -22,11 +23,11 @@ from .sockets import SocketFactory, receive, send_now
 
 __all__ = [
     "ATTACHMENT_BYTES_MIN",
-    "LEASE_FORMAT",
     "Address",
     "BufferList",
     "CertificateAuthority",
     "ClusterCredentials",
+    "Format",
     "FrameError",
     "HandshakeRefused",
     "Identity",

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
+from .formats import Format
 from .identity import NodeId
 from .timing import LEASE_S, TICK_S, lease_wait_s
 
@@ -28,8 +29,6 @@ if TYPE_CHECKING:
 
     from .config import TransportConfig
 
-LEASE_FORMAT: Final = 8
-"""The first format version in which nodes grant each other leases."""
 
 _COUNTER_BITS: Final = 20
 
@@ -198,7 +197,7 @@ class Leases:
         self._grants.clear()
         self._update_deadline()
         for node in self._links.up_nodes:
-            if self._links.newest_format(node) >= LEASE_FORMAT:
+            if self._links.newest_format(node) >= Format.LEASES:
                 self._links.send(node, self._channel, ("release",))
 
     def _duration_s(self) -> float:
@@ -211,7 +210,7 @@ class Leases:
         links, now_s, duration_s = self._links, trio.current_time(), self._duration_s()
         for node in links.up_nodes:
             grant = self._grants.setdefault(node, _Grant())
-            if links.newest_format(node) < LEASE_FORMAT:
+            if links.newest_format(node) < Format.LEASES:
                 grant.ends_s = now_s + LEASE_S if links.is_responsive(node) else -math.inf
             elif grant.asked_s is None and duration_s:
                 grant.asked_s, grant.duration_s = now_s, duration_s
@@ -280,7 +279,7 @@ class Leases:
         del self._waiters[holder]
 
     def _send_revocation(self, node: NodeId, holder: int, revocation: _Revocation) -> None:
-        if self._links.newest_format(node) >= LEASE_FORMAT:
+        if self._links.newest_format(node) >= Format.LEASES:
             self._links.send(node, self._channel, ("revoke", holder, revocation.number))
         else:
             revocation.ends_s[node] = -math.inf

@@ -7,7 +7,7 @@ channels, and votes in particular. Messages within a channel stay in order.
 An idle side sends keepalives, and a side that receives nothing for too long fails the link. Any
 received byte counts, so a slow, large payload doesn't cause a timeout.
 
-If both nodes support `LINK_RESUME_FIRST_FORMAT`, a link can move to another connection without
+If both nodes support `Format.LINK_RESUME`, a link can move to another connection without
 losing a byte.
 Each side keeps what it has sent until the peer acknowledges it, and starts a new connection with
 the offset from which it resends.
@@ -28,6 +28,7 @@ from leveret.actors import current_turn
 from . import framing
 from .buffers import PART_BYTES_MIN, Buffer, BufferQueue
 from .errors import FrameError
+from .formats import Format
 from .handshake_frames import REFUSED_CHANNEL, parse_refusal, read_exactly, send_refusal
 from .timing import ANNOUNCED_PAUSE_MAX_S, TICKS_UNTIL_SILENT, TICKS_UNTIL_STALLED
 from .wire import WIRE_ERRORS, describe_error
@@ -42,19 +43,12 @@ if TYPE_CHECKING:
 
     Handler = Callable[[NodeId, object], None]
 
-__all__ = ["LINK_RESUME_FIRST_FORMAT", "Link", "tick_interval_s"]
+__all__ = ["Link", "tick_interval_s"]
 
 log = logging.getLogger("leveret.transport")
 
 
-LINK_RESUME_FIRST_FORMAT = 5
-"""The first format version in which a link can move to a new connection or go through a relay."""
-ATTACHMENTS_FIRST_FORMAT = 7
-"""The first format version in which a frame can have attachments."""
-
 PAUSE_CHANNEL = "#pause"
-PAUSE_FIRST_FORMAT = 7
-"""The first format version in which a node announces that it will be silent for a moment."""
 
 DISPATCH_MESSAGES_MAX = 128
 """The maximum number of received messages that are handled before other tasks may run."""
@@ -154,7 +148,7 @@ class Link:
         shared_format: int,
         welcome_frame: bytes,
     ) -> None:
-        can_resume = shared_format >= LINK_RESUME_FIRST_FORMAT
+        can_resume = shared_format >= Format.LINK_RESUME
         self.dial_number = dial_number
         self.session_id = dial_number if can_resume else 0
         self.via: NodeId | None = wire.via
@@ -170,7 +164,7 @@ class Link:
 
         self._encoder = framing.FrameEncoder(
             frame_max_bytes=config.frame_max_bytes,
-            can_attach=shared_format >= ATTACHMENTS_FIRST_FORMAT,
+            can_attach=shared_format >= Format.ATTACHMENTS,
         )
         self._batch: list[Buffer] = []
         """The buffers for the next write."""

@@ -22,12 +22,13 @@ import trio
 from .config import TransportConfig
 from .dialler import Dialler
 from .errors import HandshakeRefused, TransportError
+from .formats import Format
 from .handshake import HELLO_CHANNEL, WELCOME_CHANNEL, Handshaker, Hello
 from .handshake_frames import check_format_supported, encode_frame, read_frame, send_refusal
 from .join_frames import JOIN_CHANNEL
 from .join_server import JoinServer
 from .leases import Leases
-from .link import LINK_RESUME_FIRST_FORMAT, PAUSE_CHANNEL, PAUSE_FIRST_FORMAT, Link, tick_interval_s
+from .link import PAUSE_CHANNEL, Link, tick_interval_s
 from .listener import accept_forever, is_loopback, listen
 from .log_filter import RepeatedLogFilter
 from .relay import RELAY_CHANNEL, Tunnel, TunnelManager
@@ -253,7 +254,7 @@ class Peers:
         links = [
             link
             for node, link in self._links.items()
-            if self.newest_format(node) >= PAUSE_FIRST_FORMAT
+            if self.newest_format(node) >= Format.ANNOUNCED_PAUSES
         ]
         try:
             for link in links:
@@ -752,7 +753,7 @@ class Peers:
         self.up_nodes |= {node}
         self.overdue_nodes -= {node}
         self._unresponsive_ticks.pop(node, None)
-        if shared_format >= LINK_RESUME_FIRST_FORMAT:
+        if shared_format >= Format.LINK_RESUME:
             self._unresponsive_ticks[node] = 0
         self._log_filter.reset(f"dial {node}")
         self._log_filter.reset(f"accept {link.remote_address.host}")

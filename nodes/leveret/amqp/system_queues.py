@@ -6,7 +6,6 @@ from typing import Final, Literal
 
 SYSTEM_ARGUMENT: Final = "x-leveret-system"
 """Its value is a `SystemKind`. Redeclarations needn't repeat it, because older workers don't."""
-SYSTEM_QUEUES_FORMAT: Final = 8
 SYSTEM_QUEUES_PROPERTY: Final = "system_queues"
 """The server property that says that all nodes know the argument. Otherwise our client leaves it
 out, because older nodes recognize a system queue by its exact arguments."""

@@ -17,11 +17,12 @@ from leveret.catalog.model import (
     TopicPermission,
     VirtualHost,
 )
+from leveret.transport import Format
 
 from .queues.expiry_override import is_expiry_binding
 from .queues.features import QueueFeatures
 from .queues.messages import LeaderTimerFired
-from .queues.replicated.balance import BALANCE_FORMAT, outcome_of
+from .queues.replicated.balance import outcome_of
 
 if TYPE_CHECKING:
     from leveret.catalog.commands import Event
@@ -87,13 +88,13 @@ class CatalogFollower:
                     self._report_deleted_messages(queue)
                 self._directory.remove_queue(queue.uid)
                 if queue.shard:
-                    vhost = queue.vhost if self._catalog.model.format >= BALANCE_FORMAT else ""
+                    vhost = queue.vhost if self._catalog.model.format >= Format.BALANCES else ""
                     self._logs.shards[queue.shard].drop_queue(queue.uid, vhost)
             case Deleted(VirtualHost(name=vhost)):
                 self._directory.drops.forget_vhost(vhost)
                 self._logs.deleted.pop(vhost, None)
                 self._directory.deleted_exchanges.pop(vhost, None)
-                if self._catalog.model.format >= BALANCE_FORMAT:
+                if self._catalog.model.format >= Format.BALANCES:
                     for shard in self._logs.shards.values():
                         shard.forget_vhost(vhost)
             case Created(Queue() as queue):

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from leveret.actors import Latch
-from leveret.transport import LEASE_FORMAT
+from leveret.transport import Format
 
 from .queues.leases import LapseBarrier
 
@@ -28,7 +28,7 @@ class CatalogLease(LapseBarrier):
 
         def suspect(*, is_skipped: bool) -> None:
             # A node of an older release goes on without revoking the lease.
-            if is_skipped and catalog.model.format < LEASE_FORMAT:
+            if is_skipped and catalog.model.format < Format.LEASES:
                 self._lapses.add()
 
         links.on_tick(lambda: suspect(is_skipped=links.has_stalled_link or catalog.is_behind))

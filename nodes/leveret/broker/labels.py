@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
+from leveret.transport import Format
+
 from .queues.replicated import machine
 from .queues.replicated.labels import FORGOTTEN, LabelMaker, Span, add_span, span_index
 
@@ -37,7 +39,7 @@ class MessageLabels:
         if stop > self._known_stop and not self._is_fetching:
             directory = self._directory
             queue = directory.catalog.model.queue_by_uid(self._uid)
-            if queue is None or directory.cluster_format() < machine.LABEL_FORMAT:
+            if queue is None or directory.cluster_format() < Format.LABELS:
                 add_span(self._spans, stop, FORGOTTEN)
             else:
                 self._is_fetching = True

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from leveret.transport import Format
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from leveret.transport import Peers
 
 PEER_CHANNEL: Final = "reconnected"
-RECONNECTIONS_FORMAT: Final = 7
 
 
 class Reconnections:
@@ -31,7 +32,7 @@ class Reconnections:
         """Register a connection, and disconnect the same client's earlier ones."""
         self._disconnect_earlier(key, login_count)
         self._connections.setdefault(key, (login_count, disconnect))
-        if login_count > 1 and self._supports_format(RECONNECTIONS_FORMAT):
+        if login_count > 1 and self._supports_format(Format.RECONNECTIONS):
             for node in self._peers.up_nodes:
                 self._peers.send(node, PEER_CHANNEL, (key, login_count))
 

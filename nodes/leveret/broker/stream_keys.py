@@ -16,9 +16,6 @@ from .stream_arguments import FILTER_ARGUMENT
 if TYPE_CHECKING:
     from leveret.amqp.fields import Value
 
-STREAM_KEYS_FORMAT: Final = 5
-TOMBSTONES_FORMAT: Final = 7
-"""From this format on, tombstones stay for a while. Older leaders would take them for values."""
 
 KEY_ARGUMENT: Final = "x-stream-key"
 PREFIX_ARGUMENT: Final = "x-stream-key-prefix"

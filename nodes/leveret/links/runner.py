@@ -6,9 +6,9 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from leveret.broker.holds import HOLD_PREFIX
-from leveret.broker.routing.exchange_types import FEDERATION_FORMAT
 from leveret.catalog.commands import ClearParameter, Deleted, Restored
 from leveret.catalog.model import Binding, Exchange, Parameter, Policy, Queue
+from leveret.transport import Format
 
 from . import LINK_COMPONENTS, SHOVEL, SHOVEL_PROGRESS
 from .definition import ShovelDefinition, UpstreamDefinition
@@ -78,7 +78,7 @@ class LinkRunner:
     def reconcile(self) -> bool:
         """Start the links that belong on this node, and stop the rest. Return whether any exist."""
         planned = {one.key: one for links in self._update_plan().values() for one in links}
-        is_supported = self._directory.supports_format(FEDERATION_FORMAT)
+        is_supported = self._directory.supports_format(Format.FEDERATION)
         wanted = {
             key: one
             for key, one in planned.items()

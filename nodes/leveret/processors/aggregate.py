@@ -23,7 +23,7 @@ from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.amqp.fields import Long
 from leveret.amqp.properties import Properties
 from leveret.broker.queues.replicated.labels import LabelMaker, Span, add_span, span_index
-from leveret.broker.queues.replicated.machine import LABEL_FORMAT
+from leveret.transport import Format
 
 from .destination import Destination
 from .expressions import Expression
@@ -303,7 +303,7 @@ class AggregateActor(ProcessorActor):
         self._waiting_bytes -= sum(one.size_bytes for one in group.messages)
         self._closed_groups.append(group)
         directory = self.context.directory
-        if directory.cluster_format() >= LABEL_FORMAT:
+        if directory.cluster_format() >= Format.LABELS:
             for part in sorted(group.messages, key=lambda one: one.sequence):
                 add_span(group.part_labels, part.sequence + 1, part.label)
             own_label = self._group_labels.current(directory.now_ms(), self.context.random_bytes)

@@ -24,6 +24,7 @@ from leveret.broker.queues.replicated.message_attributes import (
 )
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.commands import DeclareQueue
+from leveret.transport import Format
 from tests.broker.node_lab import Lab, lab
 
 NEAR = DeclareQueue("/", "near", True, False, False, b"", 1, 1, 0)
@@ -95,7 +96,7 @@ async def test_what_a_crash_leaves_on_its_way_arrives_once(
     lost: bool, is_labelled: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with lab() as node:
-        node.directory.cluster_format = lambda: machine.LABEL_FORMAT - (not is_labelled)
+        node.directory.cluster_format = lambda: Format.LABELS - (not is_labelled)
         await with_messages(node, 3)
         stop_after(node, machine.FENCE, monkeypatch)
         begin(node, "elsewhere")

@@ -27,6 +27,7 @@ from leveret.protocols.amqp10.performatives import (
 )
 from leveret.protocols.amqp10.values import Symbol, Timestamp
 from leveret.testing import Cluster, cluster
+from leveret.transport import Format
 from tests.protocols.amqp10.talk import Client, join, sections_in
 from tests.support.amqp10.messages import fill, filtering, left_in
 
@@ -138,7 +139,7 @@ async def test_annotations_outlive_all_nodes() -> None:
 async def test_notes_stay_out_of_the_log_until_all_nodes_know_them(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(machine, "ANNOTATE_FORMAT", 99)
+    monkeypatch.setattr(Format, "ANNOTATIONS", 99)
     monkeypatch.delattr(machine, "annotate")
     async with cluster(1) as nodes:
         await declare(nodes, QUORUM)

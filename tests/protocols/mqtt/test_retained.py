@@ -9,7 +9,6 @@ import trio
 
 from leveret.catalog.commands import UpdateVirtualHost
 from leveret.catalog.model import RETAINED_STREAM
-from leveret.consensus.formats import NEWEST_FORMAT
 from leveret.protocols.mqtt import connection, retained_index, session
 from leveret.protocols.mqtt.fields import Properties, Property
 from leveret.protocols.mqtt.packets import (
@@ -21,6 +20,7 @@ from leveret.protocols.mqtt.packets import (
 )
 from leveret.protocols.mqtt.retained import RetainedStore
 from leveret.testing import Cluster, cluster
+from leveret.transport.formats import NEWEST_FORMAT
 from tests.protocols.mqtt.talk import Client, join
 from tests.support.http_api import managed
 

@@ -19,6 +19,7 @@ from leveret.broker.queues.queue import QueueMessage
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.message_attributes import read_attributes
+from leveret.transport import Format
 from tests.broker.alone import NODE, Alone
 
 UID = 7
@@ -30,7 +31,7 @@ FAR_MARK = 1 << 30
 class Lab(Alone):
     """A lead with its log, its clock and one consumer, which no other node can disturb."""
 
-    format = machine.SET_GROUPS_FORMAT
+    format = Format.MESSAGE_GROUPS
 
     def __init__(self, features: QueueFeatures) -> None:
         super().__init__(clock_ms=1_000_000)

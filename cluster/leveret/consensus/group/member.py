@@ -18,7 +18,6 @@ from leveret.actors.pacing import STEPS_BETWEEN_CLOCK_READS, Steps, run_at_once,
 from leveret.consensus.config import GroupConfig
 from leveret.consensus.disk_space import DiskSpace
 from leveret.consensus.entries import Batch, frame_configuration
-from leveret.consensus.formats import FormatVersions
 from leveret.consensus.group.clock import GroupClock
 from leveret.consensus.group.non_members import LeaderHint, delete_replica
 from leveret.consensus.group.reads import ReadIndexTracker
@@ -65,6 +64,7 @@ from leveret.consensus.state.applier import EntryApplier, HasLargeState, PoisonC
 from leveret.consensus.state.manifest import SnapshotManifest
 from leveret.storage import GroupLog
 from leveret.transport import NodeId
+from leveret.transport.formats import FormatVersions
 
 log = logging.getLogger(__name__)
 

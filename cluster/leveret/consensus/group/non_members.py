@@ -13,7 +13,7 @@ the configuration that removed it. An older configuration could let it form a ma
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from leveret.consensus.entries import NO_OP, Batch
 from leveret.consensus.membership import (
@@ -28,10 +28,6 @@ from leveret.consensus.state.applier import BatchResult, EntryApplier
 from leveret.consensus.state.sessions import SessionTable
 from leveret.storage import GroupLog
 from leveret.transport import NodeId
-
-NON_MEMBERS_FIRST_FORMAT: Final = 3
-"""The first format version that supports non-members. In earlier formats, every node is a member of
-every group."""
 
 
 class LeaderHint(NamedTuple):

@@ -19,7 +19,6 @@ from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count
 
-from leveret.consensus.formats import FormatVersions
 from leveret.consensus.messages import (
     Message,
     ReadIndexRequest,
@@ -27,11 +26,11 @@ from leveret.consensus.messages import (
     VoterReadIndexRequest,
 )
 from leveret.consensus.raft.engine import RaftEngine
-from leveret.transport import NodeId
+from leveret.transport import Format, NodeId
+from leveret.transport.formats import FormatVersions
 
 ReadCallback = Callable[[], None]
 
-VOTER_REQUEST_FORMAT = 7
 
 REQUEST_COUNTER_BITS = 20
 """The number of low bits in a read request's ID that hold a counter. The higher bits hold the
@@ -126,7 +125,7 @@ class ReadIndexTracker:
         if request_id is not None and leader is not None:
             if leader == self._node:
                 self._unconfirmed_requests.append((leader, request_id))
-            elif engine.is_voter and self._formats.agreed() >= VOTER_REQUEST_FORMAT:
+            elif engine.is_voter and self._formats.agreed() >= Format.VOTER_READS:
                 self._send(leader, VoterReadIndexRequest(request_id, engine.term))
             else:
                 self._send(leader, ReadIndexRequest(request_id))

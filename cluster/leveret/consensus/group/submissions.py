@@ -12,9 +12,8 @@ from operator import attrgetter
 
 from leveret.consensus.config import GroupConfig
 from leveret.consensus.entries import Batch, encode_entry, is_valid_batch
-from leveret.consensus.formats import FormatVersions
 from leveret.consensus.group.clock import GroupClock
-from leveret.consensus.group.non_members import NON_MEMBERS_FIRST_FORMAT, NonMembers
+from leveret.consensus.group.non_members import NonMembers
 from leveret.consensus.group.reconciler import is_configuration_committed
 from leveret.consensus.messages import FindLeader, Message, ResumeSubmissions, SubmitBatch
 from leveret.consensus.raft.engine import RaftEngine
@@ -25,7 +24,8 @@ from leveret.consensus.state.sessions import (
     ProposalQueue,
     UnknownReply,
 )
-from leveret.transport import NodeId
+from leveret.transport import Format, NodeId
+from leveret.transport.formats import FormatVersions
 
 log = logging.getLogger(__name__)
 
@@ -87,7 +87,7 @@ class SubmissionPipeline:
         The announcement waits until the membership is committed. The catalog's group is skipped,
         because all nodes of the cluster are its members.
         """
-        if not self._group or self._formats.agreed() < NON_MEMBERS_FIRST_FORMAT:
+        if not self._group or self._formats.agreed() < Format.PLACEMENT:
             self.non_members.needs_announcement = False
         elif not engine.is_ready:
             self.non_members.needs_announcement = False

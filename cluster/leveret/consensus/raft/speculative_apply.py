@@ -21,9 +21,6 @@ from leveret.consensus.raft.safety_guard import SafetyGuard
 from leveret.storage import GroupLog
 from leveret.transport import NodeId
 
-SPECULATIVE_APPLY_FIRST_FORMAT: Final = 4
-"""The first format version that supports speculative entries."""
-
 SPECULATIVE_BYTES_MAX: Final = 16 << 20
 """The maximum total size of the entries that may be applied before their commit. Further entries
 have to wait for the disk."""

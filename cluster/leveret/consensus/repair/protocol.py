@@ -29,13 +29,11 @@ from leveret.consensus.messages import (
 from leveret.consensus.snapshots.transfer import CHUNK_BYTES_MAX
 from leveret.storage import DamagedEntry, GroupLog
 from leveret.storage.sparse import is_sparse
-from leveret.transport import NodeId, Peers
+from leveret.transport import Format, NodeId, Peers
 
 log = logging.getLogger(__name__)
 
 CHANNEL: Final = "repair"
-REPAIR_FIRST_FORMAT: Final = 5
-"""The first format version with repair. Older nodes ignore the channel."""
 RESPONSE_TIMEOUT_S: Final = 5.0
 
 
@@ -173,7 +171,7 @@ class RepairRpc:
         """The connected nodes that are too old to answer repair requests."""
         peers = self._peers
         identities = () if peers is None else map(peers.identity, sorted(peers.linked_nodes))
-        return [one.node for one in identities if one and one.newest_format < REPAIR_FIRST_FORMAT]
+        return [one.node for one in identities if one and one.newest_format < Format.REPAIR]
 
     async def query(
         self,

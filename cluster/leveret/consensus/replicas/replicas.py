@@ -16,9 +16,8 @@ import trio
 
 from leveret.actors import ActorObserver, ActorStopped, current_turn, supervise
 from leveret.consensus.config import ReplicasConfig
-from leveret.consensus.disk_space import PAUSED_REPLICAS_FIRST_FORMAT, DiskSpace
+from leveret.consensus.disk_space import DiskSpace
 from leveret.consensus.errors import BadMessage
-from leveret.consensus.formats import FormatVersions
 from leveret.consensus.group.group import TICK, Group, GroupMessage, LinkChanged, PeerMessage
 from leveret.consensus.group.member import RaftMember
 from leveret.consensus.membership import Configuration, Members, desired_voters
@@ -49,7 +48,8 @@ from leveret.consensus.replicas.sparse_planner import HasLiveParts, SparsePlanne
 from leveret.consensus.replicas.throttle import NewReplicaThrottle
 from leveret.consensus.state.applier import PoisonCommand, StateMachine
 from leveret.storage import Journal, SnapshotFiles
-from leveret.transport import NodeId, Peers
+from leveret.transport import Format, NodeId, Peers
+from leveret.transport.formats import FormatVersions
 
 log = logging.getLogger(__name__)
 
@@ -251,7 +251,7 @@ class Replicas:
     def has_room(self) -> bool:
         """Return whether every group can store messages without the nodes that are low on disk."""
         low_nodes, reachable = self.disk_space.low_nodes, {self._node, *self._peers.up_nodes}
-        if self._formats.agreed() < PAUSED_REPLICAS_FIRST_FORMAT:
+        if self._formats.agreed() < Format.PAUSED_REPLICAS:
             return not low_nodes
         return all(
             low_nodes.isdisjoint(group.configuration.voters)

@@ -17,11 +17,11 @@ from leveret.actors.pacing import Steps, run_paced
 from leveret.consensus.entries import ENTRY_HEAD_BYTES, PAYLOAD_SLICE
 from leveret.consensus.errors import StateChanged
 from leveret.storage.sparse import PART_OVERHEAD_BYTES, SparseLayout
+from leveret.transport import Format
 
 if TYPE_CHECKING:
     from leveret.consensus.group.member import RaftMember
 
-SPARSE_ENTRIES_FIRST_FORMAT: Final = 7
 ENTRY_OVERHEAD_BYTES: Final = 128
 """This much of each entry doesn't count as waste, because a sparse copy has headers too."""
 WASTE_RATIO: Final = 1 / 7
@@ -68,7 +68,7 @@ class SparsePlanner:
         Call this right after `reclaim`, which measures the live entries.
         """
         member, log = self._member, self._member.log
-        if member.formats.agreed() < SPARSE_ENTRIES_FIRST_FORMAT:
+        if member.formats.agreed() < Format.SPARSE_ENTRIES:
             return False
         live_bytes = await run_paced(self._machine.live_bytes())
         waste = log.live_entry_bytes - log.live_entry_count * ENTRY_OVERHEAD_BYTES - live_bytes

@@ -23,12 +23,12 @@ from leveret.consensus.entries import (
     unframe_entry,
 )
 from leveret.consensus.errors import SafetyViolation
-from leveret.consensus.formats import FormatVersions
 from leveret.consensus.membership import Configuration
 from leveret.consensus.state.manifest import SnapshotManifest
 from leveret.consensus.state.sessions import BATCHES_IN_FLIGHT_MAX, SessionTable
 from leveret.storage import GroupLog, Snapshot
 from leveret.transport import NodeId
+from leveret.transport.formats import FormatVersions
 
 log = logging.getLogger(__name__)
 

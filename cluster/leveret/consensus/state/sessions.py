@@ -26,8 +26,7 @@ from leveret.consensus.entries import (
     encode_commands,
 )
 from leveret.consensus.errors import BadSnapshot
-from leveret.consensus.raft import speculative_apply
-from leveret.transport import NodeId
+from leveret.transport import Format, NodeId
 
 BATCH_BYTES_MAX = 1024 * 1024
 """The maximum size of a batch. A single larger command gets a batch of its own."""
@@ -259,8 +258,7 @@ class CommandOutbox:
         self._has_urgent_command |= not durability.waits_for_batch
         self.waits_for_idle_disk &= durability.waits_for_idle_disk
         apply_before_commit = (
-            not durability.waits_for_sync
-            and required_format >= speculative_apply.SPECULATIVE_APPLY_FIRST_FORMAT
+            not durability.waits_for_sync and required_format >= Format.SPECULATIVE_APPLY
         )
         self._unbatched_commands.append((command, on_done, apply_before_commit))
         size = len(command) + COMMAND_HEADER_SIZE

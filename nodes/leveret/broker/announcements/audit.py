@@ -19,9 +19,10 @@ import trio
 
 from leveret.actors import Latch, paced, require_task
 from leveret.catalog import Catalog
-from leveret.catalog.commands import AUDIT_FORMAT, AppendAudit
+from leveret.catalog.commands import AppendAudit
 from leveret.catalog.model import Queue
 from leveret.storage import Disk, SyncFailed
+from leveret.transport import Format
 
 log = logging.getLogger("leveret.audit")
 
@@ -115,7 +116,7 @@ class AuditTrail:
 
     @property
     def _can_store(self) -> bool:
-        return self._disk is not None and self._catalog.model.format >= AUDIT_FORMAT
+        return self._disk is not None and self._catalog.model.format >= Format.AUDIT
 
     def new_entry(
         self,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import platform
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from leveret.amqp.system_queues import SYSTEM_QUEUES_FORMAT, SYSTEM_QUEUES_PROPERTY
-from leveret.broker.stream_keys import STREAM_KEYS_FORMAT
+from leveret.amqp.system_queues import SYSTEM_QUEUES_PROPERTY
+from leveret.transport import Format
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
@@ -92,7 +92,7 @@ class ServerInfo:
         now: dict[str, Value] = {
             "cluster_name": self._cluster_name(),
             "cluster_addresses": addresses,
-            "stream_keys": self._supports_format(STREAM_KEYS_FORMAT),
-            SYSTEM_QUEUES_PROPERTY: self._supports_format(SYSTEM_QUEUES_FORMAT),
+            "stream_keys": self._supports_format(Format.STREAM_KEYS),
+            SYSTEM_QUEUES_PROPERTY: self._supports_format(Format.SYSTEM_QUEUES),
         }
         return {**self._properties, **now}

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Final, cast
 from leveret.actors import tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.amqp.delivery import Record
-from leveret.amqp.system_queues import SYSTEM_QUEUES_FORMAT
 from leveret.catalog.model import RETAINED_STREAM
 from leveret.consensus import UnknownReply
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.task_protocol.histories.records import is_history_queue
+from leveret.transport import Format
 
 from .dead_letters import DeadLetterCopy
 from .forwarding import ForwardingGate, keep_order
@@ -28,8 +28,8 @@ from .leader.dead_letterer import on_queue_full
 from .logs.transient import RemoteTransientLog
 from .messages import ResumeWork
 from .replicated import machine
-from .replicated.admission import ADMISSION_FORMAT, INTAKE_FORMAT, Kinds, MessageKind
-from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, BALANCE_FORMAT, DROP_OUTCOMES
+from .replicated.admission import INTAKE_FORMAT, Kinds, MessageKind
+from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, DROP_OUTCOMES
 from .replicated.incoming import PublisherRange
 from .replicated.message_attributes import read_attributes, read_kinds
 from .replicated.ranges import to_ranges
@@ -102,7 +102,7 @@ class EnqueueBatcher:
             incoming = self._take_verified(incoming)
         awaits_credit = (
             self.features.publish_limit
-            and self._awaits_format(ADMISSION_FORMAT)
+            and self._awaits_format(Format.ADMISSION)
             and self._may_need_credit(incoming)
         )
         for position, batch in enumerate(incoming):
@@ -210,7 +210,7 @@ class EnqueueBatcher:
             is_always_traced = is_always_traced or batch.is_always_traced
         if is_always_traced or self._uid not in self._context.recorder.untraced_queues:
             self._context.recorder.on_published(self._uid, batches)
-        if features.bound and limit and self._context.cluster_format() >= SYSTEM_QUEUES_FORMAT:
+        if features.bound and limit and self._context.cluster_format() >= Format.SYSTEM_QUEUES:
             own = None if features.stream else read_attributes(records, features)
             command = machine.enqueue_bounded(
                 self._uid, records, publisher_ranges(batches), own, limit
@@ -281,7 +281,7 @@ class EnqueueBatcher:
         return [MessageKind.ORDINARY] * len(records)  # Dead letters keep their group headers.
 
     def _can_admit_singly(self) -> bool:
-        return self._context.cluster_format() >= ADMISSION_FORMAT
+        return self._context.cluster_format() >= Format.ADMISSION
 
     def _prepare_groups(self, records: list[bytes]) -> bool:
         """Turn message groups on before the first message with the group header is stored.
@@ -297,8 +297,8 @@ class EnqueueBatcher:
             return True  # a failed call has the header only for its original queue
         for record in records:
             if GROUP_HEADER_ENCODED in record and turns_groups_on(record):
-                if self._context.cluster_format() < machine.SET_GROUPS_FORMAT:
-                    if self._awaits_format(machine.SET_GROUPS_FORMAT):
+                if self._context.cluster_format() < Format.MESSAGE_GROUPS:
+                    if self._awaits_format(Format.MESSAGE_GROUPS):
                         return False
                     self._warn_about_format()
                     return True
@@ -404,7 +404,7 @@ class EnqueueBatcher:
 
         Call it along with another command, so that they share a log entry.
         """
-        self.is_counting = self._context.cluster_format() >= BALANCE_FORMAT
+        self.is_counting = self._context.cluster_format() >= Format.BALANCES
         state = self._log.queue_state(self._uid)
         if self.is_counting and self._log.is_durable and not (state and state.vhost):
             command = machine.set_vhost(self._uid, self.features.vhost)
@@ -474,9 +474,9 @@ class EnqueueBatcher:
                     settle.on_removed(())
 
         version, ranges = self._context.cluster_format(), to_ranges(sequences)
-        if version >= machine.SETTLE_AND_REPORT_FORMAT:
+        if version >= Format.SETTLE_AND_REPORT:
             outcome = AUTO_ACKNOWLEDGED if settle.is_automatic else ACKNOWLEDGED
-            outcome = outcome if version >= BALANCE_FORMAT else 0
+            outcome = outcome if version >= Format.BALANCES else 0
             command = machine.settle_and_report(self._uid, ranges, outcome)
         else:
             command = machine.settle(self._uid, ranges)

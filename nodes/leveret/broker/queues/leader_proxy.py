@@ -14,10 +14,11 @@ from typing import Final
 from leveret.actors import Ref, tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX, STEP_WORK_MAX
 from leveret.consensus import Durability
+from leveret.transport import Format
 
 from . import protocol
 from .interfaces import QueueActorState, QueueContext, QueueLog
-from .leader.read_ahead import REQUEUE_IN_ORDER_FORMAT, ReadAheadBuffer
+from .leader.read_ahead import ReadAheadBuffer
 from .leases import DeliveryLease
 from .messages import (
     Attach,
@@ -39,7 +40,6 @@ from .messages import (
     ResumeWork,
 )
 from .replicated.balance import AUTO_ACKNOWLEDGED
-from .replicated.machine import PURGE_FORMAT
 from .replicated.ranges import split_for_peer_message
 
 LeaderRequest = Attach | Cancel | Get | GetCounts | Purge
@@ -141,13 +141,13 @@ class LeaderProxy:
                 self._request_by_consumer[consumer.number] = number
             self._consumers[consumer.number] = consumer
         elif isinstance(request, Purge):
-            if not request.id and self._context.cluster_format() >= PURGE_FORMAT:
+            if not request.id and self._context.cluster_format() >= Format.PURGE:
                 # The time keeps IDs unique across restarts, which reset the numbers.
                 request.id = f"{self._node}.{number}.{self._context.now_ms()}"
         elif self._log.leader != self._node:  # an older leader knows fewer kinds of request
             version = self._context.cluster_format()
-            request.includes_waiting &= version >= protocol.COUNT_WAITING_FORMAT
-            request.is_use |= version < protocol.PEEK_COUNTS_FORMAT
+            request.includes_waiting &= version >= Format.COUNT_WAITING
+            request.is_use |= version < Format.PEEK_COUNTS
         if isinstance(request, Cancel):
             request.consumer.is_subscribed = False
         for leader_message in _encode_request(request, number):
@@ -398,13 +398,9 @@ class LeaderProxy:
     def requeue(self, consumer_number: int, sequences: Sequence[int], *, delivered: bool) -> None:
         """Give a consumer's messages back to the leader."""
         buffer, kind = self.read_ahead_buffers.get(consumer_number), protocol.Requeue
-        if (
-            delivered
-            and buffer
-            and self._context.cluster_format() >= protocol.REQUEUE_RECEIPT_FORMAT
-        ):
+        if delivered and buffer and self._context.cluster_format() >= Format.REQUEUE_RECEIPTS:
             kind = protocol.RequeueWithReceipt
-        elif delivered and buffer and self._context.cluster_format() >= REQUEUE_IN_ORDER_FORMAT:
+        elif delivered and buffer and self._context.cluster_format() >= Format.REQUEUE_IN_ORDER:
             buffer.requeued += sequences
             kind = protocol.RequeueInOrder
         for part in split_for_peer_message(sequences):
@@ -414,7 +410,7 @@ class LeaderProxy:
 
     def release(self, message: protocol.Release, *, is_leader: bool) -> None:
         """Give back messages that a client hasn't started, and those that would overtake them."""
-        is_known = is_leader or self._context.cluster_format() >= protocol.RELEASE_FORMAT
+        is_known = is_leader or self._context.cluster_format() >= Format.RELEASED_MESSAGES
         kind = protocol.Release if is_known else protocol.Requeue
         self._send_to_leader(kind(message.consumer, message.sequences, message.delivered))
         self.return_buffered(message.consumer)

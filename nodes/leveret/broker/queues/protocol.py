@@ -82,10 +82,6 @@ class RequeueWithReceipt(RequeueInOrder, frozen=True, tag="requeue with receipt"
     """A `RequeueInOrder` that the leader answers with `RequeueReceipt`."""
 
 
-REQUEUE_RECEIPT_FORMAT: Final = 8
-RELEASE_FORMAT: Final = 8
-
-
 class Release(Requeue, frozen=True, tag="unstarted"):
     """A `Requeue` of messages that the client saw but didn't start.
 
@@ -264,9 +260,6 @@ class PeekCounts(GetCounts, frozen=True, tag="peek-count"):
     """Requests the queue's counts for somebody who only looks."""
 
 
-PEEK_COUNTS_FORMAT: Final = 8
-
-
 class CountMatches(GetCounts, frozen=True, tag="matches"):
     """Requests the queue's counts, with only matches of a consumer's selector counted as ready.
 
@@ -278,9 +271,6 @@ class CountMatches(GetCounts, frozen=True, tag="matches"):
 
 class CountWaiting(GetCounts, frozen=True, tag="waiting"):
     """Requests the queue's counts, with delayed messages and waiting dead letters as ready."""
-
-
-COUNT_WAITING_FORMAT: Final = 7
 
 
 class Purge(_WireMessage, frozen=True, tag="purge"):

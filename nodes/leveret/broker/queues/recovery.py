@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from leveret.actors import tell
+from leveret.transport import Format
 from leveret.transport.timing import SILENT_REPORT_TIMEOUT_S
 
 from . import protocol
@@ -35,8 +36,6 @@ if TYPE_CHECKING:
 RequestFromNode = tuple[int, protocol.ToLeader]
 """A message for the leader, and the node that sent it."""
 
-RECOVERY_FORMAT: Final = 5
-"""The first cluster format version in which every node replies to `RequestRecoveryReport`."""
 TICK_MS: Final = 250
 OLDER_NODE_TIMEOUT_MS: Final = 500
 """The time to wait if some nodes run an older release. Such nodes reattach but send no report."""
@@ -132,7 +131,7 @@ class LeaderRecovery:
         self._waited_ms += TICK_MS
         if self._waited_ms >= (
             NODE_TIMEOUT_MS
-            if context.cluster_format() >= RECOVERY_FORMAT
+            if context.cluster_format() >= Format.RECOVERY_REPORTS
             else OLDER_NODE_TIMEOUT_MS
         ):
             self.awaited_nodes.clear()

@@ -23,8 +23,6 @@ FEDERATION_UPSTREAM: Final = "x-federation-upstream"
 """The type of the exchange through which a federation link collects messages at its upstream.
 
 It routes like a fanout exchange. The link itself drops messages that have made too many hops."""
-FEDERATION_FORMAT: Final = 6
-"""The first format in which all nodes know that type, and can run links."""
 
 HASH_HEADER: Final = "hash-header"
 """The argument of a consistent-hash exchange that names the header to hash."""

@@ -20,7 +20,6 @@ import trio
 from leveret.amqp import Properties
 from leveret.amqp.system_queues import system_mark
 from leveret.broker.outside_users import Rules
-from leveret.broker.stream_keys import STREAM_KEYS_FORMAT
 from leveret.management.operations.direct_channel import DirectChannel, direct_channel
 from leveret.management.operations.http_call import ApiCall, HttpError
 from leveret.management.operations.queues.listing import list_queues
@@ -36,6 +35,7 @@ from leveret.task_protocol.events import (
 )
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import REPLY_EXCHANGE, REQUEST_EXCHANGE, RESULT_STREAM
+from leveret.transport import Format
 
 from .result_scans import (
     ResultScan,
@@ -174,7 +174,7 @@ class TaskWatch:
             listed = await call.invoke(list_queues, vhost=vhost, names=[RESULT_STREAM])
             [stream] = listed.rows
             arrived, stored = stream.arrived or 0, stream.messages or 0
-            if call.context.directory.supports_format(STREAM_KEYS_FORMAT):
+            if call.context.directory.supports_format(Format.STREAM_KEYS):
                 self._stream_counts = arrived - stored, stored
             since = (
                 RESULTS_PER_REQUEST_MAX if self._results_seen < 0 else arrived - self._results_seen

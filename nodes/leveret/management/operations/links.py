@@ -15,11 +15,11 @@ import msgspec
 
 from leveret.broker.holds import HOLD_REASON
 from leveret.broker.outside_users import settle
-from leveret.broker.routing.exchange_types import FEDERATION_FORMAT
 from leveret.catalog.commands import ClearParameter
 from leveret.links import LINK_COMPONENTS, SHOVEL, SHOVEL_PROGRESS
 from leveret.links.status import LinkStatus
 from leveret.node.definitions.policies import make_link_command
+from leveret.transport import Format
 
 from .access_rules import VhostAccess, check_tag
 from .catalog_access import ChangeOutcome, change_catalog, read_catalog_requiring
@@ -158,7 +158,7 @@ async def list_links(context: NodeContext, vhost: VhostFilter = None) -> Cluster
         return ClusterListing(rows=[], silent=[])
     replies, silent = await call_all_nodes(context, list_local_links, timeout_s=RPC_TIMEOUT_S)
     running = {tuple(one.key): one for rows in replies.values() for one in rows}
-    is_supported = context.directory.supports_format(FEDERATION_FORMAT)
+    is_supported = context.directory.supports_format(Format.FEDERATION)
     rows = [
         link_info(planned[key], running.get(key), is_supported=is_supported)
         for key in sorted(planned)

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 import msgspec
 
 from leveret.broker.global_parameters import storage_vhost
 from leveret.catalog.commands import SetParameter
 from leveret.links import MOVE_PLAN
+from leveret.transport import Format
 
 from .access_rules import ADMINISTRATOR
 from .catalog_access import change_catalog_batch, read_catalog
 from .context import NodeContext
 from .operation import operation
 from .table import OperationError
-
-MOVE_PLAN_FORMAT: Final = 7
 
 Parts = dict[str, dict[str, str]]
 """The parts of the plan, by name. Each is one parameter."""
@@ -36,7 +33,7 @@ async def read_move_plan(context: NodeContext) -> Parts:
 async def write_move_plan(context: NodeContext, parts: Parts) -> None:
     """Replace parts of the plan."""
     model = await read_catalog(context)
-    if not context.directory.supports_format(MOVE_PLAN_FORMAT):
+    if not context.directory.supports_format(Format.MOVE_PLAN):
         raise OperationError(
             "refused", "a move needs all nodes to be upgraded and online", remedy="try again then"
         )

@@ -18,12 +18,11 @@ import trio
 
 from leveret.actors import current_turn
 from leveret.consensus import SLEW_RATE
-from leveret.transport import Identity, NodeId, Peers
+from leveret.transport import Format, Identity, NodeId, Peers
 
 log = logging.getLogger(__name__)
 
 CHANNEL: Final = "clock"
-FIRST_FORMAT: Final = 8
 POLL_INTERVAL_S: Final = 5.0
 UNSET_POLL_INTERVAL_S: Final = 0.2
 TOLERANCE_MS: Final = 2_000
@@ -99,7 +98,7 @@ class ClusterClock:
             self._round_started_s, self._samples = now_s, {}
         self._own_offset, self._samples[self._me.node] = own, Interval(own, own)
         for node in sorted({self._me.node, *self._peers.up_nodes}):
-            if self._peers.newest_format(node) < FIRST_FORMAT:
+            if self._peers.newest_format(node) < Format.CLUSTER_CLOCK:
                 self._set(Interval(own, own))  # an older release would never answer
             else:
                 self._peers.send(node, CHANNEL, (now_s,))
@@ -123,7 +122,10 @@ class ClusterClock:
                 return
             self._set(first_time)
         members = self._members()
-        older_count = sum(0 < self._peers.newest_format(node) < FIRST_FORMAT for node in members)
+        formats = map(self._peers.newest_format, members)
+        older_count = sum(0 < one < Format.CLUSTER_CLOCK for one in formats)
+            0 < self._peers.newest_format(node) < Format.CLUSTER_CLOCK for node in members
+        )
         if older_count and 2 * older_count >= len(members):
             members = [self._me.node]  # No majority can answer, so an error would stay.
         samples, quorum = self._samples_of(members), len(members) // 2 + 1

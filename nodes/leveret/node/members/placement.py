@@ -19,8 +19,7 @@ from leveret.catalog.commands import GrowShards, PlaceGroup, Refusal, ReportLoca
 from leveret.catalog.model import NodeLocation
 from leveret.catalog.placement import ReplicaPlacement, place_replicas, target_replica_count
 from leveret.consensus import Replicas
-from leveret.consensus.group.non_members import NON_MEMBERS_FIRST_FORMAT
-from leveret.transport import NodeId
+from leveret.transport import Format, NodeId
 
 log = logging.getLogger(__name__)
 
@@ -94,7 +93,7 @@ class ReplicaPlacer:
         model, own_location = self._catalog.model, self._location
         known = model.location(self._node)
         if (
-            model.format >= NON_MEMBERS_FIRST_FORMAT
+            model.format >= Format.PLACEMENT
             and model.node(self._node) is not None
             and known != own_location
         ):
@@ -116,11 +115,7 @@ class ReplicaPlacer:
         replicas, so that losing one disk loses no data.
         """
         model = self._catalog.model
-        if (
-            model.cluster is None
-            or model.format < NON_MEMBERS_FIRST_FORMAT
-            or model.is_placement_paused
-        ):
+        if model.cluster is None or model.format < Format.PLACEMENT or model.is_placement_paused:
             return
         locations = [model.location(int(node)) for node in self._last_seen_s]
         new_group = model.cluster.shards + 1
@@ -152,11 +147,7 @@ class ReplicaPlacer:
     def plan_placement(self) -> ReplicaPlacement:
         """Compute the desired placement, and return the groups for which the catalog differs."""
         model = self._catalog.model
-        if (
-            model.cluster is None
-            or model.format < NON_MEMBERS_FIRST_FORMAT
-            or model.is_placement_paused
-        ):
+        if model.cluster is None or model.format < Format.PLACEMENT or model.is_placement_paused:
             return {}
         current = {
             group: self._current_placement(group) for group in range(model.cluster.shards + 1)
@@ -192,7 +183,7 @@ class ReplicaPlacer:
     def _is_placement_complete(self) -> bool:
         model = self._catalog.model
         # Count the catalog's nodes, because a newly admitted node hasn't been polled yet.
-        if model.format < NON_MEMBERS_FIRST_FORMAT or len(model.nodes()) <= self._replica_count:
+        if model.format < Format.PLACEMENT or len(model.nodes()) <= self._replica_count:
             return True
         return (
             all(model.replica_nodes(g.group_id) for g in self._replicas.groups)
@@ -213,11 +204,7 @@ class ReplicaPlacer:
     def blocked_by_full_disks(self) -> ReplicaPlacement:
         """Return the groups that lack a replica because all candidate nodes are low on disk."""
         model = self._catalog.model
-        if (
-            model.cluster is None
-            or model.format < NON_MEMBERS_FIRST_FORMAT
-            or model.is_placement_paused
-        ):
+        if model.cluster is None or model.format < Format.PLACEMENT or model.is_placement_paused:
             return {}
         eligible, low = set(self._eligible_nodes()), set(self._low_disk_nodes())
         blocked: ReplicaPlacement = {}
@@ -235,11 +222,7 @@ class ReplicaPlacer:
         Only groups for which a replacement node is online are included.
         """
         model, online = self._catalog.model, self._online_nodes()
-        if (
-            model.cluster is None
-            or model.format < NON_MEMBERS_FIRST_FORMAT
-            or model.is_placement_paused
-        ):
+        if model.cluster is None or model.format < Format.PLACEMENT or model.is_placement_paused:
             return {}
         now_s, down_nodes = trio.current_time(), set(self._eligible_nodes()) - online
         waiting: dict[int, dict[NodeId, float]] = {}

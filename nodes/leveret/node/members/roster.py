@@ -25,10 +25,9 @@ from leveret.catalog.commands import (
     Restored,
 )
 from leveret.catalog.model import Node
-from leveret.consensus.group.non_members import NON_MEMBERS_FIRST_FORMAT
 from leveret.node.configuration.units import StaticMember
 from leveret.storage import Disk
-from leveret.transport import Address, NodeId, Peers
+from leveret.transport import Address, Format, NodeId, Peers
 
 from .admission import member_addresses, sync_links_with_catalog
 from .membership import Membership, save_members
@@ -183,9 +182,7 @@ class DesiredMembers:
         An empty result means all nodes, and None means that the membership should stay as it is.
         """
         model = self._catalog.model
-        is_small = (
-            model.format < NON_MEMBERS_FIRST_FORMAT or len(model.nodes()) <= self._replica_count
-        )
+        is_small = model.format < Format.PLACEMENT or len(model.nodes()) <= self._replica_count
         return model.replica_nodes(group) or (
             () if is_small and model.is_group_in_use(group) else None
         )

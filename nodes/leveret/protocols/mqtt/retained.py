@@ -38,7 +38,7 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.model import RETAINED_STREAM, CatalogModel, Queue
 from leveret.storage import DamagedEntry
-from leveret.transport import NodeId, Peers
+from leveret.transport import Format, NodeId, Peers
 
 from .messages import parse_content_header
 from .queue_names import retained_queue_name, retained_routing_key
@@ -55,7 +55,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-RETAINED_STREAM_FORMAT: Final = 8
 PEER_CHANNEL: Final = "mqtt retained"
 MAINTENANCE_INTERVAL_S: Final = 1.0
 POLL_INTERVAL_S: Final = 0.05
@@ -128,8 +127,8 @@ class RetainedStore:
 
     async def ensure_stream(self, vhost: str) -> bool:
         """Create the stream, unless it exists. Return False if some node is too old for it."""
-        while self._catalog.model.format < RETAINED_STREAM_FORMAT:
-            if not self._directory.supports_format(RETAINED_STREAM_FORMAT):
+        while self._catalog.model.format < Format.RETAINED_STREAM:
+            if not self._directory.supports_format(Format.RETAINED_STREAM):
                 return False
             await trio.sleep(POLL_INTERVAL_S)
         await self._declare(vhost, RETAINED_STREAM, _STREAM_ARGUMENTS)

@@ -34,6 +34,7 @@ from leveret.broker.queues.expiry_override import (
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import Bind, DeleteQueue, Unbind
 from leveret.catalog.model import Queue
+from leveret.transport import Format
 
 from .client_registry import ClientRegistry
 from .deliveries import DeliveryState, PublishEncoder
@@ -47,7 +48,7 @@ from .queue_names import (
     transient_queue_name,
 )
 from .reasons import MqttError, ReasonCode, reason_code_for
-from .retained import RETAINED_STREAM_FORMAT, RetainedStore
+from .retained import RetainedStore
 from .subscriptions import Subscription, Subscriptions, subscription_from_binding
 from .topics import parse_filter, routing_key_to_topic, topic_to_routing_key
 
@@ -439,7 +440,7 @@ class MqttSession:
         await channel.publish_handler.wait_stored(requests.REQUEST_TIMEOUT_S)
         pattern = subscription.filter.pattern
         records = await self._retained.find_messages(self._vhost, pattern)
-        is_supported = self._services.catalog.model.format >= RETAINED_STREAM_FORMAT
+        is_supported = self._services.catalog.model.format >= Format.RETAINED_STREAM
         if records and self.is_persistent and is_supported:
             self.unfinished.add(pattern)
             await requests.change_catalog(channel, self._unfinished_command(Bind, pattern))

@@ -18,7 +18,7 @@ from leveret.broker.announcements.system_publisher import SystemMessage
 from leveret.broker.queues.replicated.message_attributes import may_have_attributes
 from leveret.catalog.catalog import CatalogTimeout, ChangeRefused
 from leveret.catalog.model import RETAINED_STREAM
-from leveret.transport import NodeId, Peers
+from leveret.transport import Format, NodeId, Peers
 
 from .fields import FieldReader, Property, encode_properties
 from .messages import encode_content_header, encode_retained_copy
@@ -38,7 +38,6 @@ log = logging.getLogger(__name__)
 CHANNEL: Final = "mqtt wills"
 """The channel on the links between nodes that is used to exchange Will Messages."""
 MAJORITY_TIMEOUT_S: Final = 30.0
-SESSION_END_FORMAT: Final = 8
 
 _ALL_PROPERTIES: Final = frozenset(Property)
 
@@ -90,7 +89,7 @@ class WillRegistry:
 
     def nodes_with_will(self, client: ClientKey) -> list[int]:
         """Return the other nodes that must learn of the end of a client's session."""
-        if not self._directory.supports_format(SESSION_END_FORMAT):
+        if not self._directory.supports_format(Format.MQTT_SESSION_END):
             return []
         return [node for node, (_, wills) in self._remote_wills.items() if client in wills]
 

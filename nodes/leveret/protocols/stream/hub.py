@@ -15,7 +15,7 @@ from leveret.broker.queues.replicated import stream_commands
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.commands import Changed, Created, Deleted, Restored
 from leveret.catalog.model import Permission, Policy, Queue
-from leveret.transport import Address, NodeId
+from leveret.transport import Address, Format, NodeId
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -58,7 +58,7 @@ class StreamHub:
     @property
     def is_cluster_upgraded(self) -> bool:
         """Whether all nodes of the cluster run a release that supports the stream protocol."""
-        return self.directory.catalog.model.format >= stream_commands.STREAM_COMMANDS_FORMAT
+        return self.directory.catalog.model.format >= Format.STREAM_COMMANDS
 
     def shard_of(self, queue: Queue) -> Shard:
         """Return the shard that stores a stream."""

@@ -23,7 +23,6 @@ from leveret.broker.queues.messages import (
     QueueGone,
     StreamPosition,
 )
-from leveret.broker.routing.exchange_types import FEDERATION_FORMAT
 from leveret.broker.stream_arguments import (
     OFFSET_ARGUMENT,
     STREAM_ID_ARGUMENT,
@@ -33,15 +32,11 @@ from leveret.broker.stream_arguments import (
     parse_filter,
     parse_start_position,
 )
-from leveret.broker.stream_keys import (
-    KEY_ARGUMENT,
-    KEY_ARGUMENTS,
-    STREAM_KEYS_FORMAT,
-    parse_key_query,
-)
+from leveret.broker.stream_keys import KEY_ARGUMENT, KEY_ARGUMENTS, parse_key_query
 from leveret.broker.vhost_ids import add_vhost_id_command, find_vhost_id
 from leveret.broker.wire_types import wire_type
 from leveret.consensus import Durability
+from leveret.transport import Format
 
 from .names import (
     NO_ARGUMENTS,
@@ -182,7 +177,7 @@ async def consume(
 async def _position_header(channel: ChannelState, queue: Queue, name: str) -> PositionHeader | None:
     """Return the header for a consumer's positions, or None if they aren't reliable."""
     services = channel.services
-    if not services.directory.supports_format(FEDERATION_FORMAT):
+    if not services.directory.supports_format(Format.FEDERATION):
         return None
     if services.directory.queue_features(queue).durability is Durability.WRITTEN:
         return None  # After a crash, new messages may get the positions of delivered ones.
@@ -277,8 +272,8 @@ async def _wait_for_key_support(channel: ChannelState, queue: Queue) -> None:
         AmqpError: 406 if some node may run an older version.
     """
     directory, deadline = channel.services.directory, trio.current_time() + REQUEST_TIMEOUT_S
-    while directory.cluster_format() < STREAM_KEYS_FORMAT:
-        if not directory.supports_format(STREAM_KEYS_FORMAT) or trio.current_time() > deadline:
+    while directory.cluster_format() < Format.STREAM_KEYS:
+        if not directory.supports_format(Format.STREAM_KEYS) or trio.current_time() > deadline:
             raise errors.precondition_failed(
                 f"cannot read stream '{queue.name}' in vhost '{queue.vhost}' by key until all "
                 "nodes of the cluster are upgraded and running"

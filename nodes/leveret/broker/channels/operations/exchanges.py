@@ -16,13 +16,14 @@ from leveret.broker.arguments import (
 )
 from leveret.broker.channels.publish_handler import no_exchange_error
 from leveret.broker.queues.messages import GetCounts
-from leveret.broker.routing.exchange_types import FEDERATION_FORMAT, FEDERATION_UPSTREAM
+from leveret.broker.routing.exchange_types import FEDERATION_UPSTREAM
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import (
     DeclareExchange,
     DeleteExchange,
 )
 from leveret.catalog.model import Exchange, Queue
+from leveret.transport import Format
 
 from .audit import audited, delete_from_catalog
 from .names import (
@@ -82,7 +83,7 @@ async def declare_exchange(
     await ensure_event_exchange(channel, name)
     check_exchange_declaration(type, arguments)
     directory = channel.services.directory
-    if type == FEDERATION_UPSTREAM and not directory.supports_format(FEDERATION_FORMAT):
+    if type == FEDERATION_UPSTREAM and not directory.supports_format(Format.FEDERATION):
         raise errors.precondition_failed(f"exchange type '{type}' needs all nodes to be upgraded")
     check_not_default_exchange(name)
     await check_permission(channel, "exchange", name, "configure")

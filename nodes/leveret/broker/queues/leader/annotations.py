@@ -14,6 +14,7 @@ from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long, decode_value, join_table, split_table
 from leveret.broker.queues.replicated import machine
+from leveret.transport import Format
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -67,7 +68,7 @@ class MessageAnnotations:
                 + joined
             )
         self.recent_notes |= notes
-        if notes and self._context.cluster_format() >= machine.ANNOTATE_FORMAT:
+        if notes and self._context.cluster_format() >= Format.ANNOTATIONS:
             self._log.submit(machine.annotate(state.uid, notes), lambda _: None)
 
     def on_settled(self, ranges: Iterable[Range]) -> None:

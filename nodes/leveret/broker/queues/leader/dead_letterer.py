@@ -28,12 +28,13 @@ from leveret.broker.queues.interfaces import QueueActorState, QueueContext, Queu
 from leveret.broker.queues.messages import LeaderEvent, ResumeWork
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.admission import INTAKE_FORMAT, Intake
-from leveret.broker.queues.replicated.balance import BALANCE_FORMAT, outcome_of
+from leveret.broker.queues.replicated.balance import outcome_of
 from leveret.broker.queues.replicated.incoming import exceeds
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.waiting_lines import NO_QUEUE, WaitingLines
 from leveret.storage import DamagedEntry
+from leveret.transport import Format
 
 from .annotations import MessageAnnotations
 
@@ -204,7 +205,7 @@ class DeadLetterer:
             or not letter.refused_by
             or letter.has_waited
             or self._state.attribute("deadline", sequence) in REASON_BY_DEADLINE
-            or self._context.cluster_format() < BALANCE_FORMAT
+            or self._context.cluster_format() < Format.BALANCES
         ):
             return False
         body_bytes = self._waiting_bytes + self._state.attribute("body", sequence)
@@ -314,7 +315,7 @@ class DeadLetterer:
         if (
             reason != "expired"
             and self._state.attribute("deadline", sequence) not in REASON_BY_DEADLINE
-            and self._context.cluster_format() >= machine.SET_DEADLINE_FORMAT
+            and self._context.cluster_format() >= Format.SET_DEADLINE
         ):
             self._unmarked[sequence], self.deadline_ms = reason, 0
         if is_refused and (

@@ -12,7 +12,7 @@ from itertools import chain, islice, repeat
 from typing import TYPE_CHECKING, Final
 
 from leveret.actors.pacing import STEP_MESSAGES_MAX
-from leveret.broker.queues.replicated import machine
+from leveret.transport import Format
 
 from .consumer import Delivery, new_delivery
 from .heaps import SEQUENCE_MASK, in_order
@@ -201,7 +201,7 @@ class PriorityOrder(ArrivalOrder):
         if ready.selections or ready.state.live_count <= backlog_max:
             return False
         backlog = ready.count + (0 if ready.state.due_watermark_ms else len(self._delayed))
-        return backlog > backlog_max and self._cluster_format() >= machine.SET_GROUPS_FORMAT
+        return backlog > backlog_max and self._cluster_format() >= Format.MESSAGE_GROUPS
 
     def _clear(self, upcoming: Iterable[int]) -> tuple[int, list[int]]:
         state = self._ready.state

@@ -24,11 +24,11 @@ from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.messages import CommandsApplied, ResumeWork
 from leveret.broker.queues.replicated import machine
-from leveret.broker.queues.replicated.admission import ADMISSION_FORMAT
 from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED
 from leveret.broker.queues.replicated.labels import LabelMaker
 from leveret.broker.queues.replicated.ranges import split_for_peer_message, to_ranges
 from leveret.broker.queues.replicated.state import QueueState
+from leveret.transport import Format
 
 from .auto_delete import AutoDeleter
 from .base import Leader
@@ -360,7 +360,7 @@ class QueueLeader(Leader):
             settler.update_limit_exemption(self.dispatcher.idle_credit())
             if (
                 self.dispatcher.subscribed_count
-                and self._context.cluster_format() < ADMISSION_FORMAT
+                and self._context.cluster_format() < Format.ADMISSION
             ):
                 self._timer.wake_no_later_than(now_ms + FORMAT_POLL_INTERVAL_MS, now_ms)
         elif excess := messages.withdraw_excess((self if is_exact else messages).ready_count):
@@ -531,7 +531,7 @@ class QueueLeader(Leader):
 
     def move_label(self, random_bytes: Callable[[int], bytes]) -> str:
         """Return the label for the numbers of a new move, or "" if the cluster can't store it."""
-        if self._context.cluster_format() < machine.LABEL_FORMAT:
+        if self._context.cluster_format() < Format.LABELS:
             return ""
         return self._move_labels.current(self._context.now_ms(), random_bytes)
 

@@ -30,7 +30,6 @@ READ_AHEAD_INTERVAL_MS: Final = 100
 """The interval over which a consumer's ack rate is measured to size its read-ahead.
 
 If the consumer acknowledges nothing for one interval, the leader takes the extra messages back."""
-REQUEUE_IN_ORDER_FORMAT: Final = 7
 READ_AHEAD_MAX: Final = 1_000
 """The maximum number of messages sent beyond a consumer's prefetch. `WINDOW_BYTES` limits their
 size."""

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.replicated import machine
-from leveret.broker.queues.replicated.admission import ADMISSION_FORMAT
-from leveret.broker.queues.replicated.balance import BALANCE_FORMAT, DROP_OUTCOMES, outcome_of
+from leveret.broker.queues.replicated.balance import DROP_OUTCOMES, outcome_of
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.storage import DamagedEntry
+from leveret.transport import Format
 
 from .annotations import MessageAnnotations
 from .dead_letterer import DeadLetterer
@@ -117,7 +117,7 @@ class Settler:
             self._messages.mark_settling(sequences)
         if outcome in DROP_OUTCOMES:
             self.report_drop(outcome, sequences[0], len(sequences))
-        self._is_counting = self._is_counting or self._context.cluster_format() >= BALANCE_FORMAT
+        self._is_counting = self._is_counting or self._context.cluster_format() >= Format.BALANCES
         outcome = outcome if self._is_counting else 0
         command = machine.settle(self._uid, to_ranges(sequences), purge_id, outcome)
         durability = durability or self._messages.features.durability
@@ -197,7 +197,7 @@ class Settler:
             body_bytes = messages.unready_bytes(without=being_removed) - kept_bytes
             body_bytes += sum(state.attribute("body", one) for one in retries)
         count = state.live_count - messages.ready_count + len(retries) - kept - len(being_removed)
-        has_credit = self._context.cluster_format() >= ADMISSION_FORMAT
+        has_credit = self._context.cluster_format() >= Format.ADMISSION
         self.limit_exemption.update(state, count, body_bytes, credit if has_credit else None)
 
     def purge(

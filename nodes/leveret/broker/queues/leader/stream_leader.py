@@ -28,8 +28,8 @@ from leveret.broker.queues.messages import LeaderTimerFired, RestartLeader, Resu
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.stream_arguments import UNREACHABLE_SEQUENCE
-from leveret.broker.stream_keys import STREAM_KEYS_FORMAT, TOMBSTONES_FORMAT
 from leveret.consensus import Durability
+from leveret.transport import Format
 
 from .base import Leader
 from .chunk_unpacker import UNPACK_STEP_BYTES, ChunkCursor, ChunkUnpacker
@@ -409,12 +409,12 @@ class StreamLeader(Leader):
         if self._indexer is None and state.keys is None:
             if not self._retention.compacts:
                 return
-            if self._context.cluster_format() < STREAM_KEYS_FORMAT:
+            if self._context.cluster_format() < Format.STREAM_KEYS:
                 now_ms = self._log.now_ms()
                 self._timer.wake_no_later_than(now_ms + FORMAT_POLL_INTERVAL_MS, now_ms)
                 return
         indexer = self.indexer
-        keeps_tombstones = self._context.cluster_format() >= TOMBSTONES_FORMAT
+        keeps_tombstones = self._context.cluster_format() >= Format.TOMBSTONES
         indexer.configure(
             compacts=self._retention.compacts,
             tombstone_ms=self._retention.tombstone_ms if keeps_tombstones else None,

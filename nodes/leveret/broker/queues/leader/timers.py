@@ -11,7 +11,7 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from leveret.broker.queues.replicated import machine
+from leveret.transport import Format
 
 from .heaps import RANK_SHIFT, SEQUENCE_MASK, in_order, prune
 
@@ -154,7 +154,7 @@ class MessageTimers:
             due_ms >= watermark_ms
             and sequence not in self.state.requeue_counts
             and sequence not in self.state.cleared
-            and (watermark_ms > 0 or self._cluster_format() >= machine.DUE_WATERMARK_FORMAT)
+            and (watermark_ms > 0 or self._cluster_format() >= Format.DUE_WATERMARK)
         )
 
     @property
@@ -163,5 +163,5 @@ class MessageTimers:
         return (
             bool(self.delayed)
             and not self.state.due_watermark_ms
-            and self._cluster_format() >= machine.DUE_WATERMARK_FORMAT
+            and self._cluster_format() >= Format.DUE_WATERMARK
         )

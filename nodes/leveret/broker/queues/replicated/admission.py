@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-ADMISSION_FORMAT: Final = 7
 INTAKE_FORMAT: Final = 8
 
 

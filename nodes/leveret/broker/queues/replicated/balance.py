@@ -12,7 +12,7 @@ from typing import Final, Literal, NamedTuple, get_args
 
 import msgspec
 
-BALANCE_FORMAT: Final = 8
+from leveret.transport import Format
 
 Reason = Literal[
     "unrecorded",
@@ -41,9 +41,9 @@ DROP_REASONS: Final = frozenset(_REASONS[_REASONS.index("expired") :])
 """The reasons that destroy an unfinished message, unless another queue takes it."""
 
 
-def outcome_of(reason: Reason, fate: Fate = "ended", *, version: int = BALANCE_FORMAT) -> int:
+def outcome_of(reason: Reason, fate: Fate = "ended", *, version: int = Format.BALANCES) -> int:
     """Return the outcome for a command, or 0 if the cluster's format `version` has none."""
-    if version < BALANCE_FORMAT:
+    if version < Format.BALANCES:
         return 0
     return _REASONS.index(reason) * _FATES_MAX + _FATES.index(fate)
 

@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 
     from .state import QueueState
 
-STREAM_COMMANDS_FORMAT: Final = 4
 
 APPEND: Final = 16
 STORE_OFFSET: Final = 17

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from leveret.actors import paced
-from leveret.broker.routing.exchange_types import FEDERATION_FORMAT
 from leveret.links import LINK_COMPONENTS
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.links import link_info, list_local_links
@@ -13,6 +12,7 @@ from leveret.management.operations.problem_state import Problem
 from leveret.management.operations.processors import list_local_processors, processor_info
 from leveret.management.operations.workflows.runs import run_counts_by_state
 from leveret.processors import PARAMETER_COMPONENT
+from leveret.transport import Format
 
 
 async def link_problems(context: NodeContext) -> list[Problem]:
@@ -22,7 +22,7 @@ async def link_problems(context: NodeContext) -> list[Problem]:
     from leveret.links.plan import plan_all  # noqa: PLC0415 - imported lazily
 
     running = {tuple(one.key): one for one in await list_local_links(context)}
-    is_supported, found = context.directory.supports_format(FEDERATION_FORMAT), []
+    is_supported, found = context.directory.supports_format(Format.FEDERATION), []
     async for planned in paced(list(plan_all(context.directory))):
         link = link_info(planned, running.get(planned.key), is_supported=is_supported)
         if link.reason or link.is_blocked:

@@ -19,11 +19,11 @@ from leveret.broker.queues.actions.message_groups import (
     SetGroupPaused,
 )
 from leveret.broker.queues.group_headers import encode_group_name
-from leveret.broker.queues.replicated.machine import SET_GROUPS_FORMAT
 from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
 from leveret.management.operations.table import OperationError
+from leveret.transport import Format
 
 from .actions import DeletedCount, PauseResult
 from .leaders import LEADER_TIMEOUT_S, call_queue_leader, find_queue, run_as_leader
@@ -156,7 +156,7 @@ async def pause_local_group(
     context: NodeContext, uid: int, group: str, *, is_paused: bool
 ) -> GroupPauseResult:
     """Pause or resume a group of a queue that this node leads."""
-    if context.directory.cluster_format() < SET_GROUPS_FORMAT:
+    if context.directory.cluster_format() < Format.MESSAGE_GROUPS:
         raise OperationError(
             "unavailable", "a group can't be paused until all nodes are upgraded and running"
         )

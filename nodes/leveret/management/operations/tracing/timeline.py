@@ -19,7 +19,7 @@ import trio
 from leveret.actors import paced
 from leveret.broker.access import AccessRight, ResourceKind, ResourceRefused
 from leveret.broker.outside_users import Subject, settle
-from leveret.broker.stream_keys import KEY_ARGUMENT, STREAM_KEYS_FORMAT
+from leveret.broker.stream_keys import KEY_ARGUMENT
 from leveret.broker.tracing.archive import TracePageKey, unpack_event_groups
 from leveret.broker.tracing.fingerprints import parse_fingerprint
 from leveret.management.operations.access_rules import VhostAccess, has_tag, is_own_name
@@ -38,7 +38,7 @@ from leveret.management.operations.workflows.history import is_run
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.states import READY_STATES
-from leveret.transport import NodeId
+from leveret.transport import Format, NodeId
 
 from .steps import (
     STARTED_TEXT,
@@ -294,7 +294,7 @@ async def _stored_states(scope: _SearchScope, ids: list[str], errors: Errors) ->
     Their error messages are added to `errors`.
     """
     model, steps = scope.context.catalog.model, deque[TimelineStep](maxlen=TIMELINE_STEPS_MAX)
-    if not scope.context.directory.supports_format(STREAM_KEYS_FORMAT):
+    if not scope.context.directory.supports_format(Format.STREAM_KEYS):
         return []
     # A channel needs a user. The node's owner may act as any of them.
     users: list[Subject] = (
