@@ -124,8 +124,6 @@ class ClusterClock:
         members = self._members()
         formats = map(self._peers.newest_format, members)
         older_count = sum(0 < one < Format.CLUSTER_CLOCK for one in formats)
-            0 < self._peers.newest_format(node) < Format.CLUSTER_CLOCK for node in members
-        )
         if older_count and 2 * older_count >= len(members):
             members = [self._me.node]  # No majority can answer, so an error would stay.
         samples, quorum = self._samples_of(members), len(members) // 2 + 1
