@@ -64,7 +64,8 @@ async def test_a_relayed_link_is_shown_and_its_nodes_stay_in_service(
 ) -> None:
     async with managed(3) as here:
         peers = here.parts[2].peers
-        peers.add_peer(1, Address("127.0.0.1", 9))  # refuses, as a firewall would
+        closed = Address("127.0.0.1", 9)  # refuses, as a firewall would
+        peers._dialler._addresses = lambda _: (closed, closed)
         peers._links[1].fail("a test breaks it")
         await trio.sleep(3)
 

@@ -58,13 +58,13 @@ def test_a_further_process_joins_by_the_first_under_its_name(tmp_path: Path) -> 
     assert third.origin("node.id") == "default"
 
 
-def test_a_member_does_not_join_again_and_stays_at_its_address(tmp_path: Path) -> None:
+def test_a_member_looks_for_the_first_process_and_stays_at_its_address(tmp_path: Path) -> None:
     be_member(tmp_path, 1, "hare", 4000)
     be_member(tmp_path / "process-2", 2, "hare.2", 5000)
 
     second = process_config(config(tmp_path), 2, 2)
 
-    assert second.node.join is None
+    assert second.node.join == Address("127.0.0.1", 4000)
     assert second.origin("peers.listen") == "default"
 
 

@@ -338,7 +338,7 @@ async def test_the_lower_id_dials_only_to_hear_why_nobody_does(
         first = Node(identity(1), members={TWO: ANYWHERE._replace(port=9)})
         await start(nursery, first)
         await trio.sleep(59)
-        assert 5 == len(net.dials)
+        assert 8 == len(net.dials)
 
         removed: list[int] = []
         first.peers.on_removed(lambda: removed.append(1))

@@ -1,7 +1,12 @@
 """Decides when to connect to the other nodes, and whether directly or through a relay.
 
-The node with the higher ID dials, so that each pair has one connection. The other node dials only
-to find out whether it has been removed.
+The node with the higher ID dials, so that each pair has one connection. A node that misses a link
+*probes* the members that should dial it, and the address in `node.join`. A probe is a handshake
+that makes no link. It tells a node that it was removed, or where a member has moved.
+
+The catalog can't record new addresses until a majority is connected. So this node also dials
+*hints*: addresses from its configuration, from probes, and from the hello of an accepted link.
+Nodes that have only a peer in common first meet through that relay. Hints are never stored.
 
 If a link stalls or can't be made, it is dialled through a third node (see `relay`). It moves back
 as soon as a direct connection works again.
@@ -35,9 +40,8 @@ __all__ = ["Dialler"]
 
 log = logging.getLogger("leveret.transport")
 
-REMOVAL_CHECK_INTERVAL_S: Final = 10.0
-"""The interval at which this node dials peers that should have connected to it but haven't. That is
-how it finds out whether it was removed from the cluster."""
+PROBE_INTERVAL_RANGE_S: Final = (1.0, 10.0)
+"""The time between two rounds of probes. It is short after the start, and then doubles."""
 
 RELAY_AFTER_TICKS: Final = 2
 """How many ticks to try only direct connections before using a relay. A node that has just started
@@ -53,6 +57,7 @@ class Dialler:
 
     members, links: the other members and the current links; the caller keeps both up to date.
     handshake: called with a node, a new connection to it, and the route's name for the log.
+    probe: called with a new connection to any member, and its address.
     """
 
     def __init__(
@@ -63,6 +68,8 @@ class Dialler:
         links: Mapping[NodeId, Link],
         relays: TunnelManager,
         handshake: Callable[[NodeId, Connection, str], Awaitable[None]],
+        probe: Callable[[Connection, Address], Awaitable[None]],
+        seed: Address | None,
         log_filter: RepeatedLogFilter,
         config: TransportConfig,
         rng: random.Random,
@@ -73,6 +80,10 @@ class Dialler:
         self._links = links
         self._relays = relays
         self._handshake = handshake
+        self._probe = probe
+        self._seed = seed
+        self._hints = dict(members)
+        self._last_dialled: dict[NodeId, Address] = {}
         self._log_filter = log_filter
         self._config = config
         self._rng = rng
@@ -98,6 +109,22 @@ class Dialler:
         if (scope := self._dial_scopes.get(node)) is not None:
             scope.cancel()
 
+    def add_hint(self, node: NodeId, address: Address | None) -> None:
+        """Dial `node` at `address`, in turns with its address as a member."""
+        if address is None or address in (self._hints.get(node), self._members.get(node, address)):
+            return
+        self._hints[node] = address
+        log.info(
+            "found another node at a new address", extra={"peer": node, "address": str(address)}
+        )
+        if node not in self._links:
+            self.restart(node)
+
+    def on_link_up(self, link: Link) -> None:
+        """Note the peer's address, unless this node has just dialled one that works."""
+        if link.via is not None or link.node > self._local_node:
+            self.add_hint(link.node, link.peer_hello.address)
+
     def on_link_down(self) -> None:
         """Start dialling the node whose link has gone down."""
         self._idle_tasks.unpark_all()
@@ -109,15 +136,29 @@ class Dialler:
         if any(map(self._needs_direct_connection, self._dial_scopes)):
             self._idle_tasks.unpark_all()
 
-    async def run_removal_checks(self) -> None:
-        """Periodically dial the nodes that should dial this one, to learn if it was removed."""
+    async def run_probes(self) -> None:
+        """Send probes whenever a member has no link, until cancelled."""
+        interval_s, interval_max_s = PROBE_INTERVAL_RANGE_S
         while True:
-            await trio.sleep(REMOVAL_CHECK_INTERVAL_S)
-            for node in sorted(self._members.keys() - self._links.keys()):
-                # The peer refuses this connection in any case, but its reason shows whether this
-                # node was removed.
-                if node > self._local_node and node in self._members:
-                    await self._dial(node)
+            await trio.sleep(interval_s)
+            interval_s = min(2 * interval_s, interval_max_s)
+            missing = sorted(self._members.keys() - self._links.keys())
+            targets: dict[Address, NodeId | None] = {}
+            if missing and self._seed is not None:
+                targets[self._seed] = None
+            for node in missing:
+                if node > self._local_node:
+                    targets |= dict.fromkeys(self._addresses(node), node)
+            async with trio.open_nursery() as nursery:
+                for address, expected in targets.items():
+                    nursery.start_soon(self._dial_probe, expected, address)
+
+    def _addresses(self, node: NodeId) -> tuple[Address, Address]:
+        return self._hints.get(node, self._members[node]), self._members[node]
+
+    async def _dial_probe(self, node: NodeId | None, address: Address) -> None:
+        if (socket := await self._connect(node, address)) is not None:
+            await self._probe(socket, address)
 
     async def _dial_forever(self, node: NodeId) -> None:
         config, failures = self._config, 0
@@ -148,18 +189,25 @@ class Dialler:
         return link.via is not None and trio.current_time() >= sum(self._relay_hold_periods[node])
 
     async def _dial(self, node: NodeId) -> None:
-        address = self._members[node]
+        hint, listed = self._addresses(node)
+        address = listed if self._last_dialled.get(node) == hint else hint
+        self._last_dialled[node] = address
+        if (socket := await self._connect(node, address)) is not None:
+            await self._handshake(node, socket, str(address))
+            if (link := self._links.get(node)) and link.via is None and not link.is_stalled:
+                self._hints[node] = self._last_dialled.pop(node)
+
+    async def _connect(self, node: NodeId | None, address: Address) -> Connection | None:
         try:
-            socket = await connect(address, self._sockets, timeout_s=self._config.connect_timeout_s)
+            return await connect(address, self._sockets, timeout_s=self._config.connect_timeout_s)
         except OSError as error:
             reason = describe_error(error)
-            if self._log_filter.should_log(f"dial {node}", reason):
+            if self._log_filter.should_log(f"dial {node}", f"{address} {reason}"):
                 log.info(
                     "cannot reach another node; trying again",
-                    extra={"peer": node, "address": str(address), "reason": reason},
+                    extra={"peer": node or "node.join", "address": str(address), "reason": reason},
                 )
-            return
-        await self._handshake(node, socket, str(address))
+            return None
 
     def _tunnel_if_needed(self, node: NodeId, nursery: trio.Nursery) -> None:
         link = self._links.get(node)

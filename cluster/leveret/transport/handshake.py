@@ -31,13 +31,16 @@ from .handshake_frames import (
     read_frame,
     send_frame,
 )
-from .identity import Identity, NodeId
+from .identity import Address, Identity, NodeId
 from .security import ClusterCredentials
 from .wire import Wire
 
 __all__ = ["HELLO_CHANNEL", "PROOF_CHANNEL", "WELCOME_CHANNEL", "Handshaker", "Hello"]
 
 HELLO_CHANNEL, PROOF_CHANNEL, WELCOME_CHANNEL = "#hello", "#proof", "#welcome"
+
+PROBE_ENDED = "the two nodes can reach each other, and will use another connection"
+"""The refusal that ends a successful probe (see `dialler`). Nodes recognize this exact text."""
 
 
 @dataclass(frozen=True)
@@ -49,13 +52,16 @@ class Hello:
 
     identity: Identity
     dial_number: int
-    """Counts the connections that the sender has dialled, so a newer one has a higher number."""
+    """Counts the connections that the sender has dialled, so a newer one has a higher number.
+    It is 0 in a probe."""
     version: int
     oldest_version: int
     nonce: bytes
     resume_session: int = 0
     """The session ID of an existing link that should continue on this connection, or 0. The
     acceptor echoes the ID if it has that link; otherwise a new link starts."""
+    address: Address | None = None
+    """Where the sender can be dialled. Releases before format 8 neither send nor read it."""
 
     def payload(self) -> dict[str, object]:
         """Return the frame's payload."""
@@ -77,6 +83,7 @@ class Hello:
             "dial": self.dial_number,
             "nonce": self.nonce,
             "resume": self.resume_session,
+            **(self.address._asdict() if self.address and self.address.port else {}),
         }
 
     @classmethod
@@ -97,7 +104,8 @@ class Hello:
             instance_id=fields.byte_string("instance", low=1, high=64),
         )
         dial, resume = fields.integer("dial"), fields.optional_integer("resume")
-        return cls(identity, dial, version, oldest, fields.nonce(), resume)
+        address = fields.address() if fields.optional_integer("port") else None
+        return cls(identity, dial, version, oldest, fields.nonce(), resume, address)
 
 
 @dataclass(frozen=True)
@@ -108,12 +116,13 @@ class Handshaker:
     credentials: ClusterCredentials
     make_nonce: Callable[[int], bytes]
     hello_max_bytes: int
+    address: Address | None = None
 
     async def dial(
         self,
         wire: Wire,
         *,
-        expected_node: NodeId,
+        expected_node: NodeId | None,
         dial_number: int,
         check_peer: Callable[[Hello], None],
         resume_session: int = 0,
@@ -129,7 +138,7 @@ class Handshaker:
         my_body = await self._send_hello(wire, dial_number, resume_session)
         hello_frame = await self._read_frame(wire, HELLO_CHANNEL)
         peer_hello, their_body = self._parse_hello(wire, hello_frame), hello_frame.body
-        if peer_hello.identity.node != expected_node:
+        if expected_node not in (None, peer_hello.identity.node):
             raise HandshakeRefused(
                 f"the wrong node answered: expected node {expected_node}, but reached node "
                 f"{peer_hello.identity.node}. Check the addresses in the settings `node.cluster` "
@@ -168,6 +177,7 @@ class Handshaker:
             OLDEST_PROTOCOL_VERSION,
             self.make_nonce(NONCE_BYTES),
             resume_session,
+            self.address,
         )
         return await send_frame(wire, HELLO_CHANNEL, hello.payload())
 
@@ -193,6 +203,10 @@ class Handshaker:
                 f"node {peer.node} presented the wrong certificate. Each node needs its own "
                 "certificate, issued for this cluster"
             )
+        if peer == me:
+            if not hello.dial_number:  # `join` may name this node itself
+                raise HandshakeRefused(PROBE_ENDED)
+            raise HandshakeRefused("this node now has the last known address of another member")
         if peer.node == me.node:
             raise HandshakeRefused(
                 f"two nodes have the id {me.node}; give each node its own node.id"

@@ -23,7 +23,7 @@ from .config import TransportConfig
 from .dialler import Dialler
 from .errors import HandshakeRefused, TransportError
 from .formats import Format
-from .handshake import HELLO_CHANNEL, WELCOME_CHANNEL, Handshaker, Hello
+from .handshake import HELLO_CHANNEL, PROBE_ENDED, WELCOME_CHANNEL, Handshaker, Hello
 from .handshake_frames import check_format_supported, encode_frame, read_frame, send_refusal
 from .join_frames import JOIN_CHANNEL
 from .join_server import JoinServer
@@ -106,13 +106,15 @@ class Peers:
         listen: Address,
         members: Mapping[NodeId, Address],
         rng: random.Random,
+        seed: Address | None = None,
         config: TransportConfig | None = None,
         make_nonce: Callable[[int], bytes] = secrets.token_bytes,
         sockets: SocketFactory = trio.socket,
     ) -> None:
         """Set up the links. Nothing is opened before `run`.
 
-        `members` may include this node. `make_nonce(n)` must return n unpredictable bytes.
+        `members` may include this node, which then announces that address. `seed` is the address of
+        any member, in case they have moved. `make_nonce(n)` must return n unpredictable bytes.
         Simulations replace `make_nonce` and `sockets`.
 
         Raises `TransportError` if the certificate files are unusable or belong to another cluster.
@@ -133,7 +135,11 @@ class Peers:
         self._identity = identity
         self.config = config or TransportConfig()
         self._handshaker = Handshaker(
-            identity, credentials, make_nonce, self.config.hello_max_bytes
+            identity,
+            credentials,
+            make_nonce,
+            self.config.hello_max_bytes,
+            members.get(identity.node),
         )
         self.tls_files = tls = credentials.tls
         self._server_tls = tls.create_ssl_context(server_side=True) if tls else None
@@ -167,6 +173,8 @@ class Peers:
             links=self._links,
             relays=self._relays,
             handshake=self._handshake_as_dialler,
+            probe=self._probe,
+            seed=seed,
             log_filter=self._log_filter,
             config=self.config,
             rng=rng,
@@ -390,7 +398,7 @@ class Peers:
                 nursery.start_soon(self._tick_forever, nursery)
                 nursery.start_soon(self.routing_leases.run)
                 nursery.start_soon(self.delivery_leases.run)
-                nursery.start_soon(self._dialler.run_removal_checks)
+                nursery.start_soon(self._dialler.run_probes)
                 for node, address in list(self._members.items()):
                     self.add_peer(node, address)
                 task_status.started(bound)
@@ -472,6 +480,31 @@ class Peers:
             deadline_scope,
             log_subject=f"dial {node}",
             peer_address=peer_address,
+        )
+
+    async def _probe(self, connection: Connection, address: Address) -> None:
+        """Introduce this node to whichever member answers, so that the right one of them dials."""
+
+        def check_peer(peer_hello: Hello) -> None:
+            self._check_peer(peer_hello)
+            if (node := peer_hello.identity.node) < self._identity.node:
+                if node not in self._links:
+                    self._dialler.add_hint(node, address)
+                raise HandshakeRefused(PROBE_ENDED)
+
+        async def exchange_frames(wire: Wire) -> bool:
+            await self._handshaker.dial(
+                wire, expected_node=None, dial_number=0, check_peer=check_peer
+            )
+            return False
+
+        await self._run_handshake(
+            connection,
+            self._client_tls,
+            exchange_frames,
+            self._handshake_scope(),
+            log_subject=f"probe {address}",
+            peer_address=str(address),
         )
 
     def _handshake_scope(self) -> trio.CancelScope:
@@ -572,6 +605,9 @@ class Peers:
         await self._before_link_hook()
         self._check_peer(peer_hello)
         self._check_may_replace_link(peer_hello)
+        if peer_hello.identity.node < self._identity.node:
+            self._dialler.add_hint(peer_hello.identity.node, peer_hello.address)
+            raise HandshakeRefused(PROBE_ENDED)
         welcome_frame = encode_frame(WELCOME_CHANNEL, proof)
         if resumed is None:
             self._register_link(
@@ -587,11 +623,6 @@ class Peers:
     def _check_may_replace_link(self, peer_hello: Hello) -> None:
         """Raise `HandshakeRefused` unless this connection may replace the peer's current link."""
         peer, old = peer_hello.identity, self._links.get(peer_hello.identity.node)
-        if peer.node < self._identity.node:
-            raise HandshakeRefused(
-                f"refused a connection from node {peer.node}, because it was opened from the "
-                "wrong side"
-            )
         if old is None or old.failure_reason is not None:
             return
         known = old.peer_hello.identity
@@ -604,7 +635,8 @@ class Peers:
                 f"another process is already connected as node {peer.node}; give each node its "
                 "own node.id and data folder"
             )
-        if peer.boot == known.boot and peer_hello.dial_number <= old.dial_number:
+        is_probe = peer.node < self._identity.node
+        if not is_probe and peer.boot == known.boot and peer_hello.dial_number <= old.dial_number:
             raise HandshakeRefused("dropped a duplicate connection between two nodes")
 
     # Both sides
@@ -746,6 +778,7 @@ class Peers:
             old.fail("a newer connection to the same node replaces this one")
             self._report_down(old)
         self._links[node] = link
+        self._dialler.on_link_up(link)
         # `_check_peer` has ensured that this incarnation isn't older than the known one.
         self._incarnations[node] = peer.incarnation
         if peer.is_recovering:
@@ -817,6 +850,9 @@ class Peers:
             listener(node)
 
     def _warn_connection_failed(self, log_subject: str, peer_address: str, reason: str) -> None:
+        # Releases before format 8 end a probe with the second text.
+        if reason.endswith((PROBE_ENDED, "opened from the wrong side")):
+            return
         if self._log_filter.should_log(log_subject, reason):
             log.warning(
                 "could not connect to another node",

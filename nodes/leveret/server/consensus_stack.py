@@ -118,6 +118,7 @@ def build_transport(
         listen=config.peers.listen,
         members=membership.members,
         rng=rng,
+        seed=config.node.join,
         config=environment.transport_config,
         make_nonce=environment.secure_random_bytes,
         sockets=environment.peer_sockets,

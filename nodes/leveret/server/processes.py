@@ -19,6 +19,7 @@ from leveret.node.configuration.units import AUTO_PROCESSES
 from leveret.node.machine.folder import extra_process_numbers, process_folder
 from leveret.node.members.membership import CREDENTIALS_FOLDER, Membership, read_membership_at
 from leveret.transport import Address, ClusterCredentials
+from leveret.transport.listener import is_wildcard
 
 _SETTING_ORIGIN: Final = "node.processes"
 
@@ -81,17 +82,19 @@ def process_config(config: NodeConfig, process_number: int, process_count: int) 
             id=1,
             name=f"{name}.{process_number}",
             host=node.host or name,
-            join=None,
             definitions=None,
         )
         origins["node.name"] = _SETTING_ORIGIN
         origins.pop("node.id", None)
+        if config.origin("peers.listen") == "default":
+            listen = first.listen or listen
         if membership is None:
             credentials = config.node.data_dir / CREDENTIALS_FOLDER
             token = node.token or ClusterCredentials.load(credentials).token
             node = dataclasses.replace(node, join=first.members[first.node], token=token)
-        if config.origin("peers.listen") == "default":
-            listen = first.listen or listen
+        elif node.join is None or not is_wildcard(listen.host):
+            # If the machine has a new address, the processes meet at the first one.
+            node = dataclasses.replace(node, join=listen)
         listen = listen._replace(port=listen.port + process_number - 1)
         # The configured certificate belongs to the first process. Each other process gets its own
         # when it joins the cluster.

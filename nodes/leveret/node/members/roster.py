@@ -39,8 +39,6 @@ POLL_INTERVAL_S: Final = 0.1
 """How often to check for nodes to admit."""
 RETRY_DELAY_S: Final = 5.0
 """How long to wait before proposing the same node's admission again."""
-ADDRESS_SWITCH_INTERVAL_S: Final = 5.0
-"""How long to try each address of a node that has two possible addresses."""
 REMOVAL_GRACE_S: Final = 2.0
 """How long the links to a removed node stay open, so that the node can learn of its removal."""
 
@@ -85,10 +83,8 @@ class Roster:
 
     async def run(self) -> None:
         """Admit new members and disconnect removed ones, until cancelled."""
-        began_s = trio.current_time()
         while True:
             now_s = trio.current_time()
-            self._alternate_addresses(now_s - began_s)
             self._admit_connected_nodes(now_s)
             for node in [node for node, at_s in self._disconnect_at_s.items() if now_s >= at_s]:
                 del self._disconnect_at_s[node]
@@ -100,19 +96,9 @@ class Roster:
         """Return the catalog's nodes, plus the configured members that it doesn't know yet."""
         model = self._catalog.model
         waiting = {n: at for n, at in self._member.members.items() if n not in model.removed_nodes}
-        return waiting | member_addresses(model)
-
-    def _alternate_addresses(self, elapsed_s: float) -> None:
-        """Alternate between a down node's configured address and its address in the catalog.
-
-        If all nodes have moved, the catalog can't be updated until a majority has reconnected.
-        """
-        down_nodes = self._initial_members.keys() - self._links.up_nodes - {self._member.node}
-        known = member_addresses(self._catalog.model) if down_nodes else {}
-        for node in down_nodes & known.keys():
-            if self._initial_members[node] != known[node]:
-                is_first = elapsed_s // ADDRESS_SWITCH_INTERVAL_S % 2 == 0
-                self._links.add_peer(node, self._initial_members[node] if is_first else known[node])
+        # After a move, the catalog has this node's old address until the node has registered.
+        own = {n: at for n, at in waiting.items() if n == self._member.node}
+        return waiting | member_addresses(model) | own
 
     def _admit_connected_nodes(self, now_s: float) -> None:
         model = self._catalog.model
