@@ -18,6 +18,7 @@ import pytest
 from hatchling.builders.wheel import WheelBuilder
 
 from leveret.cli.ctl.command import commands_by_subject
+from leveret.consensus import NEWEST_FORMAT
 from leveret.management.http.app import all_routes
 from leveret.management.operations.registry import OPERATIONS
 from tests.support.draw_architecture import UPWARD_IMPORTS
@@ -338,6 +339,24 @@ def test_all_that_tests_use_is_locked_to_exact_versions_without_an_address() -> 
     assert [] == [line for line in lines if not re.fullmatch(r"[\w.-]+==[\w.]+", line)]
     missing = {re.split(r"[<>=]", requirement)[0] for requirement in wanted} - locked
     assert missing == set(), f'run: make upgrade ONLY="{" ".join(missing)}"'
+
+
+def test_each_new_format_has_a_new_version_and_all_files_name_it() -> None:
+    def read(path: str) -> str:
+        return (ROOT / path).read_text(encoding="utf-8")
+
+    version = tomllib.loads(read("pyproject.toml"))["project"]["version"]
+    rows = re.findall(r"\n\| (\d+) \| (\d+)\.(\d+)\.0 \|", read("docs/guides/upgrade.md"))
+    since = {int(number): (int(major), int(minor)) for number, major, minor in rows}
+
+    assert all(since[number] < since[number + 1] for number in range(7, NEWEST_FORMAT))
+    assert since[NEWEST_FORMAT] <= tuple(map(int, version.split(".")[:2]))
+    assert f'\nversion = "{version}"' in read("nodes/leveret-client/pyproject.toml")
+    assert f'version: {version}\nappVersion: "{version}"' in read(
+        "docs/examples/deploy/chart/Chart.yaml"
+    )
+    assert f"image: leveret:{version}\n" in read("docs/examples/deploy/chart/values.yaml")
+    assert version == re.findall(r"(?:This will be |## \[)([\d.]+)", read("CHANGELOG.md"))[0]
 
 
 def test_the_changelog_keeps_its_form() -> None:

@@ -751,7 +751,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "format-without-the-absent": Mutation(
         "a later format is agreed on while a member is down that may not know it",
         SourceEdit(
-            "leveret.node.members.upgrades:FormatUpgrader.propose_if_supported",
+            "leveret.node.members.upgrades:FormatUpgrader._next_upgrade",
             "if identity is None:",
             "if identity is None:\n    continue\nif identity is None:",
         ),
@@ -761,7 +761,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "format-that-one-knows": Mutation(
         "a later format is agreed on as soon as one member knows it",
         SourceEdit(
-            "leveret.node.members.upgrades:FormatUpgrader.propose_if_supported",
+            "leveret.node.members.upgrades:FormatUpgrader._next_upgrade",
             "newest = min(",
             "newest = max(",
         ),

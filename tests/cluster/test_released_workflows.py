@@ -2,15 +2,11 @@
 
 import json
 import os
-import signal
-import subprocess
-import sys
-from contextlib import contextmanager
 
 import pytest
 
 from tests.support import released
-from tests.support.programs import Program
+from tests.support.released import worker_of
 
 SHOP = """
 import os, time
@@ -97,7 +93,6 @@ run = shop.order.run("order-7")
 run.signal("approved", "yes")
 print(json.dumps([one.result(timeout=120) for one in (run, shop.split_bill.run("bill-7"))]))
 """
-WORKER = "import os; os.setsid(); from leveret.cli.main import main; main()"
 DEPLOYED = (
     SHOP
     + """
@@ -161,21 +156,6 @@ shop.checked.run("interrupted").result(timeout=120)
 shop.checked.start("new").result(timeout=120)
 print(run.result(timeout=120))
 """
-
-
-@contextmanager
-def worker_of(release, environment, url, folder):
-    """Run a worker until it is killed. Yield a function that runs a program of its release."""
-    environment = {**environment, "URL": url, "RELEASE": release}
-    command = [sys.executable, "-c", WORKER, "worker", "-A", "shop"]
-    with Program(command, environment=environment, cwd=folder) as worker:
-        try:
-            yield lambda program: subprocess.check_output(
-                [sys.executable, "-c", program], env=environment, timeout=240, cwd=folder
-            )
-        finally:
-            # The group includes the child process that executes the steps.
-            os.killpg(worker._process.pid, signal.SIGKILL)
 
 
 @pytest.mark.parametrize("format_", [pytest.param(4, marks=pytest.mark.soak), 6])

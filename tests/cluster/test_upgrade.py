@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import math
+import os
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
+from queue import SimpleQueue
 
 import pika
 import pytest
+from paho.mqtt.client import Client
+from paho.mqtt.enums import CallbackAPIVersion
 
 from chaos.delivery_check import check_deliveries
 from chaos.pika_load import Consumer, Publisher
@@ -17,6 +24,7 @@ from leveret.cli.control_client import call_node_blocking
 from leveret.consensus import NEWEST_FORMAT
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing, ClusterStatus, NodeDigests
+from leveret.node.version import version
 from tests.cluster.conftest import Opener
 from tests.support import nodes, released
 from tests.support.nodes import LeveretProcess
@@ -51,6 +59,47 @@ def members(tmp_path: Path, old: dict[str, str]) -> Iterator[list[LeveretProcess
             member.kill()
 
 
+class Load:
+    """A publisher and a consumer that work while nodes are replaced."""
+
+    def __init__(self, members, publish, consume, *, gap_max_s: float = math.inf) -> None:
+        self._members, self._publish, self._consume = members, publish, consume
+        self._gap_max_s = gap_max_s
+        self._published, self._confirmed, self._deliveries = 0, [], []
+
+    def replace(self, place: int, program: dict[str, str] | None, *, kills: bool = False) -> None:
+        """Stop a node, and start another program on its data, while clients of others work."""
+        member = self._members[place]
+        others = [one for one in self._members if one is not member]
+        consumer = self._consume(others[0].urls[0], QUEUE)
+        publisher = self._publish(others[1].urls[0], QUEUE, first=self._published, window=2)
+        publisher.wait_confirmed(100)
+        install(member, program, kills=kills)
+        publisher.wait_confirmed(len(publisher.confirmed) + 100)
+        publisher.finish()
+        consumer.wait_until(
+            "all", lambda: consumer.distinct_numbers >= set(publisher.confirmed), within_s=60
+        )
+        consumer.close()
+        print(f"node {place + 1} replaced: no confirm for {publisher.longest_gap_s:.2f} s")
+        assert publisher.longest_gap_s < self._gap_max_s
+        self._published = publisher.next_number
+        self._confirmed.extend(publisher.confirmed)
+        self._deliveries.extend(consumer.deliveries)
+
+    def check(self) -> None:
+        verdict = check_deliveries(self._published, self._confirmed, self._deliveries)
+        assert verdict.is_pass, verdict
+
+
+def install(member: LeveretProcess, program: dict[str, str] | None, *, kills: bool = False) -> None:
+    if kills:
+        member.kill()
+    assert 0 == member.stop()
+    member.environment = program
+    member.start()
+
+
 def status(member: LeveretProcess) -> ClusterStatus:
     assert member.data is not None
     return call_node_blocking(member.data, "cluster status", ClusterStatus)
@@ -63,7 +112,7 @@ def wait_alike(members: list[LeveretProcess]) -> None:
         found = [
             call_node_blocking(m.data, "digests", NodeDigests).groups for m in members if m.data
         ]
-        if found[0] == found[1] == found[2]:
+        if all(one == found[0] for one in found):
             return
         assert time.monotonic() < deadline, found
         time.sleep(0.1)
@@ -170,41 +219,18 @@ def test_a_cluster_is_upgraded_node_by_node_and_back_by_one_under_load(
     consume: Callable[..., Consumer],
 ) -> None:
     connect(members[0].urls[0]).channel().queue_declare(QUEUE, durable=True)
-    published, confirmed, deliveries = 0, [], []
+    load = Load(members, publish, consume, gap_max_s=GAP_MAX_S)
 
-    def replace(place: int, program: dict[str, str] | None) -> None:
-        """Stop a node, and start another program on its data, while clients of others work."""
-        nonlocal published
-        others = [member for member in members if member is not members[place]]
-        consumer = consume(others[0].urls[0], QUEUE)
-        publisher = publish(others[1].urls[0], QUEUE, first=published, window=2)
-        publisher.wait_confirmed(100)
-        assert 0 == members[place].stop()
-        members[place].environment = program
-        members[place].start()
-        publisher.wait_confirmed(len(publisher.confirmed) + 100)
-        publisher.finish()
-        consumer.wait_until(
-            "all", lambda: consumer.distinct_numbers >= set(publisher.confirmed), within_s=15
-        )
-        consumer.close()
-        print(f"node {place + 1} replaced: no confirm for {publisher.longest_gap_s:.2f} s")
-        assert publisher.longest_gap_s < GAP_MAX_S
-        published = publisher.next_number
-        confirmed.extend(publisher.confirmed)
-        deliveries.extend(consumer.deliveries)
-
-    replace(0, None)
-    replace(1, None)
-    replace(1, old)
-    replace(1, None)
+    load.replace(0, None)
+    load.replace(1, None)
+    load.replace(1, old)
+    load.replace(1, None)
     assert old_format == status(members[0]).format
     wait_alike(members)
-    replace(2, None)
+    load.replace(2, None)
     wait_format(members[0], NEWEST_FORMAT)
 
-    verdict = check_deliveries(published, confirmed, deliveries)
-    assert verdict.is_pass, verdict
+    load.check()
     seen = {node.node: node.newest_format for node in status(members[1]).nodes}
     assert dict.fromkeys((1, 2, 3), NEWEST_FORMAT) == seen
 
@@ -225,3 +251,162 @@ def test_a_cluster_is_upgraded_node_by_node_and_back_by_one_under_load(
     members[2].start()
     with pika.BlockingConnection(pika.URLParameters(members[2].urls[0])) as connection:
         assert 0 == connection.channel().queue_declare(QUEUE, passive=True).method.message_count
+
+
+SHOP = """
+import os
+from leveret.tasks import App
+
+app = App("shop", broker=os.environ["URL"], backend="rpc://")
+
+def release():
+    return os.environ["RELEASE"]
+
+@app.workflow
+async def order(flow, first):
+    @flow.query
+    def stage():
+        return first + len(seen)
+
+    seen = []
+    for number in range(first, 4):
+        await flow.wait_for(f"stage-{number}", timeout=3600)
+        seen.append(await flow.call(release))
+    return " ".join(seen)
+"""
+ADVANCE_RUNS = """
+import shop, time
+stage = %d
+shop.order.start(f"run-{stage}", stage)
+for run in [shop.order.run(f"run-{number}") for number in range(stage + 1)]:
+    run.signal(f"stage-{stage}")
+    if stage == 3:
+        print(run.result(timeout=120))
+    while stage < 3 and run.query("stage", timeout=120) <= stage:
+        time.sleep(0.1)
+"""
+
+
+def ctl(member: LeveretProcess, *arguments: str) -> str:
+    """Run `leveret ctl` of the release that the member runs."""
+    command = [
+        sys.executable,
+        "-m",
+        "leveret.cli.main",
+        "ctl",
+        *arguments,
+        "--data-dir",
+        member.data,
+    ]
+    return subprocess.check_output(command, env=member.environment, text=True, timeout=120)
+
+
+def add_retained_message(port: int, stage: int) -> None:
+    """Retain a message, and check that a new subscriber gets those of all stages so far."""
+    client, came = Client(CallbackAPIVersion.VERSION2), SimpleQueue()
+    client.on_message = lambda _client, _data, message: came.put(message.payload)
+    client.username_pw_set("guest", "guest")
+    client.connect("127.0.0.1", port)
+    client.loop_start()
+    try:
+        client.publish(f"stage/{stage}", stage, qos=1, retain=True).wait_for_publish(60)
+        client.subscribe("stage/#")
+        assert {int(came.get(timeout=60)) for _ in range(stage + 1)} == set(range(stage + 1))
+    finally:
+        client.disconnect()
+        client.loop_stop()
+
+
+def add_messages(connection: pika.BlockingConnection, stage: int) -> None:
+    """Leave a delayed message and three dead letters, and remove others in various ways."""
+    channel, body = connection.channel(), b"%d" % stage
+    channel.confirm_delivery()
+    channel.exchange_declare(
+        "later", "x-delayed-message", durable=True, arguments={"x-delayed-type": "fanout"}
+    )
+    channel.queue_declare("kept", durable=True)
+    channel.queue_bind("kept", "later")
+    channel.basic_publish("later", "", body, pika.BasicProperties(headers={"x-delay": 3_600_000}))
+    dead = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "kept"}
+    rules = {"full": {"x-max-length": 0}, "expired": {"x-message-ttl": 1}, "rejected": {}}
+    for name, rule in rules.items():
+        channel.queue_declare(name, durable=True, arguments=dead | rule)
+        channel.basic_publish("", name, body)
+    channel.basic_reject(channel.basic_get("rejected")[0].delivery_tag, requeue=False)
+    channel.queue_declare("deleted", durable=True)
+    for remove in channel.queue_purge, channel.queue_delete:
+        channel.basic_publish("", "deleted", body)
+        remove("deleted")
+    came = channel.consume("kept", inactivity_timeout=60)
+    expected = sorted(3 * [*range(stage + 1)])
+    assert sorted(int(next(came)[2]) for _ in expected) == expected
+
+
+@pytest.mark.parametrize("old_format", [NEWEST_FORMAT - 1])
+@pytest.mark.parametrize("count", [1, 3])
+def test_nodes_with_a_held_format_go_forward_back_and_forward_for_good(
+    request, tmp_path, count, old, old_format, connect, publish, consume
+) -> None:
+    settings = ["consensus.snapshot_entries=200", "management.listen="]
+    members = (
+        nodes.members(tmp_path, settings=settings)
+        if count > 1
+        else [nodes.node(tmp_path, settings=settings)]
+    )
+    first, mqtt_port = members[0], nodes.free_port()
+    first.arguments += ["--set", f"mqtt.listen=127.0.0.1:{mqtt_port}"]
+    (tmp_path / "shop.py").write_text(SHOP)
+    for member in members:
+        request.addfinalizer(member.kill)
+        member.environment = old
+        member.launch()
+    for member in members:
+        member.wait_ready()
+    wait_format(first, old_format)
+    connect(first.urls[0]).channel().queue_declare(QUEUE, durable=True)
+    load = Load(members, publish, consume)
+
+    def work(stage: int) -> list[str]:
+        add_retained_message(mqtt_port, stage)
+        with connect(members[-1].urls[0]) as connection:
+            add_messages(connection, stage)
+        release = "old" if first.environment else "new"
+        with released.worker_of(
+            release, first.environment or os.environ, first.urls[0], tmp_path
+        ) as run:
+            return run(ADVANCE_RUNS % stage).decode().splitlines()
+
+    def install_everywhere(program: dict[str, str] | None) -> None:
+        for place, member in enumerate(members):
+            if count == 1:
+                install(member, program)
+            else:  # A stopped node leaves snapshots, and a killed one also leaves a log to replay.
+                load.replace(place, program, kills=place == 0)
+            wait_alike(members)
+        now = status(first)
+        assert old_format == now.format
+        assert {program is None} == {node.version == version() for node in now.nodes}
+        assert {0} == {node.put_aside for node in now.nodes}
+
+    work(0)
+    ctl(first, "set_global_parameter", "hold_format", "true")
+    install_everywhere(None)
+    work(1)
+    assert "The format is held" in ctl(first, "cluster", "status")
+    install_everywhere(old)
+    work(2)
+    install_everywhere(None)
+    ctl(first, "clear_global_parameter", "hold_format")
+    for member in members:
+        wait_format(member, NEWEST_FORMAT)
+
+    assert ["old new old new", "new old new", "old new", "new"] == work(3)
+    load.check()
+    rows = call_node_blocking(first.data, "list_queues", ClusterListing[QueueInfo]).rows
+    balances = {row.name: row.balance for row in rows}
+    assert [3, 1] == [
+        balances[name].present_by_state["delayed"] for name in ("kept", "amq.delayed.later")
+    ]
+    wait_alike(members)
+    for member in members:
+        assert "Traceback" not in member.log_text()

@@ -174,7 +174,6 @@ def test_the_queues_of_chords_and_schedules_are_recognized() -> None:
 @pytest.mark.parametrize("kind", ["classic", "quorum", "stream"])
 async def test_a_marked_queue_refuses_at_its_bound_and_drops_nothing(autojump_clock, kind, bound):
     async with managed() as here, connect(here.cluster.url) as one, one.channel() as channel:
-        await trio.sleep(2)  # the cluster agrees on its format
         await set_policy(here.api, {"max-length-bytes": 1})
         await set_policy(here.api, bound, "operator-policies")
         await channel.declare_queue("mine", arguments={"x-queue-type": kind, **system_mark("lock")})
@@ -208,7 +207,6 @@ async def test_workers_mark_their_queues_once_all_nodes_know_the_mark(
 async def test_no_consumer_timeout_takes_back_a_permit(autojump_clock, is_policy) -> None:
     settings = {} if is_policy else {"limits.consumer_timeout_s": 2}
     async with managed(**settings) as here:
-        await trio.sleep(2)  # the cluster agrees on its format
         if is_policy:
             await set_policy(here.api, {"consumer-timeout": 2_000})
         async with connect(here.cluster.url) as one, one.channel() as channel:

@@ -5,12 +5,18 @@ from __future__ import annotations
 import pytest
 import trio
 
+from leveret.broker.global_parameters import HOLD_FORMAT, make_set_parameter_command
 from leveret.catalog import Catalog, CatalogMachine
 from leveret.catalog import commands as c
 from leveret.catalog.model import NodeVersion, PasswordHash
+from leveret.consensus import NEWEST_FORMAT
+from leveret.management.operations.table import SUPERUSER, OperationError, Principal
+from leveret.node.members import upgrades
 from leveret.node.members.upgrades import POLL_INTERVAL_S, FormatUpgrader
+from leveret.server.listeners import ClientListeners
 from leveret.transport import Identity, NodeId
 from tests.support.catalog_groups import Group
+from tests.support.http_api import managed
 from tests.support.links import Links as CatalogLinks
 from tests.transport.support import identity
 
@@ -44,14 +50,14 @@ class Lab:
 @pytest.fixture
 def lab(nursery: trio.Nursery) -> Lab:
     made = Lab()
-    upgrades = FormatUpgrader(
+    upgrader = FormatUpgrader(
         identity(1, newest_format=2),
         links=made,
         catalog=made.catalog,
         is_leader=lambda: made.is_leader,
         members=lambda: made.members,
     )
-    nursery.start_soon(upgrades.run)
+    nursery.start_soon(upgrader.run)
     return made
 
 
@@ -81,3 +87,55 @@ async def test_who_does_not_lead_proposes_nothing(
     lab: Lab, autojump_clock: trio.testing.MockClock
 ) -> None:
     assert 1 == await lab.format()
+
+
+async def test_a_hold_that_the_leader_has_not_applied_yet_counts(lab: Lab, autojump_clock) -> None:
+    async def catch_up(_: float) -> None:
+        lab.do(make_set_parameter_command(lab.catalog.model, HOLD_FORMAT, value=True))
+
+    lab.catalog.barrier, lab.is_leader = catch_up, True
+
+    assert 1 == await lab.format()
+
+
+@pytest.mark.parametrize("nodes", [1, 3, 5])
+async def test_a_new_cluster_serves_only_in_the_newest_format(
+    nodes: int, autojump_clock, monkeypatch
+) -> None:
+    formats, serve = [], ClientListeners.serve
+
+    async def note_format(self: ClientListeners, nursery: trio.Nursery) -> None:
+        formats.append(self._stack.catalog.model.format)
+        await serve(self, nursery)
+
+    monkeypatch.setattr(ClientListeners, "serve", note_format)
+    monkeypatch.setattr(upgrades, "POLL_INTERVAL_S", 3600)
+    async with managed(nodes):
+        assert [NEWEST_FORMAT] * nodes == formats
+
+
+async def test_a_hold_is_shown_until_an_administrator_clears_it(
+    autojump_clock, monkeypatch
+) -> None:
+    async def state() -> tuple[int, bool, list[str]]:
+        await trio.sleep(30)
+        status = await here.controls[1].invoke(SUPERUSER, "cluster status", {})
+        problems = [one["kind"] for one in await here.api.get("/api/problems")]
+        return status.format, status.is_format_held, problems
+
+    old, hold = NEWEST_FORMAT - 1, {"name": HOLD_FORMAT}
+    monkeypatch.setattr(upgrades, "node_version_of", lambda one: NodeVersion(one.node, "old", old))
+    async with managed() as here:
+        invoke = here.controls[1].invoke
+        await invoke(SUPERUSER, "set_global_parameter", {**hold, "value": True})
+        monkeypatch.undo()
+        with pytest.raises(OperationError, match="Not administrator"):
+            await invoke(
+                Principal("ada", frozenset({"policymaker"})), "clear_global_parameter", hold
+            )
+        assert (old, True, ["format_held"]) == await state()
+        assert HOLD_FORMAT not in str(await here.api.get("/api/definitions"))
+
+        await invoke(SUPERUSER, "clear_global_parameter", hold)
+
+        assert (NEWEST_FORMAT, False, []) == await state()

@@ -199,7 +199,7 @@ async def test_a_new_node_takes_processors_at_once_and_one_among_older_programs_
     arguments = {"vhost": "/", "name": "s", "definition": json.dumps(VALUE)}
     async with managed() as here:
         done = await here.controls[1].invoke(SUPERUSER, "set_processor", arguments)
-    monkeypatch.setattr(FormatUpgrader, "propose_if_supported", lambda _: None)
+    monkeypatch.setattr(FormatUpgrader, "_next_upgrade", lambda _: None)
     async with managed() as here:
         with pytest.raises(
             OperationError,

@@ -107,7 +107,9 @@ async def start(catalog: Applied, name: str) -> None:
 
     async def work() -> object:
         facade, outside = cast("Catalog", catalog), cast("Environment", Here())
-        return await register_node(NodeConfig(), member, facade, me, outside)
+        return await register_node(
+            NodeConfig(), member, facade, me, outside, trio.lowlevel.checkpoint
+        )
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(run_unless_stopped, stop, work)

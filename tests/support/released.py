@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
+import sys
+import tomllib
+from contextlib import contextmanager
 from io import BytesIO
 from pathlib import Path
 from zipfile import ZipFile
 
 import pytest
 
+from tests.support.programs import Program
+
 ROOT = Path(__file__).parents[2]
 COMMIT = "6fa3d11"
 """What counts as the first release: it knows format 1."""
 COMMITS = {1: COMMIT, 3: "c9f7d6c", 4: "42d9ba6", 5: "181864c7", 6: "b5b2ed01", 7: "de5609d2"}
 """The versions from which clusters must be able to upgrade, by their formats."""
+WORKER = "import os; os.setsid(); from leveret.cli.main import main; main()"
 
 
 def environment(folder: Path, commit: str = COMMIT) -> dict[str, str]:
@@ -22,11 +29,29 @@ def environment(folder: Path, commit: str = COMMIT) -> dict[str, str]:
 
     Skips the test where the clone does not reach so far back.
     """
-    command = ["git", "archive", "--format=zip", "-0", commit, "cluster", "nodes"]
+    command = ["git", "archive", "--format=zip", "-0", commit, "cluster", "nodes", "pyproject.toml"]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"{commit} is not in this clone: {archive.stderr.decode().strip()}")
     with ZipFile(BytesIO(archive.stdout)) as files:
         files.extractall(folder)
+    version = tomllib.loads((folder / "pyproject.toml").read_text())["project"]["version"]
+    (info := folder / "nodes" / f"leveret-{version}.dist-info").mkdir(exist_ok=True)
+    (info / "METADATA").write_text(f"Name: leveret\nVersion: {version}\n")
     # Before the installed package, whose path is the same for all else.
     return {**os.environ, "PYTHONPATH": f"{folder / 'cluster'}{os.pathsep}{folder / 'nodes'}"}
+
+
+@contextmanager
+def worker_of(release, environment, url, folder):
+    """Run a worker until it is killed. Yield a function that runs a program of its release."""
+    environment = {**environment, "URL": url, "RELEASE": release}
+    command = [sys.executable, "-c", WORKER, "worker", "-A", "shop"]
+    with Program(command, environment=environment, cwd=folder) as worker:
+        try:
+            yield lambda program: subprocess.check_output(
+                [sys.executable, "-c", program], env=environment, timeout=240, cwd=folder
+            )
+        finally:
+            # The group includes the child process that executes the steps.
+            os.killpg(worker._process.pid, signal.SIGKILL)

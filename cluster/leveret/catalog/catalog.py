@@ -4,34 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, Protocol, TypeVar, cast
+from typing import Protocol, TypeVar, cast
 
-import trio
-
-from leveret.actors import Latch, require_task
+from leveret.actors import Latch
 from leveret.catalog.apply_tracker import ApplyProgress, ApplyTracker
 from leveret.catalog.commands import (
     AsUser,
     Command,
     CommandResult,
-    DeclareExchange,
     Event,
     Refusal,
     Restored,
     adapt_to_format,
     encode,
 )
-from leveret.catalog.delay_queues import DELAYED_MESSAGE
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import Binding, CatalogModel, Entity
 from leveret.catalog.quorum_reads import QuorumReads
-from leveret.consensus import NEWEST_FORMAT, UnknownReply
+from leveret.consensus import UnknownReply
 from leveret.transport import Format, Peers
 
 E = TypeVar("E", bound=Entity)
-
-FORMAT_UPGRADE_TIMEOUT_S: Final = 2.0
-FORMAT_POLL_INTERVAL_S: Final = 0.05
 
 
 class CatalogGroup(ApplyProgress, Protocol):
@@ -92,7 +85,8 @@ class Catalog:
         self._next_barrier: Latch | None = None
         """The latch for the next read barrier. All callers that arrive while a barrier is in flight
         wait for it."""
-        self._may_wait_for_format = True
+        self._announced_format = self.model.format
+        self._upgrade_listeners: list[Callable[[], object]] = []
         self.needs_users: Callable[[], bool] = lambda: False
         """Whether anybody reads the users of events. Only then does the log store them."""
         group.on_applied(self._notify_listeners)
@@ -173,7 +167,6 @@ class Catalog:
             replies.append(reply)
             answered.open()
 
-        await self.wait_for_format(command)
         self.submit(command, on_done, user)
         if not await answered.wait(within_s):
             raise CatalogTimeout(
@@ -184,21 +177,9 @@ class Catalog:
             raise ChangeRefused(replies[0])
         return replies[0]
 
-    async def wait_for_format(self, command: Command[E]) -> None:
-        """Wait briefly for a format upgrade if `command` has a better variant in that format.
-
-        A new or upgraded cluster agrees on its format version shortly after it starts. A timeout
-        means that some member runs an older release, so only the first such command waits.
-        """
-        needed = adapt_to_format(command, NEWEST_FORMAT).required_format
-        if isinstance(command, DeclareExchange) and command.type == DELAYED_MESSAGE:
-            needed = Format.DELAY_QUEUES
-        if self._may_wait_for_format and needed > command.required_format:
-            await require_task()
-            with trio.move_on_after(FORMAT_UPGRADE_TIMEOUT_S):
-                while self.model.format < needed:  # noqa: ASYNC110 - there is no event for it
-                    await trio.sleep(FORMAT_POLL_INTERVAL_S)
-            self._may_wait_for_format = False
+    def on_upgrade(self, listener: Callable[[], object]) -> None:
+        """Call `listener` whenever the cluster has switched to a newer format."""
+        self._upgrade_listeners.append(listener)
 
     async def barrier(self, within_s: float) -> None:
         """Wait until the model contains every change that was committed before the call.
@@ -254,3 +235,7 @@ class Catalog:
             is_binding = not isinstance(event, Restored) and isinstance(event.entity, Binding)
             for listener in self._binding_listeners if is_binding else self._listeners:
                 listener(event)
+        if self._announced_format != self.model.format:
+            self._announced_format = self.model.format
+            for notify in self._upgrade_listeners:
+                notify()

@@ -1,8 +1,8 @@
 """Format versions, which let nodes of different releases run in one cluster.
 
 A format version covers the commands, snapshots and messages that a release understands. The cluster
-uses the newest version that all members support. It records the version in the catalog and never
-lowers it.
+uses the newest version that all members support, unless an operator holds the current one. It
+records the version in the catalog and never lowers it.
 
 Each batch in the log carries the version that was in use when it was submitted. A node that doesn't
 support that version stops before applying the batch, because its state would diverge.
@@ -62,6 +62,7 @@ class Format:
     BALANCES: Final = 8
     CLUSTER_CLOCK: Final = 8
     DELAY_QUEUES: Final = 8  # before it, an exchange's delayed messages wait in their destinations
+    INTAKE: Final = 8  # blocked and sealed queues; requests for room
     LEASES: Final = 8
     MQTT_SESSION_END: Final = 8
     PEEK_COUNTS: Final = 8

@@ -46,6 +46,8 @@ class CatalogFollower:
         self._maybe_deleted = PacedQueue(self._remove_if_deleted)
         self._maybe_led = PacedQueue(self._start_if_needed)
         self._policy_changes = PacedQueue(self._apply_policy)
+        upgraded = PacedQueue(self._wake_if_leading)
+        directory.catalog.on_upgrade(lambda: upgraded.extend(directory.queue_actors))
         directory.catalog.on_change(self._on_catalog_changed, include_bindings=True)
         directory.catalog.index_builders.append(self._policies.system_queues.prepare_rebuild)
         directory.logs.on_role_change(self._on_role_changed)
@@ -64,6 +66,11 @@ class CatalogFollower:
         if queue is not None and is_stopped and self._has_background_work(queue):
             self._directory.queue(uid)
             self._directory.role_changes.extend((uid,))
+
+    def _wake_if_leading(self, uid: int) -> None:
+        queue = self._catalog.model.queue_by_uid(uid)
+        if queue is not None and self._directory.running_leader(uid) is not None:
+            self._wake_queue(queue)
 
     def _remove_if_deleted(self, uid: int) -> None:
         if self._catalog.model.queue_by_uid(uid) is None:

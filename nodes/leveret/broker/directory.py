@@ -527,14 +527,8 @@ class ActorDirectory:
         return self.catalog.model.format
 
     def supports_format(self, version: int) -> bool:
-        """Return whether the cluster uses a format, or will in a moment because all nodes can.
-
-        A new cluster starts with format 1, and may serve its first clients before it upgrades.
-        """
-        model = self.catalog.model
-        return model.format >= version or all(
-            self._links.newest_format(NodeId(one.id)) >= version for one in model.nodes()
-        )
+        """Return whether the cluster uses this format or a newer one."""
+        return self.catalog.model.format >= version
 
     def compile_selector(self, source: bytes) -> Selector:
         """Compile the selector of a consumer."""

@@ -18,6 +18,8 @@ COMPONENT: Final = "global"
 CLUSTER_NAME: Final = "cluster_name"
 CLUSTER_SPECIFIC_NAMES: Final = frozenset({CLUSTER_NAME, "cluster_tags", "internal_cluster_id"})
 """Parameters that RabbitMQ sets itself. Importing another cluster's file skips them."""
+HOLD_FORMAT: Final = "hold_format"
+"""Keeps the cluster's data format, so that the nodes can go back to the previous release."""
 
 
 def make_set_parameter_command(model: CatalogModel, name: str, value: object) -> SetParameter:
@@ -50,6 +52,11 @@ def cluster_display_name(model: CatalogModel, configured: str) -> str:
     return configured if named is None else str(decode_parameter_value(named))
 
 
+def is_format_held(model: CatalogModel) -> bool:
+    """Return whether an operator holds the format. Any value does, because a switch is final."""
+    return HOLD_FORMAT in global_parameters(model)
+
+
 def decode_parameter_value(parameter: Parameter) -> Any:  # noqa: ANN401 - any JSON
     """Return the decoded value of a global parameter."""
     return msgspec.json.decode(parameter.value)["value"]
@@ -57,7 +64,7 @@ def decode_parameter_value(parameter: Parameter) -> Any:  # noqa: ANN401 - any J
 
 def export_global_parameters(model: CatalogModel) -> list[dict[str, object]]:
     """Return the `global_parameters` section of an export, sorted by name."""
-    found = sorted(global_parameters(model).items())
+    found = sorted(one for one in global_parameters(model).items() if one[0] != HOLD_FORMAT)
     return [{"name": name, "value": decode_parameter_value(parameter)} for name, parameter in found]
 
 

@@ -360,9 +360,8 @@ async def _run_broker(
                 )
             )
             if await run_unless_stopped(
-                stop, partial(_join_cluster, context, stack, introductions, nursery)
+                stop, partial(_join_cluster, context, stack, introductions, upgrader, nursery)
             ):
-                upgrader.propose_if_supported()  # before a new cluster gets its first queue
                 stack.environment.tune_gc()
                 if stack.environment.collect_garbage is not None:
                     nursery.start_soon(
@@ -374,7 +373,7 @@ async def _run_broker(
                 nursery.start_soon(context.links.run)
                 nursery.start_soon(RunWatchdog(context).run)
                 if is_managed:
-                    nursery.start_soon(directory.audit.flush_when_supported)
+                    directory.audit.flush_when_supported()
                 if stack.environment.has_control_socket or context.endpoints.management:
                     nursery.start_soon(watch_problems, context)
                 context.phase = "serving"
@@ -402,6 +401,7 @@ async def _join_cluster(
     context: NodeContext,
     stack: ConsensusStack,
     introductions: PeerMetadataExchange,
+    upgrader: FormatUpgrader,
     nursery: trio.Nursery,
 ) -> bool:
     """Found or rejoin the cluster. Return True once the node may serve clients."""
@@ -422,7 +422,12 @@ async def _join_cluster(
     )
     await stack.clock.is_set.wait()
     later = await register_node(
-        context.config, membership, catalog, stack.identity, stack.environment
+        context.config,
+        membership,
+        catalog,
+        stack.identity,
+        stack.environment,
+        upgrader.upgrade_if_supported,
     )
     nursery.start_soon(import_when_supported, catalog, later)
     stack.desired_members.is_known = True

@@ -97,6 +97,7 @@ async def register_node(
     catalog: Catalog,
     identity: Identity,
     environment: Environment,
+    upgrade_format: Callable[[], Awaitable[None]],
 ) -> deque[PendingDefinition]:
     """Register this boot in the catalog, and initialize the catalog if it is new.
 
@@ -136,6 +137,7 @@ async def register_node(
                 ),
                 WAIT_LOG_INTERVAL_S,
             )
+            await upgrade_format()  # before a new cluster gets its first queue
             program = node_version_of(identity)
             if catalog.model.format > 1 and catalog.model.node_version(identity.node) != program:
                 await catalog.change(ReportNodeVersion(program), WAIT_LOG_INTERVAL_S)
@@ -229,12 +231,14 @@ async def hold_what_reaches_outside(catalog: Catalog) -> None:
 
 async def import_when_supported(catalog: Catalog, pending: deque[PendingDefinition]) -> None:
     """Import the remaining definitions as soon as all members support them."""
+    upgraded = trio.lowlevel.ParkingLot()
+    catalog.on_upgrade(upgraded.unpark_all)
     while pending:
         if all(is_supported_by_all(catalog.model, command) for _, command in pending):
             with suppress(CatalogTimeout):
                 await _import_definitions(catalog, pending)
         else:
-            await trio.sleep(POLL_INTERVAL_S)
+            await upgraded.park()
 
 
 async def wait_until_imported(
@@ -242,8 +246,7 @@ async def wait_until_imported(
 ) -> None:
     """Wait for `import_when_supported`, unless a member is known to be too old.
 
-    A new cluster reaches the newest format only a moment after its start, and the remaining
-    definitions may restrict access.
+    The cluster keeps its format while a member is down, and the definitions may restrict access.
 
     member_formats: returns the newest format of each member, or 0 if it isn't connected.
     """

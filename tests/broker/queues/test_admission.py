@@ -137,11 +137,11 @@ def test_a_queue_that_was_dropped_twice_is_remembered_from_the_second_time_on() 
     assert shard.tombstones.keys() == {1, 3}
 
 
-@pytest.mark.parametrize(("nodes", "pause_s"), [(1, 0), (1, 2), (3, 2)])
-def test_a_consumer_from_before_the_format_upgrade_makes_room(nodes: int, pause_s: int) -> None:
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_consumer_from_before_the_format_upgrade_makes_room(nodes: int) -> None:
     async def main(world: SimulatedCluster) -> None:
         world.use_single_shard()
-        with patch.object(FormatUpgrader, "propose_if_supported"):
+        with patch.object(FormatUpgrader, "_next_upgrade", return_value=None):
             world.start()
             assert await wait_until(lambda: world.are_all_serving, within_s=20)
             node = min(world.nodes, key=lambda one: one == world.leader(1))
@@ -154,7 +154,7 @@ def test_a_consumer_from_before_the_format_upgrade_makes_room(nodes: int, pause_
             await client.call(spec.ConfirmSelect(), object)
             await client.subscribe(20, {})
             await trio.sleep(0.1)
-        await trio.sleep(pause_s)
+        await trio.sleep(2)
         await client.publish([Message(number) for number in range(10)])
         await client.wait_for_confirms()
 

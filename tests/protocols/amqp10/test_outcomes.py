@@ -122,7 +122,6 @@ async def test_wrong_annotations_end_the_session_and_lose_nothing(
 
 async def test_annotations_outlive_all_nodes() -> None:
     async with cluster(3) as nodes:
-        await trio.sleep(3)  # the new cluster agrees on its format
         await declare(nodes, QUORUM)
         client = await receiving(nodes)
         await facts(client)

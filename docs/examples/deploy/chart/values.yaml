@@ -1,6 +1,10 @@
 # Change this number, or use `kubectl scale`, to grow or shrink the cluster.
 replicas: 3
-image: leveret:1.0.0
+# To upgrade with a way back, hold the data format before you change the image:
+#   kubectl exec leveret-0 -- leveret ctl set_global_parameter hold_format true
+# Later, either go back with `helm rollback leveret`, or finish the upgrade for good:
+#   kubectl exec leveret-0 -- leveret ctl clear_global_parameter hold_format
+image: leveret:1.1.0
 # For a private registry, such as [{ name: registry-login }].
 imagePullSecrets: []
 

@@ -108,10 +108,9 @@ class AuditTrail:
             for one in msgspec.msgpack.decode(file.read(0, FILE_BYTES_MAX), type=list[AppendAudit]):
                 self._pending[one.section].append(one)
 
-    async def flush_when_supported(self) -> None:
+    def flush_when_supported(self) -> None:
         """Submit the entries that wait, as soon as all nodes can store them."""
-        while not self._can_store:  # noqa: ASYNC110 - there is no event to wait for
-            await trio.sleep(COMMIT_TIMEOUT_S)
+        self._catalog.on_upgrade(self._flush)
         self._flush()
 
     @property

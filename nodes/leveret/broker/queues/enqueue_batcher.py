@@ -28,7 +28,7 @@ from .leader.dead_letterer import on_queue_full
 from .logs.transient import RemoteTransientLog
 from .messages import ResumeWork
 from .replicated import machine
-from .replicated.admission import INTAKE_FORMAT, Kinds, MessageKind
+from .replicated.admission import Kinds, MessageKind
 from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, DROP_OUTCOMES
 from .replicated.incoming import PublisherRange
 from .replicated.message_attributes import read_attributes, read_kinds
@@ -50,9 +50,6 @@ log = logging.getLogger(__name__)
 
 COMMAND_BYTES_MAX: Final = 1 << 20
 """The size at which publishes are split into another command, to keep log entries small."""
-FORMAT_POLL_INTERVAL_S: Final = 0.05
-FORMAT_WAIT_MS: Final = 5_000
-"""The longest wait for the cluster to agree on a format. It can't while a member is down."""
 _UNLESS_BLOCKED: Final = (None, None)
 """The limit with which only a blocked queue refuses messages."""
 
@@ -90,7 +87,6 @@ class EnqueueBatcher:
         """Created for the first forwarded message."""
         self._held_count = 0
         """How many of the pending publishes the gate has held in this flush."""
-        self._format_deadline_ms = 0
         self._has_warned_about_format = False
 
     def submit_publishes(self) -> None:
@@ -100,17 +96,9 @@ class EnqueueBatcher:
         incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
         if self.features.has_ttl_policy and self._context.may_be_outdated(self._uid, self.features):
             incoming = self._take_verified(incoming)
-        awaits_credit = (
-            self.features.publish_limit
-            and self._awaits_format(Format.ADMISSION)
-            and self._may_need_credit(incoming)
-        )
-        for position, batch in enumerate(incoming):
-            if awaits_credit or (batch.has_attributes and not self._prepare_groups(batch.records)):
-                at = self._held_count
-                self._actor_state.pending_publishes[at:at] = incoming[position:]
-                self._context.after(FORMAT_POLL_INTERVAL_S, self._ref, ResumeWork())
-                break
+        for batch in incoming:
+            if batch.has_attributes:
+                self._prepare_groups(batch.records)
             if batch.is_queue_move or (
                 (
                     self.features.publish_limit
@@ -146,24 +134,13 @@ class EnqueueBatcher:
         self._verified_batches = batches
         tell(self._ref, ResumeWork())
 
-    def _may_need_credit(self, batches: list[PublishBatch]) -> bool:
-        """Return whether these messages might fit only because a consumer takes some."""
-        leader, count_max = self._actor_state.leader, self.features.max_length
-        if leader is not None and not leader.subscribed_count:
-            return False
-        if count_max is None or self.features.max_length_bytes is not None:
-            return True
-        state = self._log.queue_state(self._uid)
-        count = sum(len(batch.records) for batch in batches)
-        return count + (0 if state is None else state.live_count) > count_max
-
     def _may_be_blocked(self) -> bool:
         if (state := self._log.queue_state(self._uid)) is not None:
             return bool(state.intake)
         return (
             self.features.dead_letter_exchange is not None
             and not self._log.is_leader
-            and self._context.cluster_format() >= INTAKE_FORMAT
+            and self._context.cluster_format() >= Format.INTAKE
         )
 
     def _needs_no_room(self, batch: PublishBatch) -> bool:
@@ -283,37 +260,22 @@ class EnqueueBatcher:
     def _can_admit_singly(self) -> bool:
         return self._context.cluster_format() >= Format.ADMISSION
 
-    def _prepare_groups(self, records: list[bytes]) -> bool:
-        """Turn message groups on before the first message with the group header is stored.
-
-        Return False if the messages should wait, because the cluster is about to agree on a format
-        that has groups. This happens in the first moments of a new cluster.
-        """
+    def _prepare_groups(self, records: list[bytes]) -> None:
+        """Turn message groups on before the first message with the group header is stored."""
         if self._has_turned_groups_on or self.features.stream is not None:
-            return True
+            return
         if is_history_queue(self.features.name):
-            return True  # a start record has the header only for the workflow's wake-up queue
+            return  # a start record has the header only for the workflow's wake-up queue
         if self.features.name.startswith(FAILED_QUEUE_PREFIX):
-            return True  # a failed call has the header only for its original queue
+            return  # a failed call has the header only for its original queue
         for record in records:
             if GROUP_HEADER_ENCODED in record and turns_groups_on(record):
                 if self._context.cluster_format() < Format.MESSAGE_GROUPS:
-                    if self._awaits_format(Format.MESSAGE_GROUPS):
-                        return False
                     self._warn_about_format()
-                    return True
-                self._has_turned_groups_on = True
-                self._log.submit(machine.set_groups(self._uid, {}), self._on_groups_turned_on)
-                break
-        return True
-
-    def _awaits_format(self, version: int) -> bool:
-        """Return whether the cluster is about to agree on this format."""
-        if self._context.cluster_format() >= version or not self._context.supports_format(version):
-            return False
-        now_ms = self._context.now_ms()
-        self._format_deadline_ms = self._format_deadline_ms or now_ms + FORMAT_WAIT_MS
-        return now_ms < self._format_deadline_ms
+                else:
+                    self._has_turned_groups_on = True
+                    self._log.submit(machine.set_groups(self._uid, {}), self._on_groups_turned_on)
+                return
 
     def _warn_about_format(self) -> None:
         if not self._has_warned_about_format:

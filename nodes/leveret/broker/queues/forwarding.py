@@ -15,10 +15,11 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, Literal
 
 from leveret.amqp.delivery import Record
+from leveret.transport import Format
 
 from .dead_letters import DeadLetterCopy
 from .protocol import AskForRoom
-from .replicated.admission import INTAKE_FORMAT, MessageKind
+from .replicated.admission import MessageKind
 from .replicated.deduplication import DeduplicationTable
 from .replicated.incoming import is_full, needs_room
 
@@ -189,7 +190,7 @@ class ForwardingGate:
                 not self.was_full
                 or self._log.is_leader
                 or MessageKind.RETRY in (kinds := kinds_of(batch))
-                or self._context.cluster_format() < INTAKE_FORMAT
+                or self._context.cluster_format() < Format.INTAKE
             ):
                 return False
             if self._log.leader is not None and self._log.leader in self._context.peers():

@@ -213,9 +213,6 @@ class QueueContext(Protocol):
         Return None if either queue doesn't exist.
         """
 
-    def supports_format(self, version: int) -> bool:
-        """Return whether the cluster uses this format version, or is about to."""
-
     def cluster_format(self) -> int:
         """Return the data format version that the cluster has agreed on."""
 

@@ -159,15 +159,18 @@ def _skipped_commands_text(count: int) -> str:
 def _data_format_text(status: ClusterStatus) -> Text:
     """Describe the cluster's data format, and which nodes hold back an upgrade."""
     newest = max((node.newest_format or 1 for node in status.nodes), default=1)
+    held = ""
+    if status.is_format_held:
+        held = " The format is held until you run `leveret ctl clear_global_parameter hold_format`."
     if newest <= status.format:
-        return Text(f"Format {status.format}, which all nodes support.")
+        return Text(f"Format {status.format}, which all nodes support.{held}")
     behind = [
         f"{node.name} ({node.version or ('silent' if node.is_up else 'down')})"
         for node in status.nodes
         if (node.newest_format or 1) < newest
     ]
     waits_for = f" To use format {newest}, upgrade {', '.join(behind)}."
-    text = escape_invisible(f"Format {status.format}.{waits_for if behind else ''}")
+    text = escape_invisible(f"Format {status.format}.{waits_for if behind else ''}{held}")
     return Text(text, style="yellow")
 
 

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from typing import Final, Literal, TypeVar
 
 import msgspec
-import trio
 
 from leveret.catalog import CatalogTimeout
 from leveret.catalog.catalog import ChangeRefused
@@ -19,8 +18,6 @@ from .table import OperationError, current_origin
 
 CHANGE_TIMEOUT_S: Final = 5.0
 READ_BARRIER_TIMEOUT_S: Final = 5.0
-FORMAT_UPGRADE_TIMEOUT_S: Final = 2.0
-POLL_INTERVAL_S: Final = 0.05
 
 E = TypeVar("E", bound=Entity)
 
@@ -48,7 +45,6 @@ async def change_catalog(context: NodeContext, command: Command[E]) -> CommandRe
     Raises:
         OperationError: the command was refused, or wasn't committed in time.
     """
-    await _wait_for_required_data_format(context, [command])
     if command.required_format > context.catalog.model.format:
         raise refusal_to_error(UNSUPPORTED_COMMAND)
     try:
@@ -69,7 +65,6 @@ async def change_catalog_batch(
     Raises:
         OperationError: not all commands were committed in time.
     """
-    await _wait_for_required_data_format(context, commands)
     try:
         replies = await submit_all(context.catalog, commands, CHANGE_TIMEOUT_S, _current_user())
         await context.catalog.wait_applied_on_all(CHANGE_TIMEOUT_S)
@@ -80,19 +75,6 @@ async def change_catalog_batch(
 
 def _current_user() -> str:
     return "" if (origin := current_origin.get()) is None else origin.user
-
-
-async def _wait_for_required_data_format(
-    context: NodeContext, commands: Sequence[Command[Entity]]
-) -> None:
-    """Wait briefly until the cluster uses the data format that the commands require.
-
-    A new cluster upgrades its format only shortly after it starts.
-    """
-    with trio.move_on_after(FORMAT_UPGRADE_TIMEOUT_S):
-        needed = max((command.required_format for command in commands), default=0)
-        while context.catalog.model.format < needed:  # noqa: ASYNC110 - there is no event to wait for
-            await trio.sleep(POLL_INTERVAL_S)
 
 
 async def read_catalog(context: NodeContext) -> CatalogModel:
@@ -182,7 +164,7 @@ def refusal_to_error(refusal: Refusal) -> OperationError:
             return OperationError(
                 "refused",
                 "this is not possible yet, because a node of the cluster has an older version",
-                remedy="upgrade that node; `leveret ctl cluster status` shows which one it is",
+                remedy="finish the upgrade; `leveret ctl cluster status` shows what it waits for",
             )
         case "malformed", _:
             return OperationError(

@@ -10,6 +10,7 @@ from leveret.broker.global_parameters import (
     CLUSTER_NAME,
     CLUSTER_SPECIFIC_NAMES,
     COMPONENT,
+    HOLD_FORMAT,
     decode_parameter_value,
     global_parameters,
     make_set_parameter_command,
@@ -18,12 +19,12 @@ from leveret.broker.global_parameters import (
 from leveret.catalog.commands import ClearParameter, SetParameter
 from leveret.links import MOVE_PLAN
 
-from .access_rules import ADMINISTRATOR, MANAGEMENT, POLICYMAKER
+from .access_rules import ADMINISTRATOR, MANAGEMENT, POLICYMAKER, check_tag
 from .catalog_access import ChangeOutcome, change_catalog, read_catalog
 from .context import NodeContext
 from .http_call import ApiCall, bad_request
 from .operation import operation
-from .table import OperationError
+from .table import SUPERUSER, OperationError, current_principal
 
 SUBJECT: Final = "Nodes and cluster"
 
@@ -33,6 +34,11 @@ class GlobalParameterInfo(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     value: Any
+
+
+def _check_access(name: str) -> None:
+    if name == HOLD_FORMAT and (principal := current_principal.get()) is not SUPERUSER:
+        check_tag(principal, "administrator")
 
 
 async def move_global_parameters(context: NodeContext, vhost: str) -> None:
@@ -51,6 +57,7 @@ async def set_global_parameter(
     value: Any,  # noqa: ANN401 - any JSON
 ) -> ChangeOutcome:
     """Set a global parameter."""
+    _check_access(name)
     if name in CLUSTER_SPECIFIC_NAMES:
         raise OperationError(
             "refused",
@@ -98,6 +105,7 @@ async def get_cluster_name(context: NodeContext) -> dict[str, str]:
 @operation(access=POLICYMAKER, http="DELETE /api/global-parameters/{name}")
 async def clear_global_parameter(context: NodeContext, name: str) -> ChangeOutcome:
     """Delete a global parameter."""
+    _check_access(name)
     known = global_parameters(await read_catalog(context)).get(name)
     if known is None:
         raise OperationError("not_found", f'global parameter "{name}" does not exist')

@@ -216,6 +216,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     groups: list[GroupInfo]
     format: int = 1
     """The data format that the cluster currently uses."""
+    is_format_held: bool = False
 
 
 class TransferResult(msgspec.Struct, frozen=True, kw_only=True):

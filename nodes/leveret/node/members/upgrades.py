@@ -1,19 +1,25 @@
 """Moves the cluster to a newer data format once every member supports it.
 
-Nodes announce their newest format when they connect. The catalog's leader checks all current and
-expected members. A node that is down could return with any version, so the upgrade waits until that
-node is back or has been removed.
+Nodes announce their newest format when they connect. The catalog's leader and each starting node
+check all current and expected members. A node that is down could return with any version, so the
+upgrade waits until that node is back or has been removed.
+
+An operator holds the format with a global parameter. Unlike a setting, earlier releases can store
+it before the upgrade, and ignore it after a downgrade.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from typing import Final
 
 import trio
 
+from leveret.broker.global_parameters import is_format_held
 from leveret.catalog import Catalog
+from leveret.catalog.catalog import CatalogTimeout
 from leveret.catalog.commands import UpgradeFormat
 from leveret.catalog.model import NodeVersion
 from leveret.transport import Identity, NodeId, Peers
@@ -22,6 +28,7 @@ log = logging.getLogger(__name__)
 
 POLL_INTERVAL_S: Final = 0.5
 """How often to check whether all members support a newer format."""
+TIMEOUT_S: Final = 5.0
 
 
 class FormatUpgrader:
@@ -46,39 +53,39 @@ class FormatUpgrader:
         self._catalog = catalog
         self._is_leader = is_leader
         self._members = members
-        self._is_proposed = False
 
     async def run(self) -> None:
         """Check for possible upgrades periodically, until cancelled."""
         while True:
-            self.propose_if_supported()
+            if self._is_leader():
+                with suppress(CatalogTimeout):
+                    await self.upgrade_if_supported()
             await trio.sleep(POLL_INTERVAL_S)
 
-    def propose_if_supported(self) -> None:
-        """Propose a newer format, if this node leads the catalog and all members support it."""
-        if self._is_proposed or not (self._is_leader() and self._catalog.model.cluster):
+    async def upgrade_if_supported(self) -> None:
+        """Switch to a newer format, if all members support it and the current one isn't held.
+
+        Raises:
+            CatalogTimeout: no majority has answered.
+        """
+        if self._next_upgrade() is None:
             return
-        versions = []
+        await self._catalog.barrier(TIMEOUT_S)  # A hold may be committed, but not yet applied here.
+        command = self._next_upgrade()
+        if command and (await self._catalog.change(command, TIMEOUT_S)).outcome == "changed":
+            log.info("the cluster now uses a newer data format", extra={"format": command.format})
+
+    def _next_upgrade(self) -> UpgradeFormat | None:
+        model, versions = self._catalog.model, []
         for node in sorted({self._identity.node, *self._members()}):
             identity = self._identity if node == self._identity.node else self._links.identity(node)
             if identity is None:
-                return
+                return None
             versions.append(node_version_of(identity))
         newest = min(program.newest_format for program in versions)
-        if newest > self._catalog.model.format:
-            log.info(
-                "all nodes support a newer data format, so the cluster starts to use it",
-                extra={"format": newest},
-            )
-            self._is_proposed = True
-            self._catalog.submit(UpgradeFormat(newest, tuple(versions)), self._on_committed)
-
-    def _on_committed(self, _: object) -> None:
-        self._is_proposed = False
-        log.info(
-            "the cluster now uses a newer data format",
-            extra={"format": self._catalog.model.format},
-        )
+        if newest <= model.format or model.cluster is None or is_format_held(model):
+            return None
+        return UpgradeFormat(newest, tuple(versions))
 
 
 def node_version_of(node: Identity) -> NodeVersion:

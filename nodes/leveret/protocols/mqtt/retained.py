@@ -126,11 +126,9 @@ class RetainedStore:
             return await channel.store_as_node(RETAINED_STREAM, [stored])
 
     async def ensure_stream(self, vhost: str) -> bool:
-        """Create the stream, unless it exists. Return False if some node is too old for it."""
-        while self._catalog.model.format < Format.RETAINED_STREAM:
-            if not self._directory.supports_format(Format.RETAINED_STREAM):
-                return False
-            await trio.sleep(POLL_INTERVAL_S)
+        """Create the stream, unless it exists. Return False if the cluster's format is too old."""
+        if not self._directory.supports_format(Format.RETAINED_STREAM):
+            return False
         await self._declare(vhost, RETAINED_STREAM, _STREAM_ARGUMENTS)
         return True
 

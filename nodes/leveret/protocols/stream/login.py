@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-import trio
-
 from leveret.broker.access import LoginRefused, VirtualHostRefused
 from leveret.broker.clients.session import Session
 from leveret.broker.connections.login import (
@@ -33,9 +31,6 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=frames.Frame)
 
-UPGRADE_TIMEOUT_S: Final = 2.0
-"""How long a login waits for the cluster to support the stream protocol. A new or upgraded cluster
-needs a moment to agree on its data format."""
 NOT_UPGRADED_TEXT: Final = (
     "the stream protocol is not available until all nodes of the cluster are upgraded; see "
     "`leveret ctl cluster status`"
@@ -76,7 +71,7 @@ class StreamLogin(LoginBase[StreamCodec]):
         await self._stream.send_all(codec.encode_frame(frames.Tune.KEY, *proposal))
         tune = await self._expect(frames.Tune)
         open_request = await self._expect(frames.Open)
-        await self._wait_for_upgrade(open_request)
+        await self._refuse_unless_upgraded(open_request)
         try:
             await self._check_vhost(open_request.vhost)
             self._connection_counts.add_connection(number, user, open_request.vhost)
@@ -136,10 +131,8 @@ class StreamLogin(LoginBase[StreamCodec]):
     async def _check_credentials(self, request: frames.SaslAuthenticate) -> Account:
         return await self._check_password(*parse_credentials(request.mechanism, request.response))
 
-    async def _wait_for_upgrade(self, open_request: frames.Open) -> None:
-        with trio.move_on_after(UPGRADE_TIMEOUT_S):
-            while not self._hub.is_cluster_upgraded:  # noqa: ASYNC110 - the catalog has no event for it
-                await trio.sleep(0.02)
+    async def _refuse_unless_upgraded(self, open_request: frames.Open) -> None:
+        if self._hub.is_cluster_upgraded:
             return
         code = ResponseCode.PRECONDITION_FAILED
         answer = codec.encode_response(open_request, code) + codec.encode_close(

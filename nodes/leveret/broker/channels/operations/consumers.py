@@ -71,7 +71,6 @@ RECONNECT_WAITS_S: Final = (0.1,) * 30
 
 A client notices a silent node sooner than the queue's leader, which still counts the old
 consumer."""
-FORMAT_POLL_INTERVAL_S: Final = 0.05
 
 
 async def consume(
@@ -114,8 +113,6 @@ async def consume(
     stream = None
     if is_stream(queue):
         stream = _stream_position(channel, queue, arguments, no_ack=no_ack, where=where)
-        if stream.key_query is not None:
-            await _wait_for_key_support(channel, queue)
     else:
         for argument in (OFFSET_ARGUMENT, *KEY_ARGUMENTS):
             if argument in arguments:
@@ -257,29 +254,17 @@ def _stream_position(
             f"queue '{queue.name}' in vhost '{queue.vhost}'"
         )
     query = parse_key_query(arguments, where=where)
+    if query is not None and not channel.services.directory.supports_format(Format.STREAM_KEYS):
+        raise errors.precondition_failed(
+            f"cannot read stream '{queue.name}' in vhost '{queue.vhost}' by key until all "
+            "nodes of the cluster are upgraded and running"
+        )
     start = parse_start_position(
         arguments, where=where, default="next" if query is None else "first"
     )
     if arguments.get(STREAM_ID_ARGUMENT, queue.uid) != queue.uid:
         start = ("first", 0)  # the offset belongs to a deleted stream of the same name
     return StreamPosition(start, parse_filter(arguments, where=where), query)
-
-
-async def _wait_for_key_support(channel: ChannelState, queue: Queue) -> None:
-    """Wait until the cluster's format allows reading by key, if an upgrade is about to happen.
-
-    Raises:
-        AmqpError: 406 if some node may run an older version.
-    """
-    directory, deadline = channel.services.directory, trio.current_time() + REQUEST_TIMEOUT_S
-    while directory.cluster_format() < Format.STREAM_KEYS:
-        if not directory.supports_format(Format.STREAM_KEYS) or trio.current_time() > deadline:
-            raise errors.precondition_failed(
-                f"cannot read stream '{queue.name}' in vhost '{queue.vhost}' by key until all "
-                "nodes of the cluster are upgraded and running"
-            )
-        await require_task()
-        await trio.sleep(FORMAT_POLL_INTERVAL_S)
 
 
 async def stop_deliveries(channel: ChannelState, tag: str) -> None:

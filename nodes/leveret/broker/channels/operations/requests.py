@@ -189,7 +189,6 @@ async def submit_queue_declaration(
     The connection becomes the owner of an exclusive queue even if this call is cancelled.
     """
     await _wait_routed(channel)
-    await channel.services.catalog.wait_for_format(command)
     answers: list[CommandResult[Queue] | Refusal] = []
     answered = Latch()
 

@@ -27,7 +27,7 @@ from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.interfaces import QueueActorState, QueueContext, QueueLog, read_record
 from leveret.broker.queues.messages import LeaderEvent, ResumeWork
 from leveret.broker.queues.replicated import machine
-from leveret.broker.queues.replicated.admission import INTAKE_FORMAT, Intake
+from leveret.broker.queues.replicated.admission import Intake
 from leveret.broker.queues.replicated.balance import outcome_of
 from leveret.broker.queues.replicated.incoming import exceeds
 from leveret.broker.queues.replicated.ranges import to_ranges
@@ -140,7 +140,7 @@ class DeadLetterer:
         if (
             self._state.intake not in (intake, Intake.SEALED)
             and not self._is_setting_intake
-            and self._context.cluster_format() >= INTAKE_FORMAT
+            and self._context.cluster_format() >= Format.INTAKE
         ):
             self._is_setting_intake = True
             self._log.submit(machine.set_intake(self._state.uid, intake), self._on_intake_set)

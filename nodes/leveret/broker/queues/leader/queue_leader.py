@@ -56,9 +56,6 @@ if TYPE_CHECKING:
     from .incremental import TimedPart
 
 
-FORMAT_POLL_INTERVAL_MS: Final = 250
-"""How often a leader checks whether the cluster's format lets it report its consumers' credit."""
-
 _deadline_of: Final = attrgetter("deadline_ms")
 
 
@@ -358,11 +355,6 @@ class QueueLeader(Leader):
             return
         if not features.drops_head:
             settler.update_limit_exemption(self.dispatcher.idle_credit())
-            if (
-                self.dispatcher.subscribed_count
-                and self._context.cluster_format() < Format.ADMISSION
-            ):
-                self._timer.wake_no_later_than(now_ms + FORMAT_POLL_INTERVAL_MS, now_ms)
         elif excess := messages.withdraw_excess((self if is_exact else messages).ready_count):
             settler.dead_letter_or_drop(excess, "maxlen")
             if messages.has_more_excess:

@@ -58,8 +58,6 @@ TIME_CHECK_BYTES_MIN: Final = 16 << 10
 """Once a round has unpacked this many bytes, it also ends if the actor's time slice is over."""
 
 
-FORMAT_POLL_INTERVAL_MS: Final = 1_000
-"""How often a stream that is to be compacted checks whether the cluster's format allows that."""
 COMPACTION_WAIT_MS: Final = 60_000
 """The longest time that the size limit waits for compaction, which may never catch up."""
 
@@ -410,8 +408,6 @@ class StreamLeader(Leader):
             if not self._retention.compacts:
                 return
             if self._context.cluster_format() < Format.STREAM_KEYS:
-                now_ms = self._log.now_ms()
-                self._timer.wake_no_later_than(now_ms + FORMAT_POLL_INTERVAL_MS, now_ms)
                 return
         indexer = self.indexer
         keeps_tombstones = self._context.cluster_format() >= Format.TOMBSTONES

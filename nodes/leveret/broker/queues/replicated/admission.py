@@ -10,9 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum
-from typing import Final, NamedTuple
-
-INTAKE_FORMAT: Final = 8
+from typing import NamedTuple
 
 
 class Intake(IntEnum):

@@ -7,6 +7,7 @@ from typing import Final
 
 import trio
 
+from leveret.broker.global_parameters import is_format_held
 from leveret.catalog.model import Node, NodeVersion
 from leveret.management.operations.access_rules import MANAGEMENT
 from leveret.management.operations.cluster_rpc import ClusterRpc
@@ -65,6 +66,7 @@ async def cluster_status(context: NodeContext) -> ClusterStatus:
         nodes=nodes,
         groups=groups,
         format=model.format,
+        is_format_held=is_format_held(model),
     )
 
 

@@ -11,6 +11,7 @@ from typing import Final
 import trio
 
 from leveret.amqp.blocked import LOW_ON_DISK, LOW_ON_MEMORY
+from leveret.broker.global_parameters import HOLD_FORMAT, is_format_held
 from leveret.management.operations.cluster.lookup import blocked_moves_reason
 from leveret.management.operations.cluster.node import DAY_MS, node_name
 from leveret.management.operations.context import NodeContext
@@ -81,6 +82,16 @@ def cluster_problems(context: NodeContext) -> Iterator[Problem]:
             "cluster",
             f"Replicas of queues should move to other nodes, but {reason}.",
             "See `leveret ctl cluster status`.",
+        )
+    if (held := context.catalog.model.format) < me.newest_format and is_format_held(
+        context.catalog.model
+    ):
+        yield Problem(
+            "format_held",
+            "cluster",
+            f"Data format {held} is held, so the features of format {me.newest_format} are off.",
+            "Once you are sure that you won't go back to the previous version, run "
+            f"`leveret ctl clear_global_parameter {HOLD_FORMAT}`.",
         )
     for other, via in peers.relay_by_node.items():
         pair = " and ".join(sorted((me.name, node_name(context, other))))
