@@ -35,14 +35,14 @@ async def test_a_long_step_is_reported_with_its_place(
         nursery.cancel_scope.cancel()
 
     assert len(counted) == len(caplog.records)
-    assert any("hold_up_the_loop:" in vars(one)["place"] for one in caplog.records)
+    assert any("hold_up_the_loop:" in vars(one).get("place", "") for one in caplog.records)
 
 
 async def test_many_short_steps_in_one_turn_are_reported(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = SimpleNamespace(now_s=0.0)
-    clock.monotonic = lambda: clock.now_s
+    clock.monotonic = clock.process_time = lambda: clock.now_s
     monkeypatch.setattr(stalls, "time", clock)
 
     async def short_step() -> None:
@@ -60,3 +60,19 @@ async def test_many_short_steps_in_one_turn_are_reported(
     (record,) = caplog.records
     assert vars(record)["duration_ms"] == 300
     assert vars(record)["steps"] >= 30
+
+
+@pytest.mark.parametrize("is_in_turn", [True, False])
+def test_a_freeze_is_not_blamed_on_the_code(caplog, monkeypatch, is_in_turn) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 0.0, process_time=lambda: 0.0)
+    monkeypatch.setattr(stalls, "time", clock)
+    detector = stalls._StallDetector(lambda: None)
+    if not is_in_turn:
+        detector.before_io_wait(0)
+
+    clock.monotonic = lambda: 20.0
+    (detector.before_io_wait if is_in_turn else detector.after_io_wait)(0)
+
+    (record,) = caplog.records
+    assert "frozen" in record.message
+    assert vars(record)["duration_ms"] == 20_000

@@ -9,6 +9,7 @@ stack during long turns, and sleeps while the node is idle.
 from __future__ import annotations
 
 import logging
+import math
 import sys
 import threading
 import time
@@ -25,6 +26,8 @@ log = logging.getLogger(__name__)
 
 STALL_THRESHOLD_S: Final = 0.1
 POLL_INTERVAL_S: Final = STALL_THRESHOLD_S / 3
+FREEZE_THRESHOLD_S: Final = 1.0
+"""An idle loop that wakes up this much too late has been frozen."""
 FRAMES_MAX: Final = 6
 """The maximum number of stack frames in a report."""
 
@@ -34,6 +37,8 @@ class _StallDetector(trio.abc.Instrument):
         self._on_stall = on_stall
         self._thread_id = threading.get_ident()
         self._turn_started_s = time.monotonic()
+        self._wake_by_s = math.inf
+        self._cpu_read_at_s, self._cpu_s = self._turn_started_s, time.process_time()
         self._is_in_turn = True
         self._task_name = ""
         self._step_count = 0
@@ -44,7 +49,12 @@ class _StallDetector(trio.abc.Instrument):
         self._stopped = threading.Event()
 
     def after_io_wait(self, timeout: float) -> None:
-        self._turn_started_s, self._is_in_turn, self._step_count = time.monotonic(), True, 0
+        now_s = time.monotonic()
+        self._turn_started_s, self._is_in_turn, self._step_count = now_s, True, 0
+        if now_s - self._cpu_read_at_s > POLL_INTERVAL_S:  # a system call, so not in each turn
+            self._cpu_read_at_s, self._cpu_s = now_s, time.process_time()
+            if now_s - self._wake_by_s > FREEZE_THRESHOLD_S:
+                self._report_freeze(now_s - self._wake_by_s)
         if self._is_sampler_sleeping:
             self._is_sampler_sleeping = False
             self._wake_sampler.set()
@@ -55,15 +65,28 @@ class _StallDetector(trio.abc.Instrument):
 
     def before_io_wait(self, timeout: float) -> None:
         self._is_in_turn = False
-        took_s = time.monotonic() - self._turn_started_s
+        now_s = time.monotonic()
+        took_s, self._wake_by_s = now_s - self._turn_started_s, now_s + timeout
         if took_s > STALL_THRESHOLD_S:
             self._report(took_s)
         if self._samples:
             self._samples = []
 
-    def _report(self, took_s: float) -> None:
+    def _report_freeze(self, took_s: float) -> None:
         self._on_stall()
+        log.warning(
+            "this node did not run for a while, so all clients had to wait. Its process or machine "
+            "was frozen, or is short of CPU or memory",
+            extra={"duration_ms": round(took_s * 1000)},
+        )
+
+    def _report(self, took_s: float) -> None:
         places = Counter(one[1:] for one in self._samples if one[0] == self._turn_started_s)
+        # Slow code uses the CPU, and a blocking call lets the sampler run. A freeze does neither.
+        if max(time.process_time() - self._cpu_s, places.total() * POLL_INTERVAL_S) < took_s / 4:
+            self._report_freeze(took_s)
+            return
+        self._on_stall()
         task, place = max(places, key=places.__getitem__, default=(self._task_name, "unknown"))
         log.warning(
             "one turn held up the node's event loop, so all clients had to wait. If the "
