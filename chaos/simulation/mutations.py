@@ -814,6 +814,13 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ),
         kinds=PLACED,
     ),
+    "new-address-ignored": Mutation(
+        "a node dials a peer that has moved only at its old address",
+        SourceEdit(
+            "leveret.transport.dialler:Dialler.add_hint", "self._hints[node] = address", "return"
+        ),
+        needs="has_address_changes",
+    ),
     "old-copy-goes-first": Mutation(
         "a copy that is to move is given up before its successor is there",
         SourceEdit(

@@ -23,6 +23,7 @@ from chaos.checkers.streams import check_streams
 from chaos.history import Balance, Deliver, Event, Fault, History, Publish, Replica, count_messages
 from chaos.simulation import gray_failures, node_removal, replica_moves
 from chaos.simulation import maintenance as planned_work
+from chaos.simulation.address_changes import change_addresses, draws_address_changes
 from chaos.simulation.amqp10 import Amqp10Clients
 from chaos.simulation.delays import DelayRun, DelayScenario, generate_delay_scenario
 from chaos.simulation.faults import FAULT_KINDS, Nemesis, ScheduledFault, generate_faults
@@ -123,6 +124,12 @@ class SimulationPlan:
         """Whether clients that change bindings and policies take part."""
         is_excluded = self.has_written_queue or self.release_installs
         return bool(self.delays) or (not is_excluded and self.seed % 2 == 1)
+
+    @property
+    def has_address_changes(self) -> bool:
+        """Whether nodes restart at other addresses after the other faults."""
+        is_excluded = self.has_written_queue or self.delays or not self.faults
+        return not is_excluded and draws_address_changes(self.seed)
 
     @property
     def skips_lease_waits(self) -> bool:
@@ -430,6 +437,8 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
                 )
             problems += await planned_work.run_maintenance(world, history, plan.maintenance)
             problems += await gray_failures.run_gray_failure(clients, plan.gray_failure)
+            if plan.has_address_changes:
+                problems += await change_addresses(world, history)
             if problems:
                 consuming.cancel_scope.cancel()
             await trio.sleep(0.5)

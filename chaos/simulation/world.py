@@ -121,6 +121,8 @@ class SimulatedHost:
         self, number: int, disk: SimulatedDisk, *, join_address: Address | None = None
     ) -> None:
         self.join_address = join_address
+        self.seed_address: Address | None = None
+        """The setting `node.join` after the host has moved. It replaces `node.cluster`."""
         self.is_retired = False
         """Whether the host's node was removed from the cluster."""
         self.node_id = NodeId(number)
@@ -487,6 +489,7 @@ class SimulatedCluster:
     def _make_config(self, host: SimulatedHost) -> NodeConfig:
         has_ports = self.has_mqtt_and_stomp_ports
         return NodeConfig(
+            origins={"peers.listen": "simulation"} if host.seed_address else {},
             node=NodeSection(
                 id=host.node_id,
                 name=host.name,
@@ -496,9 +499,9 @@ class SimulatedCluster:
                     for other in self.hosts.values()
                     if other.join_address is None
                 )
-                if host.join_address is None
+                if host.join_address is None and host.seed_address is None
                 else (),
-                join=host.join_address,
+                join=host.seed_address or host.join_address,
                 token=b"simulated token of 32 characters",
                 host=host.machine_name,
                 lost_after_s=self.timings.node.lost_after_s,

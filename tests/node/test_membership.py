@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import logging
 import random
@@ -10,6 +11,7 @@ import stat
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 import trio
@@ -501,3 +503,22 @@ async def test_a_newcomer_whose_member_always_goes_away_gives_up_at_last(
         <= trio.current_time() - since
         <= JOIN_EXTENSION_MAX_S + JOIN_TIMEOUT_S + 20
     )
+
+
+@pytest.mark.parametrize("local", [["192.0.2.7"], ["192.0.2.7", "192.0.2.1"]])
+async def test_a_node_on_all_interfaces_announces_an_address_that_its_machine_has(
+    tmp_path: Path, local: list[str]
+) -> None:
+    async def bind(address: tuple[str, int]) -> None:
+        if address[0] not in local:
+            raise OSError(errno.EADDRNOTAVAIL, "Cannot assign requested address")
+
+    socket = MagicMock(bind=bind, connect=AsyncMock(), getsockname=lambda: (local[0], 1))
+    socket.__enter__.return_value = socket
+    trio.socket.set_custom_socket_factory(MagicMock(socket=lambda *_: socket))
+    disk = new_disk()
+    await start(configured(tmp_path, peers_listen="192.0.2.1:9"), disk)
+
+    config = configured(tmp_path, peers_listen="0.0.0.0:9", node_join="192.0.2.2:9")
+
+    assert {ONE: Address(local[-1], 9)} == (await start(config, disk)).members

@@ -58,6 +58,7 @@ class Node:
         tls: TlsFiles | None = None,
         config: TransportConfig | None = None,
         listen: Address = ANYWHERE,
+        seed: Address | None = None,
     ) -> None:
         credentials = ClusterCredentials(me.cluster, token, tls)
         self.peers = Peers(
@@ -65,6 +66,7 @@ class Node:
             credentials,
             listen=listen,
             members=members,
+            seed=seed,
             rng=random.Random(me.node),
             config=config,
         )

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import ipaddress
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import NoReturn
 
 import trio
@@ -13,7 +14,7 @@ from .errors import TransportError
 from .identity import Address
 from .sockets import SocketFactory
 
-__all__ = ["accept_forever", "is_loopback", "is_wildcard", "listen"]
+__all__ = ["accept_forever", "current_host", "is_loopback", "is_wildcard", "listen"]
 
 log = logging.getLogger("leveret.transport")
 
@@ -36,6 +37,27 @@ def is_wildcard(host: str) -> bool:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:
         return False
+
+
+async def current_host(previous: str, peers: Iterable[Address]) -> str:
+    """Return `previous`, unless it is an IP address that this machine no longer has.
+
+    In that case, return the address from which the machine would reach `peers`.
+    """
+    try:
+        is_ipv4 = ipaddress.ip_address(previous).version == 4
+    except ValueError:  # a host name moves with its machine
+        return previous
+    kind = trio.socket.AF_INET if is_ipv4 else trio.socket.AF_INET6, trio.socket.SOCK_DGRAM
+    with suppress(OSError), trio.socket.socket(*kind) as socket:
+        await socket.bind((previous, 0))
+        return previous
+    for peer in peers:
+        with suppress(OSError), trio.socket.socket(*kind) as socket:
+            await socket.connect(peer)  # UDP only looks up the route, and sends nothing
+            if not is_loopback(host := str(socket.getsockname()[0])):
+                return host
+    return previous
 
 
 async def listen(

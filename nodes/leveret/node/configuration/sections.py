@@ -108,9 +108,9 @@ class NodeSection:
     )
     join: Address | None = ADDRESS_OR_NONE(
         None,
-        "To join a cluster, set this to the `peers.listen` address of any member. The node uses"
-        " this setting only if its data folder is empty. Keep the setting, so that the node can"
-        " join again after it has lost its disk. The cluster chooses the node's `id`.",
+        "To join a cluster, set this to the `peers.listen` address of any member. Keep the"
+        " setting, so that the node finds its cluster after addresses have changed, or after it has"
+        " lost its disk. The cluster chooses the node's `id`.",
     )
     token: bytes = TOKEN(
         b"",

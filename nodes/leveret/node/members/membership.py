@@ -38,7 +38,7 @@ from leveret.transport import (
     create_cluster_credentials,
     join_cluster,
 )
-from leveret.transport.listener import is_loopback, is_wildcard
+from leveret.transport.listener import current_host, is_loopback, is_wildcard
 from leveret.transport.security import is_cluster_id
 
 log = logging.getLogger(__name__)
@@ -138,7 +138,7 @@ async def load_or_create_membership(
                 "this node is already a member of the cluster, so it does not join again",
                 extra={"node": stored.node, "of": stored.cluster},
             )
-        member = _updated_from_config(config, stored)
+        member = await _updated_from_config(config, stored)
         if member_file.is_copy:
             # Use the current time, not the back-up's, because a back-up may be restored more than
             # once.
@@ -357,7 +357,7 @@ def _initial_membership(config: NodeConfig, incarnation: int) -> Membership:
     )
 
 
-def _updated_from_config(config: NodeConfig, stored: Membership) -> Membership:
+async def _updated_from_config(config: NodeConfig, stored: Membership) -> Membership:
     """Return a stored membership, updated with the configured names and addresses.
 
     Raises:
@@ -383,6 +383,10 @@ def _updated_from_config(config: NodeConfig, stored: Membership) -> Membership:
             raise MembershipError(_wildcard_address_error(listen))
         # Peers can't connect to a wildcard address, so keep the previous host.
         own = own._replace(port=listen.port) if is_wildcard(listen.host) else listen
+    is_listed = any(one.id == stored.node for one in config.node.cluster)
+    if listen is not None and is_wildcard(listen.host) and not is_listed:
+        peers = filter(None, (config.node.join, *stored.members.values()))
+        own = own._replace(host=await current_host(own.host, peers))
     members = {**stored.members, stored.node: own}
     # The catalog decides who is a member, but the configuration may have newer addresses.
     members |= {m.id: m.address for m in config.node.cluster if m.id in stored.members}
