@@ -15,6 +15,7 @@ from click.testing import CliRunner, Result
 
 from leveret.amqp import Properties
 from leveret.cli.ctl.move import command, queues
+from leveret.cli.ctl.move.cautions import find_cautions
 from leveret.cli.ctl.move.queues import AT_RABBITMQ, ORDERED, SWITCHED, Step, decide
 from leveret.cli.ctl.move.ties import find_groups
 from leveret.cli.main import cli
@@ -168,6 +169,63 @@ def test_a_plan_is_tried_called_off_and_resumed_without_undoing_changes_here(bro
         "left: 1 messages of queue 'other' in '/'",
         "left: user 'changed' has also changed here, and stays so",
     ]
+
+
+def test_a_worker_that_polls_answers_callers_at_the_old_broker(brokers, leveret_drops) -> None:
+    leveret_drops.expect("maxlen", "newest")
+    channel, direct, answers = brokers.channel, "amq.rabbitmq.reply-to", []
+    channel.declare_queue("jobs")
+    channel.declare_queue("newest", arguments={"x-max-length": 1})
+    channel.publish(b"old", "newest")
+    channel.declare_exchange("shards", "x-consistent-hash")
+    channel.declare_queue("mine", exclusive=True, durable=False)
+
+    def script() -> Iterator[Callable[[dict], object]]:
+        def serve(_: dict) -> bool:
+            if job := here.get("jobs", no_ack=True):
+                here.publish(job.body, job.properties.reply_to, mandatory=False)
+            return job is not None
+
+        yield bool
+        with blocking.connect(brokers.new.urls[0]) as connection, connection.channel() as here:
+            here.publish(b"new", "newest")
+            for address in (direct, "mine"):
+                with channel.consume(address, no_ack=True, timeout_s=60) as replies:
+                    channel.publish(
+                        address.encode(), "jobs", properties=Properties(reply_to=address)
+                    )
+                    yield serve
+                    answers.append(next(replies).body.decode())
+        brokers.client.close()
+
+    result = brokers.move(script=script())
+
+    assert answers == [direct, "mine"], (result.output, result.exception)
+    assert result.stdout.count("before you switch: exchange 'shards'") == 1
+    assert "left: 1 messages of queue 'newest' in '/' were dropped here: maxlen" in result.output
+    assert ctl(brokers.folder, "list_queues", "-q", "name").output.split() == ["jobs", "newest"]
+
+
+def test_the_plan_names_what_must_switch_together() -> None:
+    listed = {
+        "plain": {},
+        "169e9e92-e828-3249-a271-a6e572ca4130": {"auto_delete": True},
+        "reply": {"exclusive": True},
+        "brief": {"auto_delete": True},
+        "log": {"arguments": {"x-queue-type": "stream"}},
+        "one": {"arguments": {"x-single-active-consumer": True}},
+    }
+    delayed = {"type": "x-delayed-message", "arguments": {"x-delayed-type": "x-modulus-hash"}}
+    general, *found = find_cautions(
+        [{"vhost": "/", "name": name, **one} for name, one in listed.items()],
+        [{"vhost": "/", "name": "shards", **delayed}, {"vhost": "/", "name": "x", "type": "topic"}],
+        [
+            {"vhost": "/", "source": source, "destination_type": "queue", "destination": queue}
+            for source, queue in (("", "reply"), ("news", "reply"), ("x", "plain"))
+        ],
+    )
+    assert "replies" in general
+    assert [one.split("'")[1] for one in found] == ["shards", "news", "brief", "log", "one"]
 
 
 @pytest.mark.parametrize(

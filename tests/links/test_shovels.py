@@ -10,6 +10,8 @@ import pytest
 import trio
 
 from leveret.amqp import Properties
+from leveret.broker.direct_reply_to import RETURN_QUEUE
+from leveret.client.errors import Unroutable
 from leveret.links import uris
 from leveret.links.definition import DefinitionError, parse_shovel
 
@@ -177,6 +179,46 @@ async def test_a_shovel_on_demand_takes_only_what_consumers_wait_for() -> None:
         before = await left()
         await there.publish("q", b"later")
         assert await left() == before + 1
+
+
+async def test_a_shovel_on_demand_serves_a_client_that_polls_and_leaves_the_backlog() -> None:
+    async with site(1, queues=("q",)) as here, site(2, queues=("q",)) as there:
+        ends = {"src_uri": there.uri, "src_queue": "q", "dest_queue": "q"}
+        await here.shovel(dest_demand_queue="q", src_prefetch_count=2, **ends)
+        await there.publish("q", *numbered(40))
+        bodies = []
+        async with here.client.channel() as channel:
+            for _ in range(12):
+                if message := await channel.get("q", no_ack=True):
+                    bodies.append(message.body)
+                await trio.sleep(3)
+        assert bodies == numbered(11)
+        assert (await there.counts("q")).messages_ready > 20
+
+
+async def test_a_queue_that_is_being_moved_does_not_expire_while_the_source_fails() -> None:
+    async with site() as here:
+        await here.declare("q", x_expires=4_000)
+        await here.publish("q", b"moved")
+        await here.shovel(
+            src_queue="none", src_predeclared=True, dest_queue="q", dest_keep_routing=True
+        )
+        await trio.sleep(20)
+        assert await here.bodies("q", 1) == [b"moved"]
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_replies_return_to_the_old_broker_only_while_their_shovel_exists(
+    nodes: int, leveret_drops
+) -> None:
+    leveret_drops.expect("unroutable", "caller")
+    async with site(1, nodes, queues=(RETURN_QUEUE,)) as here, site(2, queues=("caller",)) as there:
+        await here.publish("caller", b"early", mandatory=False)
+        await here.shovel(RETURN_QUEUE, src_queue=RETURN_QUEUE, dest_uri=there.uri)
+        with pytest.raises(Unroutable):
+            await here.publish("caller", b"returned", mandatory=True)
+        await here.publish("caller", *numbered(3), mandatory=False)
+        assert await there.bodies("caller", 3) == numbered(3)
 
 
 async def test_a_message_that_keeps_its_routing_keeps_counting_its_deaths() -> None:

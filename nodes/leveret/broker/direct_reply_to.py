@@ -28,6 +28,8 @@ log = logging.getLogger(__name__)
 
 REPLY_QUEUE: Final = "amq.rabbitmq.reply-to"
 REPLY_PREFIX: Final = f"{REPLY_QUEUE}."
+RETURN_QUEUE: Final = "replies to RabbitMQ"
+"""The queue and the shovel through which a move returns replies to callers at the old broker."""
 
 PEER_CHANNEL: Final = "reply"
 """The channel of the links between nodes that carries replies to the requester's node."""
@@ -112,10 +114,14 @@ class ReplyRouter:
         for consumer in [c for c in self._consumers.values() if c.connection is connection]:
             self.remove_consumer(consumer)
 
-    def publish(self, vhost: str, batch: PublishBatch) -> None:
-        """Deliver a batch of replies to its requester, then complete the batch."""
+    def publish(
+        self, vhost: str, divert: Callable[[PublishBatch], bool], batch: PublishBatch
+    ) -> None:
+        """Deliver replies to their requester, or else offer them to `divert`. Then complete."""
 
         def on_result(is_found: bool) -> None:  # noqa: FBT001 - the answer itself
+            if not is_found and divert(batch):
+                return
             if batch.mandatory and not is_found:
                 tell(batch.connection, BatchReturned(batch))
             batch.complete()

@@ -26,7 +26,7 @@ from .announcements.system_publisher import SystemPublisher
 from .arguments import decode_arguments
 from .catalog_lease import CatalogLease
 from .connection_counts import ConnectionCounts
-from .direct_reply_to import ReplyRouter
+from .direct_reply_to import RETURN_QUEUE, ReplyRouter
 from .exchange import ExchangeActor, ExchangeBalance, RoutingState
 from .policies.system_queues import declared_kind
 from .queues.drops import RecentDrops
@@ -55,6 +55,7 @@ from .reconnections import Reconnections
 from .route_verifier import RouteVerifier
 from .routing.explain import describe_routes, explain_routing
 from .routing.message_views import headers_of
+from .tracing.fingerprints import TASK_OUTCOMES_ROUTING_KEY
 from .tracing.recorder import TraceRecorder
 
 if TYPE_CHECKING:
@@ -272,8 +273,9 @@ class ActorDirectory:
         """Return the actor of an exchange, or None if there is no such exchange."""
         ref = self._exchanges.get((vhost, name))
         if ref is None and self.catalog.model.exchange(vhost, name) is not None:
-            reply = None if name else partial(self.reply_router.publish, vhost)
-            state = self.routing_states[vhost, name] = RoutingState(vhost, self.drops)
+            divert = None if name else partial(self._return_to_old_broker, vhost)
+            reply = None if divert is None else partial(self.reply_router.publish, vhost, divert)
+            state = self.routing_states[vhost, name] = RoutingState(vhost, self.drops, divert)
 
             def create_actor(_: Exception | None = None) -> ExchangeActor:
                 return ExchangeActor(
@@ -293,6 +295,23 @@ class ActorDirectory:
             )
             self._exchanges[vhost, name] = ref
         return ref
+
+    def _return_to_old_broker(self, vhost: str, batch: PublishBatch) -> bool:
+        """During a move, take a batch for a queue that doesn't exist here, such as a reply."""
+        model, key = self.catalog.model, batch.routing_key
+        queue = model.queue(vhost, RETURN_QUEUE)
+        if (
+            queue is None
+            or model.parameter(vhost, "shovel", RETURN_QUEUE) is None
+            or key == TASK_OUTCOMES_ROUTING_KEY
+            # After a return, the sender can declare the queue, unless a broker has named it.
+            or (batch.mandatory and (batch.is_forwarded or not key.startswith("amq.")))
+        ):
+            return False
+        batch.pending_queue_count = batch.queue_count = 1
+        if (ref := self.queue(queue.uid)) is None or not tell(ref, batch):
+            batch.on_queue_done(accepted=0)
+        return True
 
     def route_directly(self, vhost: str, batch: PublishBatch) -> bool:
         """Send `batch` straight to its queues. Return False if the exchange must route it.

@@ -65,6 +65,7 @@ class RoutingState:
     """
 
     __slots__ = (
+        "_divert",
         "_drops",
         "backlog",
         "batch",
@@ -78,7 +79,14 @@ class RoutingState:
         "vhost",
     )
 
-    def __init__(self, vhost: str = "/", drops: RecentDrops | None = None) -> None:
+    def __init__(
+        self,
+        vhost: str = "/",
+        drops: RecentDrops | None = None,
+        divert: Callable[[PublishBatch], bool] | None = None,
+    ) -> None:
+        """`divert` is offered each unroutable batch of a client, and says whether it took it."""
+        self._divert = divert
         self._drops = drops
         self.vhost = vhost
         self.batch: PublishBatch | None = None
@@ -112,6 +120,9 @@ class RoutingState:
 
     def complete_unroutable(self, batch: PublishBatch) -> None:
         """Return or drop a batch that no queue gets."""
+        if self._divert is not None and type(batch) is PublishBatch and self._divert(batch):
+            self.publish_out += len(batch.records)
+            return
         self.unroutable += len(batch.records)
         batch.is_dropped = True
         # The source queue decides what becomes of a dead letter, and counts it.

@@ -16,6 +16,7 @@ from leveret.amqp.editing import HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long
 from leveret.broker.channels.positions import Position
+from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.messages import GetCounts
 from leveret.broker.stream_arguments import OFFSET_ARGUMENT
 from leveret.catalog.commands import ClearParameter, SetParameter
@@ -51,6 +52,8 @@ if TYPE_CHECKING:
 
 SAVE_INTERVAL_S: Final = 5.0
 """How often a shovel saves its progress, and checks whether a queue to be drained is empty."""
+POLLER_LINGER_MS: Final = 10_000
+"""For how long after a basic.get its client counts as a consumer."""
 BOOKMARK_TIMEOUT_S: Final = 10.0
 """How long a stream that isn't empty may take to deliver the bookmarked message, or a later one."""
 
@@ -115,8 +118,15 @@ class Shovel(Link):
         self._unchecked: Bookmark | None = None
         self._is_stream_replaced = False
         self._forwarded_at_save = 0
-        self._save_at_s = self._rebind_at_s = self._renew_at_s = 0.0
+        self._save_at_s = self._rebind_at_s = 0.0
         self._bookmark_due_s: float | None = None
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            if self._definition.dest_keep_routing:
+                nursery.start_soon(self._renew_destination)
+            await super().run()
+            nursery.cancel_scope.cancel()
 
     async def prepare_source(self, end: OpenEnd) -> Source:
         shovel, arguments = self._definition, self._definition.src_consumer_args
@@ -195,10 +205,19 @@ class Shovel(Link):
         shovel, directory = self._definition, self.services.directory
         vhost = local_vhost(self.destination.uris[0]) or ""
         queue = self._catalog.model.queue(vhost, shovel.dest_demand_queue or "")
-        if queue is None or not directory.has_consumers(queue.uid):
+        if queue is None or not isinstance(
+            leader := directory.running_leader(queue.uid), QueueLeader
+        ):
             return "none"
-        is_busy = queue.name == shovel.dest_queue and not directory.wants_messages(queue.uid)
-        return "busy consumer" if is_busy else "consumer"
+        is_own = queue.name == shovel.dest_queue
+        if leader.subscribed_count:
+            return "busy consumer" if is_own and not leader.wants_messages else "consumer"
+        # Nobody can count the clients that poll at the source, so leave the backlog there.
+        ready = leader.messages.ready.count if is_own else 0
+        is_polled = directory.now_ms() - leader.polled_ms < POLLER_LINGER_MS
+        if not is_polled or ready > shovel.src_prefetch_count:
+            return "none"
+        return "busy consumer" if ready else "consumer"
 
     async def _count_rivals(self, source: Connection) -> None:
         """Find out whether the source has consumers of its own, who may be faster than ours."""
@@ -319,29 +338,26 @@ class Shovel(Link):
         self.is_complete = self._remaining == 0 and not forwarder.unfinished
         if self.is_complete:
             self.wake()
-        wait_s = self._renew_destination()
         if self._definition.dest_demand_queue is None:
-            return wait_s
+            return POLL_INTERVAL_S
         await self._count_rivals(source)
-        return min(wait_s, self.next_demand_poll_s(forwarder))
+        return self.next_demand_poll_s(forwarder)
 
-    def _renew_destination(self) -> float:
-        """Keep a queue that is being moved from expiring. Return the longest time to wait.
+    async def _renew_destination(self) -> None:
+        """Keep a queue that is being moved from expiring, also while the source is unreachable.
 
         The clients whose declarations would renew it may still be at the source.
         """
-        shovel, directory, now_s = self._definition, self.services.directory, trio.current_time()
-        if not shovel.dest_keep_routing:
-            return POLL_INTERVAL_S
-        if now_s >= self._renew_at_s:
-            self._renew_at_s = now_s + POLL_INTERVAL_S
-            vhost = local_vhost(self.destination.uris[0]) or ""
+        shovel, directory = self._definition, self.services.directory
+        vhost = local_vhost(self.destination.uris[0]) or ""
+        while True:
+            wait_s = POLL_INTERVAL_S
             queue = self._catalog.model.queue(vhost, shovel.dest_queue or "")
             if queue and (expires_ms := directory.queue_features(queue).expires_ms):
-                self._renew_at_s = min(self._renew_at_s, now_s + expires_ms / 4_000)
+                wait_s = min(wait_s, expires_ms / 4_000)
                 if (ref := directory.queue(queue.uid)) is not None:
                     tell(ref, GetCounts(is_use=True))
-        return self._renew_at_s - now_s
+            await trio.sleep(wait_s)
 
     async def _check_stream(self, source: Connection) -> None:
         """If the stream is no longer the one that the bookmark is in, start again at its start."""

@@ -20,6 +20,7 @@ from leveret.management.operations.links import set_link_parameter
 from leveret.management.operations.queues.listing import list_queues
 from leveret.management.operations.virtual_hosts import list_vhosts
 
+from .cautions import find_cautions
 from .definitions import DefinitionCopier
 from .plan import Plan
 from .queues import QueueMover, QueueProgress, delete_shovels, list_shovels
@@ -47,6 +48,7 @@ class Move:
         self._definitions = DefinitionCopier(target, rabbitmq, self._plan)
         self._mover = QueueMover(target, rabbitmq, self._plan)
         self._is_eager = False
+        self._cautions: dict[str, None] = {}
 
     def prepare(self, ordered: tuple[str, ...], *, is_eager: bool) -> None:
         """Read both brokers, and add the operator's orders to the plan. Change nothing."""
@@ -63,9 +65,14 @@ class Move:
 
     def _read(self) -> None:
         self._definitions.read()
-        self._mover.follow(self._definitions)
+        queues, bindings = self._rabbitmq.get("queues"), self._rabbitmq.get("bindings")
+        self._mover.follow(self._definitions, queues)
         if self._is_eager:
             self._mover.order(self._mover.queues)
+        for one in find_cautions(queues, self._definitions.section("exchanges"), bindings):
+            if one not in self._cautions and not self._target.as_json:
+                self._target.print_lines(None, [f"before you switch: {one}"])
+            self._cautions[one] = None
 
     def show_plan(self) -> None:
         """Print what the move would do now."""
@@ -84,6 +91,7 @@ class Move:
             *(f"would be left: {one}" for one in left),
         ]
         reply = {"copy": counts, "replace": replaced, "tied": tied, "left": left}
+        reply["cautions"] = list(self._cautions)
         self._target.print_lines({**reply, "queues": [one._asdict() for one in queues]}, lines)
 
     def run(self, *, keeps_waiting: bool) -> None:
@@ -101,7 +109,7 @@ class Move:
             )
             raise
         delete_shovels(self._target)
-        messages = self._list_left(only_unmoved=False)
+        messages = [*self._list_left(only_unmoved=False), *self._mover.list_missing()]
         self._read()
         links = self._definitions.copy(with_links=True)
         self._plan.forget("queue")
@@ -114,7 +122,7 @@ class Move:
             text += ". You can stop RabbitMQ."
         if links:
             text += " Its shovels and upstreams are now set here, too."
-        reply = {"queues": len(queues), "links": links, "left": left}
+        reply = {"queues": len(queues), "links": links, "left": left, "cautions": [*self._cautions]}
         if not self._target.as_json:
             self._target.print_lines(None, [f"left: {one}" for one in left])
         self._target.print_result(reply, text)
@@ -210,7 +218,8 @@ def _title(queue: QueueProgress) -> str:
 
 
 def _summary(queues: list[QueueProgress], clients: list[str], delayed: int) -> str:
-    done, left = sum(one.is_done for one in queues), sum(one.left or 0 for one in queues)
+    done = sum(one.is_done and not one.left for one in queues)
+    left = sum(one.left or 0 for one in queues)
     text = (
         f"{done:,} of {len(queues):,} queues up to date; {sum(one.moved for one in queues):,} "
         f"messages moved, {left:,} left; "

@@ -16,9 +16,10 @@ PARTS_PER_TOPIC: Final = 64
 """Each has room for 3,000 entries."""
 REQUEST_ENTRIES: Final = 3_000
 
-Topic = Literal["started", "here", "copied", "queue"]
+Topic = Literal["started", "here", "copied", "queue", "queue drops"]
 """An entry says that a move has started; how a definition looked here when the move last
-touched it; how it looked at RabbitMQ when it was copied; or where a queue's consumers are."""
+touched it; how it looked at RabbitMQ when it was copied; where a queue's consumers are; or how
+many messages a queue here had dropped before the move."""
 
 
 def digest(value: object) -> str:
@@ -47,7 +48,7 @@ class Plan:
             self._changed.add(name)
 
     def forget(self, topic: Topic) -> None:
-        """Remove all entries of a topic."""
+        """Remove all entries of the topics that start with this one."""
         for name, part in self._parts.items():
             if part and name.startswith(topic):
                 part.clear()

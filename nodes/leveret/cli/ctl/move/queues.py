@@ -3,25 +3,35 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote
 
 import xxhash
 
 from leveret.amqp.fields import SHORTSTR_MAX
+from leveret.broker.direct_reply_to import RETURN_QUEUE
+from leveret.cli.exits import OperationFailed
 from leveret.client.errors import ClientError
 from leveret.links import SHOVEL
+from leveret.links.plan import PURPOSE_ARGUMENT
 from leveret.management.operations.links import (
     LinkInfo,
     delete_shovel,
     list_links,
     set_link_parameter,
 )
-from leveret.management.operations.queues.listing import list_queues
+from leveret.management.operations.queues.listing import (
+    QueueInfo,
+    declare_queue,
+    delete_queue,
+    list_queues,
+)
+from leveret.management.operations.queues.traffic import list_traffic
 from leveret.management.operations.virtual_hosts import list_vhosts
 
 from .rabbitmq import SHOVEL_PREFIX, QueueCounts, RabbitMq
-from .ties import QueueKey, find_groups
+from .ties import Json, QueueKey, find_groups
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -41,6 +51,7 @@ DEMAND_PREFETCH: Final = 200
 """It is small, so that the first consumer here doesn't take the backlog of those at RabbitMQ."""
 LINGER_POLLS: Final = 10
 """For how many polls a shovel's consumer may outlast the reason for it."""
+GET_STATS: Final = ("get", "get_empty", "get_no_ack")
 
 
 class QueueProgress(NamedTuple):
@@ -76,14 +87,17 @@ def list_shovels(target: CtlTarget) -> dict[QueueKey, LinkInfo]:
     return {
         (one.vhost, one.ends.get("src_queue", one.name)): one
         for one in target.invoke(list_links, vhost=None).rows
-        if one.type == "shovel" and one.name.startswith(SHOVEL_PREFIX)
+        if one.type == "shovel" and (one.name.startswith(SHOVEL_PREFIX) or one.name == RETURN_QUEUE)
     }
 
 
 def delete_shovels(target: CtlTarget) -> None:
-    """Delete the move's shovels."""
+    """Delete the move's shovels, and its queues for replies if they are empty."""
     for one in list_shovels(target).values():
         target.invoke(delete_shovel, vhost=one.vhost, name=one.name)
+        if one.name == RETURN_QUEUE:
+            with suppress(OperationFailed):  # the report names a queue that isn't empty
+                target.invoke(delete_queue, vhost=one.vhost, queue=one.name, if_empty=True)
 
 
 def decide(states: dict[str, str], *, is_finishing: bool) -> dict[str, Step]:
@@ -119,9 +133,14 @@ class QueueMover:
         """For how many more polls one of a queue's consumers may be its shovel."""
         self._moved: dict[QueueKey, tuple[int, int]] = {}
         """The messages that each queue's shovels have moved, and the latest shovel's counter."""
+        self._poll_count = 0
+        self._gets_here: dict[QueueKey, tuple[int, list[int]]] = {}
+        """Each queue's count of basic.get, and the last two polls in which it had grown."""
+        self._polled_there: set[QueueKey] = set()
+        self._vhosts_with_replies: set[str] = set()
 
-    def follow(self, definitions: DefinitionCopier) -> None:
-        """Take RabbitMQ's queues from its definitions."""
+    def follow(self, definitions: DefinitionCopier, listed: Iterable[Json]) -> None:
+        """Take RabbitMQ's queues from its definitions, and their statistics from `listed`."""
         section = definitions.section
         queues = section("queues")
         self.streams = {
@@ -132,6 +151,11 @@ class QueueMover:
         self.groups = find_groups(
             queues, section("exchanges"), section("bindings"), section("policies")
         )
+        self._polled_there |= {
+            (one["vhost"], one["name"])
+            for one in listed
+            if any(map(dict(one.get("message_stats") or {}).get, GET_STATS))
+        }
         self._shovelled = {
             (one["vhost"], str(dict(one["value"]).get("src-queue")))
             for one in section("parameters")
@@ -157,19 +181,24 @@ class QueueMover:
         is_unused: RabbitMQ has had no clients for a while.
         """
         links, queues = list_shovels(self._target), self.queues
-        here = {
-            (vhost, one.name): one.consumers or 0
-            for vhost in self._vhosts_here({vhost for vhost, _ in queues})
-            for one in self._target.invoke(list_queues, vhost=vhost).rows
-        }
+        rows, polled = self._list_here(), self._find_polled_here()
+        here = {key: one.consumers or key in polled for key, one in rows.items()}
         there = {key: self._count(key) for key in queues}
         for key, counts in there.items():
             self._note_consumers(key, here.get(key, 0), counts, has_shovel=key in links)
+            if (
+                key in rows
+                and (balance := rows[key].balance)
+                and not self._plan.get("queue drops", key)
+            ):
+                self._plan.put("queue drops", key, json.dumps(balance.dropped))
         if not is_dry_run:
             self._plan.save()
         states = {key: self._state(key) for key in queues if there[key] is not None}
         # If a consumer is at neither broker, its application may only be restarting.
         is_finishing = is_unused and AT_RABBITMQ not in states.values()
+        # This doesn't hold up the end, because somebody may only have looked at a message.
+        states |= {key: AT_RABBITMQ for key in self._polled_there if states.get(key) == ""}
         found = []
         for group in self.groups:
             steps = decide(
@@ -179,18 +208,102 @@ class QueueMover:
                 step = Step() if key in self.streams else steps[key[1]]
                 if there[key] is None or not (key in here or is_dry_run):
                     step = Step("nothing")
+                is_stranded = step.waits_for and there[key] and key in rows and rows[key].messages
                 if not is_dry_run:
-                    self._apply(key, step, links.get(key))
+                    if not (step.waits_for or is_finishing or key in self.streams):
+                        self._return_replies(key[0])
+                    # An idle shovel keeps the queue from expiring with the messages that are here.
+                    is_kept = is_stranded and key in links
+                    self._apply(key, Step(demand=key[1]) if is_kept else step, links.get(key))
                 progress = self._progress(key, step, there[key], links.get(key))
                 if there[key] is not None and not (key in here or is_dry_run):
                     progress = progress._replace(state="doesn't exist here", is_done=True)
                 elif step.demand is not None and not here.get((key[0], step.demand)):
                     progress = progress._replace(state=f"waits for a consumer of {step.demand!r}")
+                elif is_stranded:
+                    progress = progress._replace(state=f"{progress.state}; messages wait here, too")
+                if (
+                    (replies := links.get((key[0], RETURN_QUEUE)))
+                    and replies.reason
+                    and step.demand
+                ):
+                    state = f"{progress.state}; replies can't return: {replies.reason}"
+                    progress = progress._replace(state=state)
                 found.append(progress)
         return found
 
-    def _vhosts_here(self, wanted: set[str]) -> set[str]:
-        return wanted & {one.name for one in self._target.invoke(list_vhosts)}
+    def list_missing(self) -> list[str]:
+        """Describe the messages that came here during the move, but that no consumer will get."""
+        notes = []
+        for key, one in self._list_here().items():
+            title = f"queue {one.name!r} in {one.vhost!r}"
+            if one.name == RETURN_QUEUE and one.messages:
+                notes.append(
+                    f"{one.messages:,} messages that RabbitMQ didn't take, here in {title}"
+                )
+            elif one.balance and (before := self._plan.get("queue drops", key)):
+                notes += [
+                    f"{count:,} messages of {title} were dropped here: {reason}"
+                    for reason in ("expired", "maxlen")
+                    if (
+                        count := one.balance.dropped.get(reason, 0)
+                        - json.loads(before).get(reason, 0)
+                    )
+                    > 0
+                ]
+        return notes
+
+    def _list_here(self) -> dict[QueueKey, QueueInfo]:
+        vhosts = {one.name for one in self._target.invoke(list_vhosts)}
+        return {
+            (vhost, one.name): one
+            for vhost in sorted(vhosts & {vhost for vhost, _ in self.queues})
+            for one in self._target.invoke(list_queues, vhost=vhost).rows
+        }
+
+    def _find_polled_here(self) -> set[QueueKey]:
+        """Return the queues that clients poll with basic.get. A single look doesn't count."""
+        self._poll_count += 1
+        for one in self._target.invoke(list_traffic):
+            key, count = (one.vhost, one.name), one.counts.got + one.counts.got_empty
+            before, polls = self._gets_here.get(key, (0, []))
+            self._gets_here[key] = (
+                count,
+                [*polls[-1:], self._poll_count] if count > before else polls,
+            )
+        return {
+            key
+            for key, (_, polls) in self._gets_here.items()
+            if len(polls) > 1 and self._poll_count - polls[-1] < LINGER_POLLS
+        }
+
+    def _return_replies(self, vhost: str) -> None:
+        """Open the way back to callers at RabbitMQ, before the first request moves."""
+        if vhost not in self._vhosts_with_replies:
+            self._vhosts_with_replies.add(vhost)
+            arguments = {PURPOSE_ARGUMENT: "shovel"}
+            with suppress(OperationFailed):  # the shovel tries again, and reports why it fails
+                self._target.invoke(
+                    declare_queue,
+                    vhost=vhost,
+                    queue=RETURN_QUEUE,
+                    durable=True,
+                    arguments=arguments,
+                )
+            definition: dict[str, object] = {
+                "src-uri": f"amqp:///{quote(vhost, safe='')}",
+                "src-queue": RETURN_QUEUE,
+                "src-queue-args": arguments,
+                "dest-uri": self._rabbitmq.uri(vhost),
+                "dest-drop-unroutable": True,  # the caller has disconnected
+            }
+            self._set_shovel(vhost, RETURN_QUEUE, definition)
+
+    def _set_shovel(self, vhost: str, name: str, definition: dict[str, object]) -> None:
+        value = json.dumps(definition | {"reconnect-delay": 1})
+        self._target.invoke(
+            set_link_parameter, vhost=vhost, component=SHOVEL, name=name, value=value
+        )
 
     def _count(self, key: QueueKey) -> QueueCounts | ClientError | None:
         try:
@@ -218,14 +331,7 @@ class QueueMover:
             if link is not None:
                 self._target.invoke(delete_shovel, vhost=vhost, name=link.name)
         elif link is None or step != self._steps.get(key):
-            value = json.dumps(self._define_shovel(key, step))
-            self._target.invoke(
-                set_link_parameter,
-                vhost=vhost,
-                component=SHOVEL,
-                name=shovel_name(queue),
-                value=value,
-            )
+            self._set_shovel(vhost, shovel_name(queue), self._define_shovel(key, step))
         self._steps[key] = step
 
     def _define_shovel(self, key: QueueKey, step: Step) -> dict[str, object]:
@@ -242,7 +348,6 @@ class QueueMover:
             "dest-queue": queue,
             "dest-predeclared": True,
             "dest-keep-routing": True,
-            "reconnect-delay": 1,
         }
         if step.demand is not None:
             definition |= {"dest-demand-queue": step.demand, "src-prefetch-count": DEMAND_PREFETCH}

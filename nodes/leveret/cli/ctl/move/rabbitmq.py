@@ -12,6 +12,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 import click
 
+from leveret.broker.direct_reply_to import RETURN_QUEUE
 from leveret.broker.stream_arguments import OFFSET_ARGUMENT
 from leveret.cli.exits import BadConfiguration, OperationFailed
 from leveret.client import blocking
@@ -112,7 +113,7 @@ class RabbitMq:
             name = str(dict(one.get("client_properties") or {}).get("connection_name") or "")
             is_own_link = str(one.get("protocol")).startswith("Direct")
             if not is_own_link and not name.startswith(
-                (CONNECTION_NAME, f"Shovel {SHOVEL_PREFIX}")
+                (CONNECTION_NAME, f"Shovel {SHOVEL_PREFIX}", f"Shovel {RETURN_QUEUE}")
             ):
                 client = f"{name or one.get('user')} at {one.get('peer_host')}"
                 clients.append(escape_invisible(client))
