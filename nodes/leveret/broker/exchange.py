@@ -320,8 +320,9 @@ class ExchangeActor(Actor[PublishBatch]):
             while state.targets:
                 if self._work_done >= STEP_WORK_MAX:
                     return False
-                target = state.targets.popleft()
+                target = state.targets[0]
                 ref, queue_batch = self._find_queue(target.uid), part.copy_for_queue(target.name)
+                state.targets.popleft()  # only now, so that `start` finds it after a crash
                 if ref is None and not delaying_exchange(target):
                     queue_batch.on_queue_deleted()
                 elif ref is None or not tell(ref, queue_batch):
