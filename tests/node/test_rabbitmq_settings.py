@@ -32,6 +32,8 @@ def shown(config, name):
         ("\ufeffheartbeat=30 # seconds\r\n", "amqp.heartbeat_s", "30s"),
         ("listeners.tcp.local = ::1:5673", "amqp.listen", "[::1]:5673"),
         ("consumer_timeout = 1800000", "limits.consumer_timeout_s", "1800s"),
+        ("disk_free_limit.absolute = 1Gi", "storage.disk_free_limit_bytes", "1GiB"),
+        ("definitions.skip_if_unchanged = true", "node.skip_unchanged_definitions", "true"),
         ("channel_max = 0", "amqp.channel_max", "65535"),
         ("max_message_size = 536870912", "amqp.max_message_size_bytes", "128MiB"),
         ("disk_free_limit.relative = 1.5", "storage.disk_free_limit_relative", "1.5"),
@@ -71,6 +73,8 @@ def test_a_setting_is_converted(container, text, name, expected):
         ('{tcp_listeners, [{"127.0.0.1", 5673}]}', "amqp.listen", "127.0.0.1:5673"),
         ("{tcp_listeners, [{{127,0,0,1}, 5673}]}", "amqp.listen", "127.0.0.1:5673"),
         ('{loopback_users, [<<"guest">>, <<"ada">>]}', "node.loopback_users", "guest, ada"),
+        ('{default_user, <<"a" "\\x64\\141"/utf8>>}', "node.default_user", "ada"),
+        ('{default_user, "a" "da"}', "node.default_user", "ada"),
         ("{loopback_users, []}", "node.loopback_users", ""),
         ("{disk_free_limit, {mem_relative, 1.5}}", "storage.disk_free_limit_relative", "1.5"),
         ('{disk_free_limit, "1GB"}', "storage.disk_free_limit_bytes", "1GB"),
@@ -105,6 +109,30 @@ def test_the_servers_arguments_are_settings(container, tmp_path):
     config = container(RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=arguments)
 
     assert (5, tmp_path, ()) == (config.amqp.heartbeat_s, config.node.definitions, config.notices)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        '-rabbit log_level error default_user <<"ann">> heartbeat 5',
+        '+S 1:1 -rabbit log [{console,[{level,error}]}]\n default_user <<"ann">> -kernel a 1',
+        '-rabbit default_user <<"x">> default_user <<"ann">> -rabbit default_user <<"y">>',
+        '"-rabbit log_levels [{connection,error}] default_user <<\\"ann\\">>"',
+    ],
+)
+def test_all_of_the_servers_arguments_are_read(container, arguments):
+    assert "ann" == container(RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=arguments).node.default_user
+
+
+def test_variables_are_read_as_in_rabbitmq(container, tmp_path):
+    (tmp_path / "rabbitmq-env.conf").write_text('# a comment \\\nDEFAULT_PASS="a\\.\\\nb";')
+
+    config = container(NODE_IP_ADDRESS="127.0.0.1", RABBITMQ_ENABLED_PLUGINS="")
+
+    assert ("a\\.b", ()) == (config.node.default_password, config.management.listen)
+    assert ("127.0.0.1:5672", ()) == (shown(config, "amqp.listen"), config.auth.trusted_plugins)
+    config = container("stomp.default_topic_exchange = amq.topic", RABBITMQ_ENABLED_PLUGINS="ALL")
+    assert ("event_exchange", "shovel", "federation") == config.auth.trusted_plugins
 
 
 def test_websocket_plugins_keep_their_ports_and_do_not_open_management(container, tmp_path):
@@ -197,13 +225,21 @@ def test_a_mistake_names_its_line(container, line):
         "credential_validator.min_length = 30",
         "management.restrictions.operator_policy_changes.disabled = true",
         "default_limits.vhosts.1.max_connections = 0",
+        "connection_max = 0",
+        "runtime_parameters.limits.shovel = 0",
+        "stomp.default_topic_exchange = chat",
+        "mqtt.retained_message_store = rabbit_mqtt_retained_msg_store_noop",
+        "mqtt.message_interceptors.incoming.set_client_id_annotation.enabled = true",
+        "prevent_startup_if_node_was_reset = true",
+        "default_users.guest.password = hush",
+        "amqp1_0.default_vhost = shop",
         "a.setting.of.the.future = hush",
     ],
 )
 def test_a_restriction_that_is_not_enforced_stops_the_node_until_it_is_waived(container, line):
     key, plugins = (
         line.split()[0].replace("ciphers.1", "ciphers"),
-        {"RABBITMQ_ENABLED_PLUGINS": "rabbitmq_web_mqtt"},
+        {"RABBITMQ_ENABLED_PLUGINS": "rabbitmq_web_mqtt,rabbitmq_stomp"},
     )
     with pytest.raises(ConfigError, match=f"add {key} to LEVERET_NODE_WAIVE") as raised:
         container(
@@ -227,6 +263,13 @@ def test_a_restriction_that_is_not_enforced_stops_the_node_until_it_is_waived(co
             "[{rabbitmq_web_mqtt, [{ssl_config, [{verify, verify_peer}]}]}].",
             "verify",
         ),
+        ("advanced.config", "[{rabbit, [{loopback_users, [<<97,98>>]}]}].", "malformed"),
+        ("rabbitmq-env.conf", "A=1;NODE_IP_ADDRESS=127.0.0.1", "more than assignments"),
+        ("rabbitmq-env.conf", "SERVER_START_ARGS='-rabbit heartbeat 5 default_user'", "malformed"),
+        ("rabbitmq-env.conf", "SERVER_START_ARGS='rabbit heartbeat 5'", "malformed"),
+        ("rabbitmq-env.conf", "SERVER_START_ARGS='-rabbit a 5 +S 1 heartbeat 5'", "malformed"),
+        ("rabbitmq-env.conf", "SERVER_START_ARGS='-rabbit loopback_users [a, b, c]'", "malformed"),
+        ("rabbitmq-env.conf", "ERLANG_COOKIE=a\nRABBITMQ_PASSWORD=b", "RABBITMQ_PASSWORD"),
         ("rabbitmq-env.conf", ". /etc/other", "rabbitmq-env.conf"),
         ("rabbitmq-env.conf", "A=$(hostname -i)\nNODE_IP_ADDRESS=$A", "RABBITMQ_NODE_IP_ADDRESS"),
         ("rabbitmq-env.conf", "SERVER_START_ARGS='-config /etc/other'", "SERVER_START_ARGS"),

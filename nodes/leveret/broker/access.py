@@ -18,6 +18,7 @@ from typing import ClassVar, Final, Literal, Protocol, TypeVar
 
 import trio
 
+from leveret.broker.announcements.event_exchange import EVENT_EXCHANGE, EVENT_EXCHANGES
 from leveret.broker.global_parameters import decode_parameter_value, global_parameters
 from leveret.broker.outside_users import (
     ChainLink,
@@ -165,6 +166,7 @@ class AccessControl:
         catalog: Catalog | None = None,
         loopback_users: Collection[str] | None = None,
         chain: Sequence[ChainLink] = INTERNAL_ONLY,
+        trusted_plugins: Collection[str] = (),
         has_strict_pairs: bool = False,
         answer_lifetime_s: float = 15.0,
     ) -> None:
@@ -177,10 +179,12 @@ class AccessControl:
         loopback_users: the users who may log in only from this machine. None means the users that
             the catalog marks as loopback-only.
         chain: the back ends that a login tries, in order.
+        trusted_plugins: see the setting `auth.trusted_plugins`.
         has_strict_pairs: see the setting `auth.strict_pairs`.
         answer_lifetime_s: how long a connection may rely on a back end's answers.
         """
         self.chain = chain
+        self.trusted_plugins = trusted_plugins
         self._has_strict_pairs = has_strict_pairs
         self.answer_lifetime_s = answer_lifetime_s
         self._model = model
@@ -402,6 +406,8 @@ class AccessControl:
         """
         if kind == "exchange" and name == "":
             name = "amq.default"
+        elif kind == "exchange" and name in EVENT_EXCHANGES:
+            name = EVENT_EXCHANGE
         elif kind == "queue" and FAILED_QUEUE_PREFIX in name:
             name = name.removeprefix(FAILED_QUEUE_PREFIX)  # failed calls belong to their queue
         elif kind == "queue" and name == RETAINED_STREAM:

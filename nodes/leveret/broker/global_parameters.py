@@ -16,7 +16,10 @@ from leveret.catalog.model import CatalogModel, Parameter
 COMPONENT: Final = "global"
 """The component name of global parameters in the catalog."""
 CLUSTER_NAME: Final = "cluster_name"
-CLUSTER_SPECIFIC_NAMES: Final = frozenset({CLUSTER_NAME, "cluster_tags", "internal_cluster_id"})
+DEFINITIONS_HASH: Final = "imported_definition_hash_value"
+CLUSTER_SPECIFIC_NAMES: Final = frozenset(
+    {CLUSTER_NAME, DEFINITIONS_HASH, "cluster_tags", "internal_cluster_id"}
+)
 """Parameters that RabbitMQ sets itself. Importing another cluster's file skips them."""
 HOLD_FORMAT: Final = "hold_format"
 """Keeps the cluster's data format, so that the nodes can go back to the previous release."""

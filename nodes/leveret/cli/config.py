@@ -18,6 +18,7 @@ from leveret.node.configuration.rabbitmq.files import (
     read_plugins,
 )
 from leveret.node.configuration.rabbitmq.translation import NOT_ENFORCED
+from leveret.node.configuration.rabbitmq.variables import READ_VARIABLES, read_variables
 from leveret.node.configuration.sections import SECTIONS, SETTINGS, environment_name
 from leveret.node.configuration.settings import Setting, settings_of
 
@@ -102,11 +103,12 @@ def convert(files: tuple[Path, ...], plugins: Path | None, waive: tuple[str, ...
         for file in (*filter(_is_erlang, files), folder / "advanced.config"):
             entries = overlay(entries, read_erlang_file(file))
         conversion = convert_settings(entries, read_plugins(plugins or folder / "enabled_plugins"))
+        variables, unreadable = read_variables(folder, {})
     except RabbitmqFileError as error:
         raise BadConfiguration(str(error)) from error
+    for name in (*filter(READ_VARIABLES.fullmatch, variables), *unreadable):
+        conversion.unenforced[name] = "rabbitmq-env.conf, which this command doesn't convert"
     conversion.waive(waive)
-    if (folder / "rabbitmq-env.conf").exists():
-        conversion.notices.append("rabbitmq-env.conf is NOT converted; check it for addresses")
     if conversion.unenforced:
         raise BadConfiguration(
             "\n".join(
@@ -153,7 +155,8 @@ An environment variable overrides the TOML file, and an option overrides both.
   If a value is a list, separate its items with commas.
 - On the command line, use the option `--set`, for example `--set amqp.heartbeat_s=30s`.
 
-A size is a number of bytes, or a text such as `"64MiB"` or `"50MB"`. `"64M"` means `"64MiB"`.
+A size is a number of bytes, or a text such as `"64MiB"` or `"50MB"`.
+`"64M"` and `"64Mi"` mean `"64MiB"`.
 A duration is a number of seconds, or a text such as `"10s"`, `"500ms"` or `"5min"`.
 Text files must be in UTF-8 or UTF-16.
 Certificates and keys must be in PEM format. A key with a pass phrase needs `tls_key_password`.

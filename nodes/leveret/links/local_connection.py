@@ -140,8 +140,8 @@ class _LinkPermissions(_UserPermissions):
 
     check_topic = check_resource
 
-    def may_impersonate(self) -> bool:
-        return True
+    def tags(self) -> tuple[str, ...]:
+        return "administrator", "impersonator"
 
 
 def _make_actor(context: ConnectionContext[Any]) -> Amqp091Connection:

@@ -14,9 +14,9 @@ import trio
 from leveret.actors import Actor, ActorStopped, tell
 from leveret.amqp.system_queues import system_mark
 from leveret.broker.announcements.event_exchange import (
-    DECLARE_EVENT_EXCHANGE,
-    EVENT_EXCHANGE,
+    EVENT_EXCHANGES,
     EVENT_VHOST,
+    declare_event_exchange,
 )
 from leveret.broker.holds import is_held
 from leveret.catalog.commands import Bind, DeleteQueue, Refusal, Restored, Unbind
@@ -293,8 +293,8 @@ class ProcessorRunner:
         if self._pending_changes[key] or trio.current_time() < self._retry_at_s.get(key, 0.0):
             return
         if exchange is not None and self._model.exchange(vhost, exchange) is None:
-            if (vhost, exchange) == (EVENT_VHOST, EVENT_EXCHANGE):
-                self._submit_catalog_change(key, DECLARE_EVENT_EXCHANGE)
+            if vhost == EVENT_VHOST and exchange in EVENT_EXCHANGES:
+                self._submit_catalog_change(key, declare_event_exchange(exchange))
             return
         if self._model.queue(vhost, name) is None:
             self._submit_catalog_change(

@@ -491,6 +491,7 @@ def _build_services(
             catalog=catalog,
             loopback_users=config.node.loopback_users,
             chain=auth_chain.links,
+            trusted_plugins=config.auth.trusted_plugins,
             has_strict_pairs=config.auth.strict_pairs,
             answer_lifetime_s=config.auth.cache_ttl_s,
         ),

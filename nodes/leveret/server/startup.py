@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable
@@ -15,6 +16,7 @@ import msgspec
 import trio
 
 from leveret.broker.connections.certificates import name_to_verify
+from leveret.broker.global_parameters import DEFINITIONS_HASH, make_set_parameter_command
 from leveret.broker.holds import hold_command
 from leveret.broker.passwords import hasher_for
 from leveret.catalog import Catalog, CatalogTimeout, ChangeRefused
@@ -106,10 +108,12 @@ async def register_node(
     Raises:
         MembershipError: the cluster has more shards than this node is configured for.
     """
-    definitions = _load_definitions(config)
+    digest = hashlib.sha256()
+    definitions = _load_definitions(config, digest.update)
     import_context = ImportContext(identity.node, identity.boot, environment.hash_password)
     pending = await environment.in_thread(partial(_commands_for, definitions, import_context))
     is_guest_replaced = _replaces_guest(pending) and not environment.keeps_guest
+    deferred: deque[PendingDefinition] | None = None
     while True:
         try:
             await catalog.barrier(WAIT_LOG_INTERVAL_S)
@@ -141,10 +145,8 @@ async def register_node(
             program = node_version_of(identity)
             if catalog.model.format > 1 and catalog.model.node_version(identity.node) != program:
                 await catalog.change(ReportNodeVersion(program), WAIT_LOG_INTERVAL_S)
-            deferred = deque(
-                one for one in pending if not is_supported_by_all(catalog.model, one[1])
-            )
-            pending = deque(one for one in pending if one not in deferred)
+            if deferred is None:
+                pending, deferred = _plan_import(config.node, catalog, pending, digest.hexdigest())
             await _import_definitions(catalog, pending)
         except CatalogTimeout:
             log.warning("this node is waiting for a majority of the cluster's nodes")
@@ -156,6 +158,25 @@ async def register_node(
             await trio.sleep_forever()
         else:
             return deferred
+
+
+def _plan_import(
+    node: NodeSection, catalog: Catalog, pending: Collection[PendingDefinition], digest: str
+) -> tuple[deque[PendingDefinition], deque[PendingDefinition]]:
+    """Return what to import now, and what to import when all members support it."""
+    model = catalog.model
+    now = deque(one for one in pending if is_supported_by_all(model, one[1]))
+    later = deque(one for one in pending if not is_supported_by_all(model, one[1]))
+    if pending and node.skip_unchanged_definitions:
+        mark = make_set_parameter_command(model, DEFINITIONS_HASH, digest)
+        known = model.parameter(mark.vhost, mark.component, mark.name)
+        if known is not None and known.value == mark.value:
+            log.info("the definitions are unchanged, so this node doesn't import them again")
+            return deque(), deque()
+        # The hash comes last, so that an interrupted import is repeated.
+        last = later if later or not is_supported_by_all(model, mark) else now
+        last.append(("the hash of the definitions", mark))
+    return now, later
 
 
 async def _hash_default_password(node: NodeSection, environment: Environment) -> PasswordHash:
@@ -310,11 +331,11 @@ def _check_shard_count(config: NodeConfig, catalog: Catalog) -> None:
         )
 
 
-def _load_definitions(config: NodeConfig) -> Definitions:
+def _load_definitions(config: NodeConfig, on_read: Callable[[bytes], object]) -> Definitions:
     path = config.node.definitions
     if path is None:
         return Definitions()
-    definitions, left_out = read_definitions(path)
+    definitions, left_out = read_definitions(path, on_read)
     if left_out:
         log.warning(
             "some definitions in the file were not imported, because Leveret does not support them",

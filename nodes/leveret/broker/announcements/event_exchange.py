@@ -5,12 +5,14 @@ each event. For a client event, that is the client's node. For a catalog change 
 leader, which also sees changes that no client requested, such as the removal of a lost node's
 queues. So around a leader change an event may be duplicated or lost.
 
-If nothing is bound to the exchange, an event costs one dict lookup.
+A binding doesn't record who made it. So users who may see only some events are bound to a second
+or third exchange, which gets only those. If nothing is bound, an event costs three dict lookups.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
 from typing import Final, TypeVar
 
 import msgspec
@@ -41,6 +43,10 @@ from .system_publisher import SystemPublisher
 
 EVENT_VHOST: Final = "/"
 EVENT_EXCHANGE: Final = "amq.rabbitmq.event"
+MONITORING_EVENTS: Final = f"{EVENT_EXCHANGE}.monitoring"
+VHOST_EVENTS: Final = f"{EVENT_EXCHANGE}.vhost"
+EVENT_EXCHANGES: Final = (EVENT_EXCHANGE, MONITORING_EVENTS, VHOST_EVENTS)
+"""Each of these gets some of the events of the one before."""
 USER_HEADER: Final = "user_who_performed_action"
 INTERNAL_USER: Final = "rmq-internal"
 PERSISTENT: Final = 2
@@ -51,10 +57,30 @@ E = TypeVar("E")
 
 EventHeaders = dict[str, "Value"]
 
-DECLARE_EVENT_EXCHANGE: Final = DeclareExchange(
-    EVENT_VHOST, EVENT_EXCHANGE, "topic", True, False, True, EMPTY_TABLE
-)
-"""The command that creates the event exchange on first use."""
+
+def declare_event_exchange(name: str) -> DeclareExchange:
+    """Return the command that creates one of `EVENT_EXCHANGES` on first use."""
+    return DeclareExchange(EVENT_VHOST, name, "topic", True, False, True, EMPTY_TABLE)
+
+
+def visible_event_exchange(
+    name: str, tags: Collection[str], trusted_plugins: Collection[str]
+) -> str:
+    """Return the exchange with those events of `name` that a user with `tags` may see."""
+    if "administrator" in tags or "event_exchange" in trusted_plugins or name == VHOST_EVENTS:
+        return name
+    return MONITORING_EVENTS if "monitoring" in tags else VHOST_EVENTS
+
+
+def _exchanges_for(routing_key: str, vhost: object) -> tuple[str, ...]:
+    match routing_key.partition(".")[0]:
+        case "queue" | "exchange" | "binding" | "consumer" | "policy" if vhost == EVENT_VHOST:
+            return EVENT_EXCHANGES
+        case "alarm":
+            return EVENT_EXCHANGES
+        case "connection" | "channel" | "vhost":
+            return EVENT_EXCHANGE, MONITORING_EVENTS
+    return (EVENT_EXCHANGE,)
 
 
 class EventExchange:
@@ -65,6 +91,7 @@ class EventExchange:
     ) -> None:
         self._catalog = catalog
         self._publisher = publisher
+        self._has_bindings = partial(publisher.has_bindings, EVENT_VHOST)
         self._node = node
         self._now_ms = now_ms
         self._is_leader: Callable[[], bool] | None = None
@@ -85,9 +112,7 @@ class EventExchange:
     @property
     def has_subscribers(self) -> bool:
         """Whether publishing has started and the event exchange has bindings."""
-        return self._is_leader is not None and self._publisher.has_bindings(
-            EVENT_VHOST, EVENT_EXCHANGE
-        )
+        return self._is_leader is not None and any(map(self._has_bindings, EVENT_EXCHANGES))
 
     def publish(self, routing_key: str, headers: Mapping[str, Value]) -> None:
         """Publish an event, if there are subscribers."""
@@ -99,7 +124,10 @@ class EventExchange:
             timestamp=now_ms // 1000,
             delivery_mode=PERSISTENT,
         )
-        self._publisher.publish(EVENT_VHOST, EVENT_EXCHANGE, routing_key, properties)
+        for name in filter(self._has_bindings, _exchanges_for(routing_key, headers.get("vhost"))):
+            self._publisher.publish(
+                EVENT_VHOST, name, routing_key, properties, shown_as=EVENT_EXCHANGE
+            )
 
     def publish_with_node(self, routing_key: str, headers: Mapping[str, Value]) -> None:
         """Publish an event with this node's name in the `node` header."""

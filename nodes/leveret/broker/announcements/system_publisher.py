@@ -44,11 +44,19 @@ class SystemPublisher:
         return bool(self._catalog.model.bindings_from(vhost, exchange))
 
     def publish(
-        self, vhost: str, exchange: str, routing_key: str, properties: Properties, body: bytes = b""
+        self,
+        vhost: str,
+        exchange: str,
+        routing_key: str,
+        properties: Properties,
+        body: bytes = b"",
+        *,
+        shown_as: str = "",
     ) -> None:
         """Publish one message, or drop it if its queues lag or it can't be encoded.
 
         routing_key: truncated to the maximum length of a routing key.
+        shown_as: the exchange that consumers see, if it isn't `exchange`.
         """
         actor = self._find_exchange(vhost, exchange)
         if actor is None:
@@ -68,7 +76,7 @@ class SystemPublisher:
         except (TypeError, ValueError):
             return  # Some client headers can be decoded but not encoded again.
         batch = SystemMessage(actor, exchange, key, self._on_complete)
-        record = encode_record(encode_route(exchange, key), header, body)
+        record = encode_record(encode_route(shown_as or exchange, key), header, body)
         batch.records.append(record)
         batch.size_bytes = len(record)
         self._in_flight += 1

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import TypeVar
 
 from leveret.actors import Ref
@@ -127,11 +127,15 @@ class ClientPermissions:
         except ResourceRefused as error:
             raise _to_amqp_error(error) from None
 
-    def may_impersonate(self) -> bool:
-        """Return whether the user may publish with another user's `user_id`."""
+    def tags(self) -> Collection[str]:
+        """Return the user's current tags."""
         subject, model = self.subject, self._services.catalog.model
         user = model.user(subject) if isinstance(subject, str) else subject
-        return user is not None and "impersonator" in user.tags
+        return () if user is None else user.tags
+
+    def may_impersonate(self) -> bool:
+        """Return whether the user may publish with another user's `user_id`."""
+        return "impersonator" in self.tags()
 
     def authorize_publish(self, exchange: str, routing_key: str) -> Ref[PublishBatch] | None:
         """Check a publish, and return the exchange's actor or None if it is unknown here.

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from leveret.broker.announcements.event_exchange import EVENT_EXCHANGES
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.patterns import Pattern
 from leveret.catalog.model import CatalogModel, Exchange, Policy, Queue
@@ -223,7 +224,8 @@ class PolicyResolver:
         if exchange in self._alternate_exchanges:
             return self._alternate_exchanges[exchange]
         name = decode_arguments(exchange.arguments).get("alternate-exchange")
-        if name is None:
+        # A policy must not divert events to users who may not see them.
+        if name is None and exchange.name not in EVENT_EXCHANGES:
             name = self.exchange_definition(exchange).get("alternate-exchange")
         if len(self._alternate_exchanges) >= CACHED_ALTERNATES_MAX:
             self._alternate_exchanges.clear()

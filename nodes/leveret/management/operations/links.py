@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 from functools import partial
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Annotated, Final
 
 import click
@@ -27,6 +26,7 @@ from .cluster_wide import call_all_nodes
 from .context import NodeContext
 from .holds import release_hold
 from .http_call import ApiCall
+from .link_access import check_link
 from .operation import CommandTarget, Option, VhostArgument, VhostFilter, operation
 from .replies import ClusterListing
 from .rows import JsonObject, Rows
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 SUBJECT: Final = "Shovels and federation"
 RPC_TIMEOUT_S: Final = 3.0
-_STATUS_ACCESS: Final = VhostAccess("monitoring", all_vhosts_tag="monitoring")
+_STATUS_ACCESS: Final = VhostAccess("monitoring")
 _CHANGE_ACCESS: Final = VhostAccess("policymaker")
 
 
@@ -79,7 +79,7 @@ async def set_link_parameter(
 ) -> ChangeOutcome:
     """Create or replace a shovel, an upstream or an upstream set."""
     from leveret.links.definition import parse_json, replace_uris, uris_in  # noqa: PLC0415
-    from leveret.links.uris import local_vhost, masked_uri  # noqa: PLC0415
+    from leveret.links.uris import masked_uri  # noqa: PLC0415
 
     model = await read_catalog_requiring(context, vhost=vhost)
     old = model.parameter(vhost, component, name)
@@ -93,11 +93,9 @@ async def set_link_parameter(
         reason = f"Validation failed\n\n{error}\n"
         raise OperationError("refused", reason, remedy="nothing was changed") from None
     principal = current_principal.get()
-    for uri in uris_in(plain):
-        local = local_vhost(uri, "/" if component == SHOVEL else vhost)
-        if local is not None and principal is not SUPERUSER:
-            check = partial(_CHANGE_ACCESS.check, context, principal, SimpleNamespace(vhost=local))
-            await settle(principal.subject, check)
+    await settle(
+        principal.subject, partial(check_link, context, principal, vhost, component, plain)
+    )
     if component == SHOVEL and old is None and model.parameter(vhost, SHOVEL_PROGRESS, name):
         await change_catalog(context, ClearParameter(vhost, SHOVEL_PROGRESS, name))
     done = await change_catalog(context, command)

@@ -20,9 +20,10 @@ from .catalog_access import ChangeOutcome, change_catalog, read_catalog_requirin
 from .cluster_wide import call_all_nodes
 from .context import NodeContext
 from .holds import release_hold
+from .link_access import check_event_source
 from .operation import CommandTarget, VhostArgument, VhostFilter, operation
 from .replies import ClusterListing
-from .table import OperationError
+from .table import OperationError, current_principal
 
 SUBJECT: Final = "Policies and processors"
 RPC_TIMEOUT_S: Final = 3.0
@@ -79,6 +80,8 @@ async def set_processor(
     except ValueError as error:
         raise OperationError("refused", str(error), remedy="nothing was changed") from None
     _check_web_host(context, command.value)
+    source = msgspec.json.decode(command.value).get("src-exchange")
+    check_event_source(context, current_principal.get(), vhost, source)
     done = await change_catalog(context, command)
     await release_hold(context, vhost, command.component, name)
     assert done.outcome in ("created", "exists", "changed")

@@ -10,6 +10,8 @@ DEPTH_MAX: Final = 50
 _TOKEN: Final = re.compile(
     r"""%.*|"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|<<|>>|=>|#\{|[\w@$#-]+(?:\.[\w-]+)*|\S"""
 )
+_ESCAPE: Final = re.compile(r"\\(?:([0-7]{1,3})|x([\da-fA-F]{2}|\{[\da-fA-F]{1,5}\})|(.))")
+_CONTROL_CHARACTERS: Final = dict(zip("bdefnrstv", "\b\x7f\x1b\f\n\r \t\v", strict=True))
 _CLOSING: Final = {"{": "}", "[": "]", "#{": "}", "<<": ">>"}
 
 
@@ -52,16 +54,29 @@ def format_term(term: object) -> str:
 
 def _parse(token: str, tokens: Iterator[str], depth: int) -> object:
     if token in _CLOSING and depth < DEPTH_MAX:
-        items = []
+        items: list[object] = []
+        previous = token
         while (inner := next(tokens, "")) != _CLOSING[token]:
-            if inner not in {",", "=>", "/"}:
+            if previous[0] == inner[:1] == '"':  # Adjacent strings are one string.
+                items[-1] = f"{items[-1]}{_parse(inner, tokens, depth + 1)}"
+            elif inner not in {",", "=>", "/"} and (previous, inner) != ("/", "utf8"):
                 items.append(_parse(inner, tokens, depth + 1))
+            previous = inner
         if token == "<<":  # noqa: S105 - a token of the syntax
-            return Binary("".join(str(one) for one in items if type(one) in {str, Binary}))
+            if any(type(one) not in {str, Binary} for one in items):
+                raise ValueError("expected text in double quotes between << and >>")
+            return Binary("".join(map(str, items)))
         return tuple(items) if token == "{" else items  # noqa: S105
     if len(token) > 1 and token[0] in "\"'":
-        text = re.sub(r"\\(.)", r"\1", token[1:-1])
+        text = _ESCAPE.sub(_unescape, token[1:-1])
         return text if token[0] == '"' else Atom(text)
     if not re.match(r"[\w$-]", token):
         raise ValueError(f"expected an Erlang term, but found {token or 'the end'}")
     return Atom(token)
+
+
+def _unescape(found: re.Match[str]) -> str:
+    octal, hexadecimal, letter = found.groups()
+    if letter:
+        return _CONTROL_CHARACTERS.get(letter, letter)
+    return chr(int(octal, 8) if octal else int(hexadecimal.strip("{}"), 16))

@@ -28,6 +28,7 @@ from .units import (
 )
 
 BACKEND_NAMES: Final = ("internal", "oauth2", "http", "ldap")
+TRUSTABLE_PLUGINS: Final = ("event_exchange", "shovel", "federation")
 ALGORITHM_NAMES: Final = (
     *(f"{family}{bits}" for family in ("RS", "PS", "ES", "HS") for bits in (256, 384, 512)),
     "EdDSA",
@@ -136,6 +137,14 @@ class AuthSection:
         " `http` and `ldap`. The first one that accepts the user also gives the permissions. With"
         " a pair such as `ldap+internal`, the first checks the password, and the second gives the"
         " permissions.",
+    )
+    trusted_plugins: tuple[str, ...] = NAMES(
+        (),
+        "The features in this list give users as much access as RabbitMQ's plug-ins do. With"
+        " `event_exchange`, every user of `/` can receive all events. With `shovel` or"
+        " `federation`, a policymaker's links can use queues and exchanges that the policymaker"
+        " can't. Use the same value on all nodes.",
+        choices=TRUSTABLE_PLUGINS,
     )
     strict_pairs: bool = BOOLEAN(
         False,

@@ -130,6 +130,11 @@ class NodeSection:
         " Only one node of a cluster needs the file. If you give a folder, the node imports all"
         " its `.json` files.",
     )
+    skip_unchanged_definitions: bool = BOOLEAN(
+        False,
+        "If true, the node imports `definitions` only if they differ from those that the cluster"
+        " imported last. A restart then doesn't bring back deleted users or old passwords.",
+    )
     default_user: str = NAME_OR_NONE(
         "guest",
         "A new cluster gets this first user, or none if the name is empty. The setting doesn't"

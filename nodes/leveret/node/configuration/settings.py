@@ -81,7 +81,8 @@ class Setting:
         value = self.value_type.parse(raw)
         if self.choices and isinstance(value, str):
             value = value.lower()
-        if self.choices and value not in self.choices:
+        items = value if isinstance(value, tuple) else (value,)
+        if self.choices and any(one not in self.choices for one in items):
             raise ValueError(f"expected one of: {', '.join(self.choices)}")
         if isinstance(value, (int, float)):
             if self.minimum is not None and value < self.minimum:

@@ -24,20 +24,13 @@ GIB: Final = 1024 * MIB
 _SIZE_UNITS = {
     "": 1,
     "b": 1,
-    "k": 1024,
-    "m": 1024**2,
-    "g": 1024**3,
-    "t": 1024**4,
-    "kb": 1000,
-    "mb": 1000**2,
-    "gb": 1000**3,
-    "tb": 1000**4,
-    "kib": 1024,
-    "mib": 1024**2,
-    "gib": 1024**3,
-    "tib": 1024**4,
+    **{
+        prefix + suffix: base**power
+        for power, prefix in enumerate("kmgtp", 1)
+        for suffix, base in (("", 1024), ("i", 1024), ("ib", 1024), ("b", 1000))
+    },
 }
-"""Size units as RabbitMQ reads them: 1k is 1024 bytes, and 1kB is 1000."""
+"""1k, 1Ki and 1KiB are 1024 bytes, and 1kB is 1000."""
 _DURATION_UNITS = {
     "": 1.0,
     "ms": 0.001,

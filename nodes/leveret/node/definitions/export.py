@@ -13,7 +13,7 @@ from typing import Any, Final
 from msgspec.structs import asdict
 
 from leveret.actors import paced
-from leveret.broker.announcements.event_exchange import EVENT_EXCHANGE
+from leveret.broker.announcements.event_exchange import EVENT_EXCHANGES
 from leveret.broker.global_parameters import export_global_parameters
 from leveret.broker.passwords import export_password_hash
 from leveret.broker.policies.system_queues import is_listing_exchange
@@ -79,7 +79,7 @@ async def export_catalog(
             }
             async for exchange in paced(exchanges)
             if exchange.name not in PREDECLARED_NAMES
-            and exchange.name != EVENT_EXCHANGE
+            and exchange.name not in EVENT_EXCHANGES
             and ("exchange", exchange.vhost, exchange.name) not in omitted
         ],
         "queues": [

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -52,25 +52,31 @@ _STRING_OR_COMMA: Final = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"|,(?=\s*[\]}])', 
 _BYTE_OFFSET: Final = re.compile(r"\(byte (\d+)\)")
 
 
-def read_definitions(path: Path) -> tuple[Definitions, list[str]]:
+def read_definitions(
+    path: Path, on_read: Callable[[bytes], object] = lambda _: None
+) -> tuple[Definitions, list[str]]:
     """Read a file, or a folder's JSON files. Return the supported and the skipped definitions.
+
+    on_read: gets the contents of each file.
 
     Raises:
         DefinitionsError: a file is unreadable or malformed.
     """
-    if path.is_dir():
-        merged, all_skipped = Definitions(), []
-        for file in sorted(one for one in path.glob("*.json") if one.is_file()):
-            definitions, skipped = read_definitions(file)
+    merged, all_skipped = Definitions(), []
+    try:
+        for file in sorted(filter(Path.is_file, path.iterdir())) if path.is_dir() else [path]:
+            if file != path and file.suffix != ".json":
+                all_skipped.append(f"the file {file.name}, whose name doesn't end with .json")
+                continue
+            on_read(data := file.read_bytes())
+            definitions, skipped = decode_definitions(data, str(file))
             all_skipped += skipped
             for section in Definitions.__struct_fields__:
                 getattr(merged, section).extend(getattr(definitions, section))
-        return merged, all_skipped
-    try:
-        data = path.read_bytes()
     except OSError as error:
-        raise DefinitionsError(f"the file {path} cannot be read: {error.strerror}") from error
-    return decode_definitions(data, str(path))
+        name = error.filename or path
+        raise DefinitionsError(f"the file {name} cannot be read: {error.strerror}") from error
+    return merged, all_skipped
 
 
 def decode_definitions(

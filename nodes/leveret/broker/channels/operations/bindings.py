@@ -5,8 +5,15 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from leveret.amqp import errors
 from leveret.amqp.fields import encode_table
+from leveret.broker.announcements.event_exchange import (
+    EVENT_EXCHANGE,
+    EVENT_EXCHANGES,
+    visible_event_exchange,
+)
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.routing.binding_checks import check_binding
 from leveret.catalog.catalog import ChangeRefused
@@ -131,6 +138,8 @@ async def _change_binding(
         exchange = model.exchange(vhost, source)
     if exchange is not None:
         permissions = channel.connection.permissions
+        if source in EVENT_EXCHANGES:  # They share their topic permissions.
+            exchange = msgspec.structs.replace(exchange, name=EVENT_EXCHANGE)
         await permissions.settle(partial(permissions.check_topic, exchange, routing_key, "read"))
     if is_bind and exchange is not None:
         queue = model.queue(vhost, destination) if kind == "queue" else None
@@ -142,6 +151,13 @@ async def _change_binding(
             table,
             queue_type=str(declared.get("x-queue-type", "classic")) if kind == "queue" else None,
         )
+    # An existing binding stays as it is, because an administrator may have made it for this user.
+    if exchange is not None and source in EVENT_EXCHANGES and not model.has_binding(binding):
+        trusted = channel.services.access.trusted_plugins
+        visible = visible_event_exchange(source, channel.connection.permissions.tags(), trusted)
+        binding = msgspec.structs.replace(binding, source=visible)
+        await ensure_event_exchange(channel, visible)
+        await sync_catalog(channel)
     if is_bind and model.has_binding(binding):
         await wait_applied_on_all(channel)
         return

@@ -15,9 +15,9 @@ import trio
 from leveret.actors import ActorStopped, Latch, current_turn
 from leveret.amqp import errors
 from leveret.broker.announcements.event_exchange import (
-    DECLARE_EVENT_EXCHANGE,
-    EVENT_EXCHANGE,
+    EVENT_EXCHANGES,
     EVENT_VHOST,
+    declare_event_exchange,
 )
 from leveret.broker.queues.messages import GetCounts, QueueFailed, QueueGone, QueueRequest
 from leveret.broker.queues.protocol import QueueCounts
@@ -83,11 +83,11 @@ async def ensure_event_exchange(channel: ChannelState, name: str) -> None:
     It is created on first use, so clusters that don't use it are unaffected.
     """
     if (
-        name == EVENT_EXCHANGE
+        name in EVENT_EXCHANGES
         and channel.vhost == EVENT_VHOST
-        and channel.services.catalog.model.exchange(EVENT_VHOST, EVENT_EXCHANGE) is None
+        and channel.services.catalog.model.exchange(EVENT_VHOST, name) is None
     ):
-        await change_catalog(channel, DECLARE_EVENT_EXCHANGE)
+        await change_catalog(channel, declare_event_exchange(name))
 
 
 async def find_or_raise(

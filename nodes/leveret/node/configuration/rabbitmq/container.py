@@ -11,7 +11,7 @@ from typing import Final
 from leveret.node.configuration.text_files import read_secret
 
 from .conversion import ALL_IPV4, convert_settings
-from .erlang_settings import ARGUMENT, overlay, read_erlang_arguments, read_erlang_file
+from .erlang_settings import overlay, read_erlang_arguments, read_erlang_file
 from .files import (
     FOLDER_VARIABLE,
     IMAGE_PLUGINS,
@@ -23,14 +23,22 @@ from .files import (
     read_plugins,
     read_text,
 )
+from .keys import BUILT_IN_PLUGINS
 from .translation import Conversion
 from .users import GUEST
 from .variables import KEYS_BY_VARIABLE, READ_VARIABLES, RESTRICTING_VARIABLES, read_variables
 
 IMAGE_DEFAULT: Final = "the default of RabbitMQ's image"
 
-_RESTRICTING_ARGUMENT: Final = re.compile(r"(?<!\S)-(conf|args_file|eval|run|s\b|ssl\b|rabbit)")
-"""Finds arguments for Erlang that can set anything."""
+_ARGUMENT_VARIABLES: Final = (
+    "ERL_AFLAGS",
+    *(f"RABBITMQ_SERVER_{name}_ARGS" for name in ("ERL", "ADDITIONAL_ERL", "START")),
+    "ERL_FLAGS",
+    "ERL_ZFLAGS",
+)
+"""The variables with arguments for Erlang. An earlier one overrides a later one."""
+_RESTRICTING_FLAG: Final = re.compile(r"-(conf\w*|args_file|eval|run|s|ssl|env|extra|-.*)")
+"""Erlang's flags that can set anything, or that change the meaning of later ones."""
 _SERVICE_VARIABLE: Final = re.compile(r"_(SERVICE_(HOST|PORT)|PORT$|PORT_\d)")
 
 
@@ -53,17 +61,16 @@ def _read_settings(folder: Path, environment: Mapping[str, str]) -> Conversion:
     entries = read_conf_files(conf_files, environment)
     for file in erlang_files:
         entries = overlay(entries, read_erlang_file(file))
-    arguments = {
-        name: text
-        for name, text in {**environment, **variables}.items()
-        if re.fullmatch(r"RABBITMQ_SERVER_\w+_ARGS|ERL_[AZ]?FLAGS", name) and text
-    }
-    for origin, text in arguments.items():
-        entries = overlay(entries, read_erlang_arguments(text, origin))
+    arguments = {}
+    for name in reversed(_ARGUMENT_VARIABLES):
+        if text := variables.get(name) or environment.get(name):
+            settings, arguments[name] = read_erlang_arguments(text, name)
+            entries = overlay(entries, settings)
     entries |= _entries_from_variables(variables, entries)
     plugins = read_plugins(plugins_path({**environment, **variables}))
     if "RABBITMQ_ENABLED_PLUGINS" in variables:
         plugins = re.findall(r"\w+", variables["RABBITMQ_ENABLED_PLUGINS"])
+        plugins = sorted(BUILT_IN_PLUGINS) if plugins == ["ALL"] else plugins
     has_erlang = bool(erlang_files or arguments) or "RABBITMQ_ERLANG_COOKIE" in variables
     if entries or has_erlang or plugins is not None:
         # RabbitMQ's image has this setting in conf.d, where a mounted folder hides it.
@@ -112,21 +119,26 @@ def _find_files(folder: Path, variables: Mapping[str, str]) -> tuple[list[Path],
 
 
 def _report_variables(
-    conversion: Conversion, variables: Mapping[str, str], arguments: Mapping[str, str]
+    conversion: Conversion, variables: Mapping[str, str], arguments: Mapping[str, list[str]]
 ) -> None:
-    for name, text in arguments.items():
-        if _RESTRICTING_ARGUMENT.search(rest := ARGUMENT.sub("", text)):
+    for name, flags in arguments.items():
+        if any(map(_RESTRICTING_FLAG.fullmatch, flags)):
             conversion.unenforced[name] = "environment"
-        elif rest.strip():
+        elif flags:
             conversion.notices.append(f"no effect: {name}, except for -rabbit KEY VALUE")
     for name in ("RABBITMQ_CONFIG_FILE", "RABBITMQ_CONFIG_FILES"):
         path = variables.get(name, ".")
         if not (Path(path).exists() or find_files(Path(), f"{path}*")):
             conversion.notices.append(f"no effect: {name}; there is no such file")
     ignored = []
+    is_guest_open = "node.default_user" not in conversion.settings and (
+        conversion.settings.get("node.loopback_users") == ([], IMAGE_DEFAULT)
+    )
     for name, value in sorted(variables.items()):
-        is_off = value.lower() in {"no", "false", "verify_none"}
-        if RESTRICTING_VARIABLES.fullmatch(name) and not is_off:
+        is_off = value.lower() in {"no", "false", "verify_none", ALL_IPV4, GUEST}
+        # In Bitnami's image, this is the first user's password.
+        replaces_guest = is_guest_open and name.removesuffix("_FILE") == "RABBITMQ_PASSWORD"
+        if (RESTRICTING_VARIABLES.fullmatch(name) or replaces_guest) and not is_off:
             conversion.unenforced[name] = "environment"
         elif not (READ_VARIABLES.fullmatch(name) or _SERVICE_VARIABLE.search(name)):
             ignored.append(name)

@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
+from leveret.node.configuration.auth_sections import TRUSTABLE_PLUGINS
 from leveret.node.configuration.sections import SETTINGS
 from leveret.node.configuration.units import INTEGER
 from leveret.transport.identity import Address
@@ -47,6 +48,10 @@ def convert_settings(
     converter.convert_websocket_ports()
     convert_listener_options(source)
     convert_users(source)
+    if trusted := [
+        name for name in TRUSTABLE_PLUGINS if source.has_plugin(name, f"{name}_management")
+    ]:
+        source.result.settings["auth.trusted_plugins"] = trusted, "enabled_plugins"
     _report_unused(source)
     return source.result
 
@@ -79,6 +84,8 @@ class _Converter:
     def _convert_limit(self, key: str, name: str, units: float) -> None:
         setting, text = SETTINGS[name], self._source.take(key).lower()
         assert setting.maximum is not None, "all limits have a range"
+        if (key, text) == ("connection_max", "0"):  # Here, zero doesn't mean unlimited.
+            self._source.cannot_enforce(key)
         try:
             is_unlimited = text in {"0", "infinity", "undefined", "false"}
             wanted = setting.maximum if is_unlimited else round(INTEGER.parse(text) / units, 6)
@@ -185,11 +192,13 @@ def _report_unused(source: Translation) -> None:
     groups: dict[str, list[str]] = {}
     for key, entry in source.unused.items():
         reason = _look_up(keys.REASONS, key)
-        is_off = re.fullmatch(keys.OFF, f"{key} = {entry.value}".lower())
+        line = f"{key} = " + entry.value.strip('"')
         protocol = key.partition(".")[0]
         if protocol in keys.PROTOCOLS and not source.has_plugin(protocol, f"web_{protocol}"):
             reason = "its plug-in isn't enabled"
-        elif reason is None and is_off:
+        elif re.fullmatch(keys.RESTRICTING_VALUES, line, re.IGNORECASE | re.DOTALL):
+            reason = None
+        elif reason is None and re.fullmatch(keys.OFF, line.lower()):
             reason = "this value restricts nothing"
         if reason is None:
             source.cannot_enforce(key)

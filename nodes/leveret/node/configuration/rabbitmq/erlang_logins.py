@@ -57,6 +57,8 @@ def _rename_oauth2_setting(name: str, value: object) -> _Settings:
             for setting in settings:
                 if isinstance(setting, tuple) and len(setting) == 2:
                     yield from _rename_oauth2_setting(str(setting[0]), setting[1])
+                else:
+                    yield f"auth_oauth2.{name}", setting
         case "scope_aliases", list(flat_map):
             for number, (alias, scopes) in enumerate(_map_items(flat_map), 1):
                 yield f"auth_oauth2.{name}.{number}.alias", alias

@@ -15,8 +15,8 @@ from leveret.node.auth_rules.erlang_terms import Atom, format_term, parse_term
 from .erlang_logins import is_login_setting, rename_login_setting
 from .files import ENCRYPTED_PREFIX, Entry, RabbitmqFileError, read_text
 
-ARGUMENT: Final = re.compile(r"-(rabbit\w*)\s+(\w+)\s+('[^']*'|\S+)")
-"""A setting among the server's arguments, such as `-rabbit heartbeat 30`."""
+_WORD: Final = re.compile(r"""(?:'[^']*'|"[^"]*"|\S)+""")
+_FLAG: Final = re.compile(r"[-+][A-Za-z-]")
 
 _PLUGINS: Final = ("management", "mqtt", "stomp", "stream", "prometheus", "web_mqtt", "web_stomp")
 _PREFIXES: Final = {"rabbit": "", **{f"rabbitmq_{name}": f"{name}." for name in _PLUGINS}}
@@ -25,6 +25,7 @@ _RENAMED: Final = {
     "ssl_listeners": "listeners.ssl",
     "tcp_config": "tcp",
     "ssl_config": "ssl",
+    "local_path": "local.path",
     "mem_relative": "relative",
 }
 _DEFAULT_UNITS: Final = {"vm_memory_high_watermark": "relative", "disk_free_limit": "absolute"}
@@ -61,17 +62,45 @@ def read_erlang_file(path: Path) -> dict[str, Entry]:
     return entries
 
 
-def read_erlang_arguments(text: str, origin: str) -> dict[str, Entry]:
-    """Return the settings among the server's arguments, which may have a shell's quotes."""
-    entries = {}
-    for application, name, quoted in ARGUMENT.findall(text.replace('\\"', '"')):
-        try:
-            term = parse_term(quoted.strip("'"))
-        except ValueError:
-            term = quoted.strip("'\"")
-        for key, value in _flatten_application(application, [(Atom(name), term)]):
-            entries[key] = Entry(value, origin)
-    return entries
+def read_erlang_arguments(text: str, origin: str) -> tuple[dict[str, Entry], list[str]]:
+    """Return the settings among the server's arguments, and the names of all other flags.
+
+    Raises:
+        RabbitmqFileError: a word belongs to no flag, or a value is missing or malformed.
+    """
+    entries: dict[str, Entry] = {}
+    others = []
+    try:
+        for flag, *words in reversed(_split_flags(text)):  # In Erlang, the first flag wins.
+            if not flag.startswith("-rabbit"):
+                others.append(flag)
+                continue
+            for name, value in zip(words[::2], words[1::2], strict=True):
+                pairs = _flatten_application(flag[1:], [(Atom(name), _parse_argument(value))])
+                entries = overlay(entries, {key: Entry(one, origin) for key, one in pairs})
+    except ValueError:  # Don't quote the words, which may hold a password.
+        advice = "write -rabbit KEY VALUE KEY VALUE …, where VALUE is an Erlang term without spaces"
+        raise RabbitmqFileError("the arguments are malformed", origin, advice) from None
+    return entries, others
+
+
+def _split_flags(text: str) -> list[list[str]]:
+    """Return each flag with the words after it. The text may still have a shell's quotes."""
+    text = re.sub(r"""(?s)^(["'])(.*)\1$""", r"\2", text.strip()).replace('\\"', '"')
+    flags: list[list[str]] = []
+    for word in _WORD.findall(text):
+        if _FLAG.match(word):
+            flags.append([word])
+        elif flags and (flags[-1][0].startswith("-") or len(flags[-1]) == 1):
+            flags[-1].append(word)
+        else:
+            raise ValueError(word)
+    return flags
+
+
+def _parse_argument(word: str) -> object:
+    word = word.strip("'")
+    return parse_term(word) if re.search(r'[][{}<>"]', word) else Atom(word)
 
 
 def overlay(entries: Mapping[str, Entry], newer: Mapping[str, Entry]) -> dict[str, Entry]:
@@ -93,9 +122,10 @@ def _flatten_application(name: str, settings: list[object]) -> Iterator[tuple[st
                 for key, renamed in rename_login_setting(name, setting_name, term):
                     yield from _flatten(key, renamed)
             case ("default_user", list(login)) if name == "rabbitmq_stomp":
-                given = dict(one for one in login if isinstance(one, tuple) and len(one) == 2)
-                yield "stomp.default_user", str(given.get("login", "none"))
-                yield "stomp.default_pass", str(given.get("passcode", ""))
+                given = dict(_flatten("stomp.default_user", login))
+                yield "stomp.default_user", given.pop("stomp.default_user.login", "none")
+                yield "stomp.default_pass", given.pop("stomp.default_user.passcode", "")
+                yield from given.items()
             case ("tcp_config", []) if name.startswith("rabbitmq_web_"):
                 yield f"{_PREFIXES.get(name, name)}tcp.listener", "none"
             case _:

@@ -27,6 +27,7 @@ EQUIVALENTS: Final = {
             ("password", "tls_key_password"),
         )
     },
+    "definitions.skip_if_unchanged": "node.skip_unchanged_definitions",
     "mqtt.exchange": "mqtt.exchange",
     "mqtt.sparkplug": "mqtt.keeps_dots",
     "mqtt.vhost": "mqtt.vhost",
@@ -65,13 +66,14 @@ _TUNING: Final = (
     r"|(queue_index|msg_store|message_store|mirroring|collect_statistics|background_gc|lazy_queue"
     r"|hipe|mnesia|fhc|credit_flow|quorum|classic_queue|disk_monitor|dead_letter_worker|autoheal"
     r"|vhost_(restart|process)|stream_(messages|read)|channel_(operation|tick)|writer_gc|tracking"
-    r"|(management\.)?delegate|default_worker_pool|total_memory|backing_queue)\w*(\.\d+)?"
+    r"|(management\.)?delegate|default_worker_pool|backing_queue)\w*(\.\d+)?"
     r"|queue_explicit_gc\w+|halt_on_upgrade_failure|ssl_apps\.\d+|credentials_obfuscation\w+"
+    r"|log|log_levels?|loglevel|forced_feature_flags_on_init(\..*)?"
     r"|management\.(management_db_cache_multiplier|process_stats_gc_timeout|stats_event_\w+)"
     r"|vm_memory_(calculation_strategy|high_watermark_paging_ratio)|memory_monitor_interval"
     r"|cluster_(partition_handling.*|keepalive_interval)|net_ticktime|queue_(master|leader)_locator"
     r"|management\.(rates_mode|http_log_dir|enable_queue_totals|db_cache_multiplier"
-    r"|disable_(management_)?stats)|reverse_dns_lookups|definitions\.skip_if_unchanged"
+    r"|disable_(management_)?stats)|reverse_dns_lookups|definitions\.hashing_algorithm"
     r"|prometheus\.(return_per_object_metrics|filter_\w+)|track_auth_attempt_source"
     r"|(management|prometheus|web_mqtt|web_stomp)\.(tcp|ssl|listener\.server)"
     r"\.(compress|backlog|\w+_timeout|max_keepalive|cowboy_opts\..*)"
@@ -87,6 +89,7 @@ _TUNING: Final = (
 )
 _LIMITS: Final = (
     r"channel_max_per_node|consumer_max_per_channel|session_max_per_connection|initial_frame_max"
+    r"|total_memory_available_override_value"
     r"|link_max_per_session|ranch_connection_max|vhost_max|cluster_(queue|exchange)_limit"
     r"|(default_policies|runtime_parameters|deprecated_features|permit_deprecated_features"
     r"|queue_types|exchange_types|default_consumer_prefetch)\..*"
@@ -113,6 +116,22 @@ _FEATURES: Final = (
     r"|auth_(ldap|http|oauth2)\..*(hostname_verification|fail_if_no_peer_cert)"
 )
 
+RESTRICTING_VALUES: Final = (
+    # Clients would use another exchange, virtual host or user, which has other permissions.
+    r"stomp\.default_topic_exchange = (?!(?-i:amq\.topic)$).*|web_stomp\.use_http_auth = true"
+    r"|(rabbitmq_)?amqp1_0\.default_vhost = (?!/$).*"
+    # The user guest would have its well-known password.
+    r"|default_users\.guest\..*|prevent_startup_if_node_was_reset = true"
+    # Later subscribers would get a message, or a publisher could forge its client ID.
+    r"|mqtt\.retained_message_store = \w+_noop|\S*interceptors\.\S*client_id\S* = (?!false$).*"
+    r"|\S*interceptors\.\S* = .*client_id.*"
+    # Links would trust more servers.
+    r"|amqp_client\.ssl_options\.(cacert|verify_fun|crl_check = (?!false$)).*"
+    # A limit of zero is a ban.
+    r"|(\S*max_(connections|queues)|ranch_connection_max|runtime_parameters\.limits\.\S+) = 0"
+)
+"""The exceptions to `REASONS`: settings that do restrict access if they have this value."""
+
 OFF: Final = (
     r".*\.(crl_check|proxy_protocol|anon_auth|ignore_colons_in_username) = false"
     r"|management\.restrictions\..* = false|.*(ssl_options|ssl_opts|\.sni) = none"
@@ -134,6 +153,8 @@ REASONS: Final = {
     r"web_(mqtt|stomp)\.ws_path": "WebSocket clients connect to /ws",
     r"management\.cors\..*": "pages of other sites can't call the HTTP API",
     r"management\.path_prefix": "the management page is always at /",
+    r"distribution\.listener\.interface|kernel\.inet_dist_use_interface": "the address for other"
+    " nodes is in peers.listen",
     _TUNING: "Leveret doesn't need this tuning",
     _LIMITS: "Leveret does NOT enforce this limit",
     _FEATURES: "Leveret doesn't have this option",

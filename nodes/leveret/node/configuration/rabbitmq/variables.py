@@ -16,18 +16,22 @@ KEYS_BY_VARIABLE: Final = {
 }
 READ_VARIABLES: Final = re.compile(
     r"RABBITMQ_(CONFIG_FILES?|ENABLED_PLUGINS(_FILE)?|NODE_PORT|NODE_IP_ADDRESS|CONF_ENV_FILE"
-    r"|ADVANCED_CONFIG_FILE|DEFAULT_(USER|PASS|VHOST)(_FILE)?|SERVER_\w+_ARGS)"
+    r"|ADVANCED_CONFIG_FILE|DEFAULT_(USER|PASS|VHOST)(_FILE)?"
+    r"|SERVER_(ERL|ADDITIONAL_ERL|START)_ARGS)"
 )
 RESTRICTING_VARIABLES: Final = re.compile(
-    r"RABBITMQ_((MANAGEMENT_)?SSL_(VERIFY|FAIL_IF_NO_PEER_CERT|DEPTH)|ENABLE_LDAP|LOAD_DEFINITIONS)"
+    r"RABBITMQ_((MANAGEMENT_)?SSL_(VERIFY|FAIL_IF_NO_PEER_CERT|DEPTH|(CA)?CERT_?FILE)"
+    r"|ENABLE_LDAP|LOAD_DEFINITIONS|MANAGEMENT_BIND_IP)"
 )
 """Older images and Bitnami's turn these into settings that keep somebody out."""
 _ASSIGNMENT: Final = re.compile(
     r"(?:export\s+)?(\w+)="
-    r"""((?:"(?:[^"\\]|\\.)*+"|'[^']*'|\$\([^)]*\)|`[^`]*`|[^\s"'])*+)"""
-    r"\s*(?:#.*)?"
+    r"""((?:"(?:[^"\\]|\\.)*+"|'[^']*'|\$\([^)]*\)|`[^`]*`|\\.|[^\s"';&|<>])*+)"""
+    r"\s*;?\s*(?:#.*)?"
 )
-_WORD_PART: Final = re.compile(r"""'([^']*)'|"((?:[^"\\]|\\.)*)"|([^'"]+)""")
+_WORD_PART: Final = re.compile(r"""'([^']*)'|"((?:[^"\\]|\\.)*)"|((?:\\.|[^'"])+)""")
+_CONTINUATION: Final = re.compile(r"""("(?:[^"\\\n]|\\.)*"|'[^'\n]*'|(?<!\S)#.*)|\\\n""")
+"""Finds a backslash that joins two lines. Group 1 skips comments, where it joins nothing."""
 _EXPANSION: Final = re.compile(r"\\(.)|\$(\w+)|\$\{(\w+)\}|[$`]")
 
 
@@ -44,9 +48,17 @@ def read_variables(folder: Path, environment: Mapping[str, str]) -> Variables:
     Raises:
         RabbitmqFileError: the file is unreadable.
     """
-    file = Path(environment.get("RABBITMQ_CONF_ENV_FILE") or folder / "rabbitmq-env.conf")
+    given = {
+        name: value
+        for prefix in ("RABBITMQ_", "")  # RabbitMQ also reads its variables without their prefix.
+        for short, value in environment.items()
+        if (name := prefix + short).startswith("RABBITMQ_")
+        and (not prefix or READ_VARIABLES.fullmatch(name))
+        and _is_set(name, value)
+    }
+    file = Path(given.get("RABBITMQ_CONF_ENV_FILE") or folder / "rabbitmq-env.conf")
     found, shell = Variables({}, {}), dict(environment)
-    lines = read_text(file).replace("\\\n", "").splitlines() if file.is_file() else []
+    lines = _CONTINUATION.sub(r"\1", read_text(file)).split("\n") if file.is_file() else []
     for line in map(str.strip, lines):
         if assignment := _ASSIGNMENT.fullmatch(line):
             name = f"RABBITMQ_{assignment[1].removeprefix('RABBITMQ_')}"
@@ -58,8 +70,12 @@ def read_variables(folder: Path, environment: Mapping[str, str]) -> Variables:
                     found.unreadable[name] = str(file)
         elif not re.fullmatch(r"(#.*|ulimit [\w -]+|export \w+)?", line):
             found.unreadable[file.name] = f"{file} has more than assignments"
-    given = {name: one for name, one in environment.items() if name.startswith("RABBITMQ_") and one}
-    return found._replace(values={name: one for name, one in (found.values | given).items() if one})
+    values = {name: one for name, one in found.values.items() if _is_set(name, one)}
+    return found._replace(values=values | given)
+
+
+def _is_set(name: str, value: str) -> bool:
+    return bool(value) or name == "RABBITMQ_ENABLED_PLUGINS"  # An empty list turns all off.
 
 
 def _expand(word: str, shell: Mapping[str, str]) -> str:
@@ -71,7 +87,10 @@ def _expand(word: str, shell: Mapping[str, str]) -> str:
             raise ValueError(word)
         return value
 
-    parts = _WORD_PART.findall(word)
+    def keep_backslash(found: re.Match[str]) -> str:
+        return found[0] if found[1] and found[1] not in '$`"\\' else replace(found)
+
     return "".join(
-        fixed or _EXPANSION.sub(replace, quoted or bare) for fixed, quoted, bare in parts
+        fixed + _EXPANSION.sub(keep_backslash, quoted) + _EXPANSION.sub(replace, bare)
+        for fixed, quoted, bare in _WORD_PART.findall(word)
     )
