@@ -56,6 +56,17 @@ async def test_a_user_gets_only_the_events_that_it_may_see(tags, trusted, source
         assert expected == await names_in_events(here.api)
 
 
+async def test_an_exported_binding_gets_the_same_events_in_a_new_cluster():
+    async with managed() as old:
+        ann = await add_ann(old.api, "management")
+        await send(ann, "POST", f"bindings/%2F/e/{EVENTS}/q/open", {"routing_key": "#"})
+        definitions = await old.api.get("/api/definitions")
+    async with managed() as new:
+        await send(new.api, "POST", "definitions", definitions)
+
+        assert ["orders"] == await names_in_events(new.api)
+
+
 async def test_a_policy_does_not_divert_events():
     async with managed() as here:
         ann = await add_ann(here.api, "policymaker")

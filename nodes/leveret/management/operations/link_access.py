@@ -1,4 +1,4 @@
-"""Checks that a link or a processor doesn't give its author more access than intended."""
+"""Keeps links and processors from giving users more access than they have elsewhere."""
 
 from __future__ import annotations
 
@@ -21,6 +21,13 @@ from .context import NodeContext
 from .table import SUPERUSER, OperationError, Principal
 
 _EVERYTHING: Final = frozenset({".*", "^.*", "^.*$", ".+"})
+
+
+class LinkStatusAccess(VhostAccess):
+    """Lets a user ask about any virtual host, but shows only the links of the user's own."""
+
+    def check(self, context: NodeContext, principal: Principal, arguments: object) -> None:
+        self.check_tag(principal)
 
 
 def check_event_source(context: NodeContext, author: Principal, vhost: str, source: object) -> None:

@@ -26,7 +26,7 @@ from .cluster_wide import call_all_nodes
 from .context import NodeContext
 from .holds import release_hold
 from .http_call import ApiCall
-from .link_access import check_link
+from .link_access import LinkStatusAccess, check_link
 from .operation import CommandTarget, Option, VhostArgument, VhostFilter, operation
 from .replies import ClusterListing
 from .rows import JsonObject, Rows
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 SUBJECT: Final = "Shovels and federation"
 RPC_TIMEOUT_S: Final = 3.0
-_STATUS_ACCESS: Final = VhostAccess("monitoring")
+_STATUS_ACCESS: Final = LinkStatusAccess("monitoring")
 _CHANGE_ACCESS: Final = VhostAccess("policymaker")
 
 

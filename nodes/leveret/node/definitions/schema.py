@@ -34,6 +34,7 @@ import msgspec
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Value, encode_table
 from leveret.broker.access import validate_permission_pattern
+from leveret.broker.announcements.event_exchange import EVENT_EXCHANGES, EVENT_VHOST
 from leveret.broker.arguments import QUEUE_TYPES, check_exchange_declaration, check_queue_arguments
 from leveret.broker.global_parameters import CLUSTER_SPECIFIC_NAMES, encode_parameter_value
 from leveret.broker.global_parameters import COMPONENT as GLOBAL
@@ -471,6 +472,16 @@ class Definitions(msgspec.Struct, omit_defaults=True):
         # The default exchange and its bindings always exist.
         exchanges = [x for x in self.exchanges if x.is_supported and x.name]
         explicit = [binding for binding in self.bindings if binding.source]
+        # Exports omit the event exchanges, which are created on first use.
+        sources = {b.source for b in explicit if b.vhost == EVENT_VHOST}
+        sources -= {x.name for x in exchanges if x.vhost == EVENT_VHOST}
+        exchanges += [
+            ExchangeDefinition(
+                vhost=EVENT_VHOST, name=name, type="topic", durable=True, internal=True
+            )
+            for name in EVENT_EXCHANGES
+            if name in sources
+        ]
         queues = [queue for queue in self.queues if queue.is_supported]
         unsupported = {("exchange", x.vhost, x.name) for x in self.exchanges if not x.is_supported}
         unsupported |= {("queue", q.vhost, q.name) for q in self.queues if not q.is_supported}
