@@ -82,6 +82,7 @@ def test_kombus_manager_declares_publishes_counts_and_deletes(node: Node) -> Non
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.addon("Flower")
 def test_flower_shows_how_full_the_queues_of_tasks_are(node: Node, scheme: str) -> None:
     with kombu.Connection(node.url) as connection, connection.SimpleQueue("celery") as queue:
         queue.clear()

@@ -3,6 +3,7 @@ import pytest
 from leveret.tasks import App
 from leveret.tasks.app import base
 from tests.support.drops import no_unexpected_drops  # noqa: F401 - a fixture
+from tests.support.tasks.projects import Project
 
 
 @pytest.fixture(autouse=True)
@@ -14,3 +15,12 @@ def _no_tasks_of_other_tests(monkeypatch):
 @pytest.fixture
 def app():
     return App("farm", backend="rpc://", set_as_current=False)
+
+
+@pytest.fixture
+def celery_project(tmp_path, leveret_blocking_broker, monkeypatch):
+    monkeypatch.setenv("CELERY_BROKER_URL", leveret_blocking_broker.url)
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", "rpc://")
+    monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
+    with Project(tmp_path) as project:
+        yield project

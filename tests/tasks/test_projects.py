@@ -84,6 +84,7 @@ def run(folder, program):
     return json.loads(done.stdout.splitlines()[-1])
 
 
+@pytest.mark.addon("django-celery-beat", "django-celery-results")
 def test_a_django_project_with_its_results_and_schedules_in_the_database(
     tmp_path, leveret_blocking_broker, monkeypatch
 ):

@@ -15,6 +15,7 @@ from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import App, states
 from leveret.tasks.endpoint import result_store
+from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.testing.blocking import broker
@@ -190,3 +191,31 @@ def test_many_results_are_awaited_without_an_open_block(url):
 
     with another_process(url) as app:
         assert ids == asyncio.run(main())
+
+
+def test_a_poll_reads_as_much_after_many_states_as_after_a_few(monkeypatch):
+    add, read, counts = result_store.StoredMessages.add, [], []
+    monkeypatch.setattr(result_store.StoredMessages, "add", lambda *args: read.append(add(*args)))
+    with (
+        broker() as running,
+        another_process(running.url) as one,
+        another_process(running.url) as two,
+    ):
+        for total in 10, 100:
+            result = two.AsyncResult(f"export-{total}")
+            for done in range(1, total + 1):
+                one.keep_result(result.id, done, "PROGRESS")
+            read.clear()
+            assert total == result.info
+            counts.append(len(read))
+        final = TaskMeta(result.id, states.SUCCESS, "hay")
+        batch = OutgoingBatch()
+        batch.messages.append(
+            state_message(final, RESULT_STREAM, result.id, "json", finished_attempt=0)
+        )
+        one._send(batch)
+        read.clear()
+
+        assert (states.SUCCESS, "hay") == (result.state, result.get(10))
+        assert [len(read)] * 2 == counts
+        assert ["PROGRESS"] * 100 + ["SUCCESS"] == [state for state, _ in result.history]

@@ -46,8 +46,8 @@ async def test_a_chain_with_a_retry_is_one_trace(app, leveret_worker, tracing, a
     assert [
         ("apply_async/fetch", "request"),
         ("request", None),
-        ("run/fetch", "apply_async/fetch"),
         ("apply_async/fetch", "run/fetch"),
+        ("run/fetch", "apply_async/fetch"),
         ("run/fetch", "apply_async/fetch"),
         ("apply_async/add", "run/fetch"),
         ("inside", "run/add"),

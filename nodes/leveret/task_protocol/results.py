@@ -44,6 +44,11 @@ class TaskMeta:
     history: list[tuple[str, datetime]] = field(default_factory=list)
     """The states that the task has gone through, each with its time."""
     extended: dict[str, Any] = field(default_factory=dict)
+    is_history_partial: bool = field(default=False, compare=False, kw_only=True)
+    history_index: set[tuple[str, datetime]] | None = field(
+        default=None, compare=False, kw_only=True, repr=False
+    )
+    """The entries of `history`, once it has several."""
     attempt: int = field(default=-1, compare=False)
     """The number of the attempt that this state ends, if a message's header gave it."""
 

@@ -6,7 +6,7 @@ import builtins
 import re
 from datetime import datetime
 from types import TracebackType
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import click
 
@@ -217,6 +217,8 @@ class Reject(TaskPredicate):
 class Retry(TaskPredicate):
     """Raised by `Task.retry`, to run the task again. `when` is a delay in seconds, or a time."""
 
+    batch: Any = None
+    """Its messages, if the task has built them."""
     is_separate = False
     """Whether it is sent even if the attempt calls `retry` or `replace` again."""
 

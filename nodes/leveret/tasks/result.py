@@ -108,7 +108,7 @@ class AsyncResult(ResultBase, Generic[T]):
 
     @property
     def _meta(self) -> TaskMeta:
-        return finishing_task_meta(self.id) or self.app.look_up(self.id)
+        return finishing_task_meta(self.id) or self.app.look_up(self.id, is_poll=True)
 
     def _get_task_meta(self) -> dict[str, Any]:
         """Return the task's state and result as a dictionary.
@@ -135,7 +135,7 @@ class AsyncResult(ResultBase, Generic[T]):
     @property
     def history(self) -> list[tuple[str, datetime]]:
         """The states that the task has gone through, each with its time."""
-        return self._meta.history
+        return (finishing_task_meta(self.id) or self.app.look_up(self.id)).history.copy()
 
     def ready(self) -> bool:
         """Return whether the task has finished."""
@@ -643,6 +643,10 @@ class EagerResult(AsyncResult[T]):
     @property
     def _meta(self) -> TaskMeta:
         return self._stored_meta
+
+    @property
+    def history(self) -> list[tuple[str, datetime]]:
+        return self._stored_meta.history
 
     def get(  # type: ignore[override]  # there is nothing to wait for
         self,

@@ -35,6 +35,13 @@ class SignatureApp(Endpoint):
     AsyncResult: type[AsyncResult[Any]]
     """The class of the app's result objects. `app.AsyncResult(id)` returns the result of a task."""
 
+    send_task: Callable[..., Any]
+
+    @property
+    @abstractmethod
+    def has_own_send_task(self) -> bool:
+        """Whether a subclass or a test has replaced `send_task`, so that calls must use it."""
+
     @abstractmethod
     def call(
         self,

@@ -93,6 +93,14 @@ def send_on_commit(
     return None
 
 
+class _AppAttribute:
+    """`Task.app`, which also works on a task's class."""
+
+    def __get__(self, task: Any, owner: Any) -> App:
+        app: App | None = (owner if task is None else task)._app
+        return current_app() if app is None else app
+
+
 class Task(RunnableTask[P, R, T]):
     """A function that workers can run. Create one with `App.task`.
 
@@ -106,19 +114,41 @@ class Task(RunnableTask[P, R, T]):
     """Whether the task was defined without the `base` option, so that it inherits from
     `app.Task`."""
 
-    @property
-    def app(self) -> App:
-        """The task's app. For a shared task, this is the current app."""
-        return self._app if self._app is not None else current_app()
+    app = _AppAttribute()
+    """The task's app. For a shared task, this is the current app."""
 
-    def _get_app(self) -> App:
+    @classmethod
+    def _get_app(cls) -> App:
         """Return the task's app. Packages such as celery-once call this private Celery method."""
-        return self.app
+        return cls.app
+
+    @classmethod
+    def bind(cls, app: App) -> App:
+        """Make `app` the app of this class. An app calls this for each task that it registers."""
+        cls._app = app
+        cls.on_bound(app)
+        return app
+
+    @classmethod
+    def annotate(cls) -> None:
+        """Apply the setting `task_annotations` to the task of this class again."""
+        cls.app._apply_annotations(cls.app.tasks[cls.name])
+
+    @classmethod
+    def add_around(cls, attr: str, around: Callable[[Any], Any]) -> None:
+        """Decorate the method `attr` with `around`."""
+        task = cls.app.tasks.find(cls.name)
+        owner = task if type(task) is cls and attr in vars(task) else cls
+        setattr(owner, attr, around(getattr(owner, attr)))
 
     @property
     def backend(self) -> Any:
         """The app's result store."""
-        return cast("Any", self.app).backend
+        return vars(self).get("_backend") or self.app.backend
+
+    @backend.setter
+    def backend(self, backend: Any) -> None:
+        self._backend = backend
 
     @property
     def calls_itself(self) -> bool:
@@ -447,7 +477,7 @@ def make_task_class(
     it.
     """
     attributes = {name: value for name, value in options.items() if not callable(value)}
-    attributes |= {"__module__": function.__module__, "__doc__": function.__doc__}
+    attributes |= {"__module__": function.__module__, "__doc__": function.__doc__, "_app": None}
     metaclass: Callable[..., type[Task[..., Any, Any]]] = type(base)
     return metaclass(function.__name__, (base,), attributes)
 

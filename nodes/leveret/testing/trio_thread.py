@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading  # noqa: TID251 - only tests without trio use it
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
@@ -46,6 +47,8 @@ class TrioThread(Generic[T]):
             raise
 
     def __exit__(self, *_: object) -> None:
+        if sys.is_finalizing():  # Python has frozen the thread, so it would never end
+            return
         self._stop_requested.set_result(None)
         self._thread.join()
         self._exited.result()

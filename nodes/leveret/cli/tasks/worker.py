@@ -318,7 +318,8 @@ def beat_command(
             )
         for name in app.conf.ignored_settings():
             log.warning("the setting %s has no effect in Leveret", name)
-        signals.beat_init.send(beat)
+        if beat.service is None:
+            beat.send_init_signals()
         greenlets.adapt_event_loop()
         trio.run(run_until_signalled, None, partial(_run_beat, app, beat), receive_stop_signals())
 

@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 import os
 import platform
 import sys
@@ -296,6 +297,7 @@ class App(Producer):
                 was_pending = type(task).__base__ is PendingTask
                 options = {n: v for n, v in vars(type(task)).items() if not n.startswith("_")}
                 task.__class__ = make_task_class(task.__wrapped__, base, options)
+                type(task)._app = task._app
                 task.__init__()  # type: ignore[misc]  # initialize it as an instance of the new class
                 if was_pending:
                     task.on_bound(self)
@@ -313,8 +315,11 @@ class App(Producer):
 
         A worker calls this after it has imported the task modules.
         """
-        self.finalized = True
-        _ = self.Task  # imports it
+        was_finalized, self.finalized = self.finalized, True
+        pending = {name for name, one in _shared_tasks.items() if type(one).__base__ is PendingTask}
+        _ = self.Task  # imports it, and calls `on_bound` of the pending tasks
+        for name in () if was_finalized else sorted(_shared_tasks.keys() - pending):
+            _shared_tasks[name].on_bound(self)
         self._register_tasks_of_other_apps()
         self.on_configure.send(self)
         self._send_after_configure()
@@ -641,7 +646,14 @@ class App(Producer):
         else:  # annotations may come from a source that isn't loaded yet
             self.conf.before_next_read(partial(self._apply_annotations, task))
         self.tasks[task.name] = task
-        task.on_bound(self)
+        if type(task) is Task:  # all other tasks would inherit its app
+            return task
+        type(task)._app = self
+        # A class may have a `bind` or an `on_bound` of its own that is no class method.
+        if all(inspect.ismethod(getattr(type(task), one)) for one in ("bind", "on_bound")):
+            type(task).bind(self)
+        else:
+            task.on_bound(self)
         return task
 
     def register_task(self, task: Task[..., Any, Any] | type[Task[..., Any, Any]]) -> Any:

@@ -189,7 +189,7 @@ class Backend:
         return self._get_task_meta_for(task_id)
 
     def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
-        found = self.app.look_up(task_id)
+        found = self.app.look_up(task_id, is_poll=True)
         return self.meta_from_decoded({**found.to_wire(), "date_done": found.date_done})
 
     def get_state(self, task_id: str) -> str:

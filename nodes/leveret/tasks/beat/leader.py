@@ -29,7 +29,7 @@ from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import BEAT_QUEUE_PREFIX, RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
-from leveret.tasks import states
+from leveret.tasks import signals, states
 from leveret.tasks.calls import unique
 from leveret.tasks.calls.dynamic_schedule import (
     decode_schedule_message,
@@ -134,8 +134,9 @@ def configured_entries(app: App) -> list[PeriodicEntry]:
 class Beat:
     """Sends the periodic tasks of an app when they are due."""
 
-    def __init__(self, app: App) -> None:
+    def __init__(self, app: App, *, is_embedded: bool = False) -> None:
         self.app = app
+        self._is_embedded = is_embedded
         self._configured_entries = {entry.name: entry for entry in configured_entries(app)}
         self._entries = dict(self._configured_entries)
         self._entry_messages: dict[str, Message] = {}
@@ -173,6 +174,12 @@ class Beat:
         """The periodic tasks that this scheduler currently knows."""
         return list(self._entries.values())
 
+    def send_init_signals(self) -> None:
+        """Send `beat_init`. For a custom scheduler, `run` does that in the scheduler's thread."""
+        signals.beat_init.send(self)
+        if self._is_embedded:
+            signals.beat_embedded_init.send(self)
+
     async def run(self, transport: AsyncTransport) -> None:
         """Wait to become the active scheduler, then send due tasks until cancelled."""
         lock = Queue(
@@ -182,8 +189,19 @@ class Beat:
         while True:
             async with trio.open_nursery() as nursery:
                 # The sender outlives a term, so that a reconnect skips or repeats no tick.
-                nursery.start_soon(self._send_ticks, transport)
-                await hold_lock(transport, lock, partial(self._serve_term, transport))
+                serve = partial(hold_lock, transport, lock, partial(self._serve_term, transport))
+                if self.service is None:
+                    nursery.start_soon(self._send_ticks, transport)
+                    await serve()
+                else:
+                    await nursery.start(
+                        self._run_custom_scheduler, self.service, nursery.cancel_scope
+                    )
+                    was_active = self._active
+                    await serve()
+                    while not was_active.is_set():
+                        await trio.sleep(STANDBY_POLL_INTERVAL_S)
+                        await serve()
                 nursery.cancel_scope.cancel()
             await trio.sleep(STANDBY_POLL_INTERVAL_S)
 
@@ -275,24 +293,48 @@ class Beat:
             self._entries_changed.set()
 
     async def _send_ticks(self, transport: AsyncTransport) -> None:
-        if self.service is not None:
-            await self._run_custom_scheduler(self.service)
-            return
         while True:
             with trio.CancelScope() as self._sender_scope:
                 await self._run_schedule(transport)
 
-    async def _run_custom_scheduler(self, service: Service) -> None:
-        """Run a custom scheduler in a thread, until cancelled."""
-        await self._wait_until_active()
+    async def _run_custom_scheduler(
+        self, service: Service, term: trio.CancelScope, task_status: trio.TaskStatus[None]
+    ) -> None:
+        """Run a custom scheduler in a thread, until cancelled.
+
+        A handler of `beat_init` may wait for a lock that belongs to its thread, as celery-redbeat's
+        does. That lock comes before ours, so that two schedulers never hold one each.
+        """
+        service.load_class()  # its module may connect handlers
+        trio_token, initialized = trio.lowlevel.current_trio_token(), trio.Event()
+
+        def run() -> None:
+            self.send_init_signals()
+            with suppress(trio.RunFinishedError):
+                trio_token.run_sync_soon(initialized.set)
+            service.run(self._is_active)
+
+        async def report_start() -> None:
+            await initialized.wait()
+            task_status.started()
+
         try:
-            await trio.to_thread.run_sync(service.run, self._is_active, abandon_on_cancel=True)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(report_start)
+                await trio.to_thread.run_sync(run, abandon_on_cancel=True)
+        except Exception:
+            if not self._is_embedded:
+                raise
+            log.exception("the scheduler class has failed, so the worker starts it again")
+            term.cancel()
         finally:
             # A service runs only once. The next one reads what other schedulers store until then.
             self.service = Service(self.app, scheduler_cls=service.scheduler_cls)
             # Give the custom scheduler time to store when each task last ran.
             with trio.move_on_after(SERVICE_STOP_TIMEOUT_S, shield=True):
-                await trio.to_thread.run_sync(service.stop, True, abandon_on_cancel=True)
+                await trio.to_thread.run_sync(
+                    service.stop, initialized.is_set(), abandon_on_cancel=True
+                )
 
     async def _load_last_sent(self, name: str, sent_at: float, message: Message) -> None:
         """Record when a task was last sent, and hold the message that stores this time."""

@@ -408,7 +408,16 @@ class Service:
         self._is_shutdown, self._is_stopped = threading.Event(), threading.Event()
 
     def get_scheduler(self, lazy: bool = False) -> Scheduler:  # noqa: FBT001, FBT002 - as in Celery
-        """Create a scheduler.
+        """Create a scheduler."""
+        return self.load_class()(
+            app=self.app,
+            schedule_filename=self.schedule_filename,
+            max_interval=self.max_interval,
+            lazy=lazy,
+        )
+
+    def load_class(self) -> type[Scheduler]:
+        """Import the scheduler's class.
 
         Raises:
             ImportError: its class can't be imported. ImproperlyConfigured: the class isn't a
@@ -424,12 +433,7 @@ class Service:
                 "leveret.tasks.beat.Scheduler. If it was written for Celery, start the command "
                 "with --as-celery"
             )
-        return scheduler_class(
-            app=self.app,
-            schedule_filename=self.schedule_filename,
-            max_interval=self.max_interval,
-            lazy=lazy,
-        )
+        return scheduler_class
 
     @property
     def scheduler(self) -> Scheduler:
@@ -440,6 +444,7 @@ class Service:
 
     def start(self, embedded_process: bool = False) -> None:  # noqa: FBT001, FBT002 - as in Celery
         """Send the start-up signals, then send due tasks until `stop` is called."""
+        self.load_class()  # its module may connect handlers
         signals.beat_init.send(self)
         if embedded_process:
             signals.beat_embedded_init.send(self)
@@ -468,7 +473,8 @@ class Service:
 
     def sync(self) -> None:
         """Close the scheduler."""
-        self.scheduler.close()
+        if self._scheduler is not None:
+            self._scheduler.close()
         self._is_stopped.set()
 
     def stop(self, wait: bool = False) -> None:  # noqa: FBT001, FBT002 - as in Celery

@@ -7,6 +7,7 @@ import os
 import socket
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextvars import copy_context
 from datetime import datetime
 from functools import cache, partial
 from operator import attrgetter
@@ -175,7 +176,11 @@ def apply_before_publish(request: Request, outgoing: OutgoingMessage) -> Outgoin
         if (value := getattr(message_properties, name)) is not None
     }
     properties, body = _SignalProperties(before), message.body_of(request)
-    before_task_publish.send(
+    # A tracer opens a span here and closes it in `after_task_publish`. The messages of a batch
+    # overlap, so each needs a context of its own.
+    context = copy_context()
+    context.run(
+        before_task_publish.send,
         request.task,
         body=tuple(body),
         exchange=outgoing.exchange,
@@ -194,7 +199,12 @@ def apply_before_publish(request: Request, outgoing: OutgoingMessage) -> Outgoin
     if "compression" in headers:
         encoded = serialization.compress(encoded, str(headers["compression"]))[1]
     return OutgoingMessage(
-        outgoing.exchange, outgoing.routing_key, message_properties, encoded, outgoing.queue
+        outgoing.exchange,
+        outgoing.routing_key,
+        message_properties,
+        encoded,
+        outgoing.queue,
+        context=context,
     )
 
 
@@ -267,7 +277,8 @@ def _send_after_publish(messages: Iterable[OutgoingMessage]) -> None:
         if "task" in (properties.headers or {}):  # skip result messages
             accept = frozenset({properties.content_type or ""})
             request = message.decode(properties, outgoing.body, accept)
-            after_task_publish.send(
+            (outgoing.context or copy_context()).run(
+                after_task_publish.send,
                 request.task,
                 body=tuple(message.body_of(request)),
                 exchange=outgoing.exchange,

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
 from leveret.amqp.system_queues import system_mark
@@ -252,10 +253,17 @@ def plan_single_task(
     """Add the message for a single task to `batch`. Its arguments and options must be complete."""
     options, registered_task = call.options, app.tasks.find(call.task)
     next_steps = [*next_steps, *as_list(options.pop("chain", None))]
-    if not call.is_through and registered_task is not None and registered_task.calls_itself:
+    if not call.is_through and (
+        app.has_own_send_task if registered_task is None else registered_task.calls_itself
+    ):
+        send = (
+            partial(app.send_task, call.task)
+            if registered_task is None
+            else registered_task.apply_async
+        )
         token = capturing_batch.set(batch)
         try:
-            registered_task.apply_async(call.args, call.kwargs, chain=next_steps or None, **options)
+            send(call.args, call.kwargs, chain=next_steps or None, **options)
         finally:
             capturing_batch.reset(token)
         return

@@ -91,13 +91,15 @@ class Producer(SignatureApp):
         tables = import_by_name("leveret.tasks.django.tables")
         return tables if tables.are_installed() else None
 
-    def look_up(self, task_id: str, timeout: float | None = None) -> TaskMeta:
+    def look_up(
+        self, task_id: str, timeout: float | None = None, *, is_poll: bool = False
+    ) -> TaskMeta:
         if (tables := self.tables) and not self.replies.has_final_state(task_id):
             if timeout is not None:
                 self._load_other_results([task_id])
             elif (found := tables.load_final_state(self.conf, task_id)) is not None:
                 return cast("TaskMeta", found)  # not cached: the row may be edited or deleted
-        return super().look_up(task_id, timeout)
+        return super().look_up(task_id, timeout, is_poll=is_poll)
 
     @property
     def _has_other_results(self) -> bool:
@@ -136,10 +138,10 @@ class Producer(SignatureApp):
         if not task.is_through:  # otherwise the signature is already a private copy
             task = deepcopy(task.group() if isinstance(task, chunks) else task)
         task.options.update({**validate_options(reject_misspelled(options)), **task.stamps})
-        ignores_result = bool(task.options.get("ignore_result"))
-        result = yield from freeze_incrementally(
-            task, self, None if ignores_result else self.reply_to()
-        )
+        # A worker's child needs no connection for a follow-up, which has its address already.
+        has_address = outer_batch is not None and task.is_through and "reply_to" in task.options
+        reply_to = None if has_address or task.options.get("ignore_result") else self.reply_to()
+        result = yield from freeze_incrementally(task, self, reply_to)
         if result is not None:
             parent = _parent_request() if outer_batch is None else None
             inherited = {} if parent is None else self._inherited_options(parent, task.options)
@@ -267,7 +269,6 @@ class Producer(SignatureApp):
 
     @property
     def has_own_send_task(self) -> bool:
-        """Whether a subclass or a test has replaced `send_task`, so that calls must use it."""
         return getattr(self.send_task, "__func__", None) is not _ORIGINAL_SEND_TASK
 
     def signature(self, *args: Any, **options: Any) -> Signature:

@@ -9,6 +9,7 @@ from leveret.task_protocol import clock
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
+    from contextvars import Context
 
     from leveret.client import Properties
     from leveret.tasks.routing import Queue
@@ -24,6 +25,7 @@ class OutgoingMessage(NamedTuple):
 
     queue: a queue to declare first, unless it is known to exist.
     declare: if given, declare the durable queue `routing_key` with these arguments first.
+    context: the context variables of its publish signals.
     """
 
     exchange: str
@@ -32,6 +34,10 @@ class OutgoingMessage(NamedTuple):
     body: bytes
     queue: Queue | None = None
     declare: Mapping[str, Any] | None = None
+    context: Context | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return OutgoingMessage, self[:-1]  # a context can't be pickled
 
 
 class OutgoingBatch:
@@ -52,11 +58,11 @@ class OutgoingBatch:
         for start in range(0, len(all_messages) or bool(self.queues), CHUNK_MESSAGES_MAX):
             self.messages = all_messages[start : start + CHUNK_MESSAGES_MAX]
             if len(all_messages) > CHUNK_MESSAGES_MAX:
-                _refresh_delays(self.messages)
+                refresh_delays(self.messages)
             yield
 
 
-def _refresh_delays(messages: Sequence[OutgoingMessage]) -> None:
+def refresh_delays(messages: Sequence[OutgoingMessage]) -> None:
     """Recompute `x-delay` from the ETA, for messages sent long after they were built."""
     now = clock.now()
     for outgoing in messages:

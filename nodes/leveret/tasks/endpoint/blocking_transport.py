@@ -53,7 +53,13 @@ from .result_queue import (
     ResultQueue,
     probe_properties,
 )
-from .result_store import StoredMessages, await_earlier_results, read_stored
+from .result_store import (
+    LongHistory,
+    StoredMessages,
+    await_earlier_results,
+    poll_stored,
+    read_stored,
+)
 
 log = logging.getLogger("leveret.tasks.link")
 
@@ -420,18 +426,24 @@ class BlockingTransport:
 
         deliveries.hand_to(on_message, on_consumer_end)
 
-    def read_states(self, task_id: str, timeout_s: float | None = None) -> Generator[BaseMessage]:
+    def read_states(
+        self, task_id: str, timeout_s: float | None = None, *, is_poll: bool = False
+    ) -> Generator[BaseMessage]:
         """Yield a task's state messages from the result stream.
 
         timeout_s: how long to wait for further states. None reads only what is stored now.
 
         Raises:
+            LongHistory: with `is_poll`, the task has many states.
             OperationalError: the broker is unreachable.
         """
         deadline = time.monotonic() + (timeout_s or 0)
         read = partial(read_stored, [task_id], has_index=self.has_stream_index)
-        stored = self.run_on_idle_channel(read)
+        poll = partial(poll_stored, [task_id], has_index=self.has_stream_index)
+        stored = self.run_on_idle_channel(poll if is_poll else read)
         messages = stored.by_key.get(task_id, [])
+        if stored.is_partial:
+            raise LongHistory(*messages)
         yield from messages
         if timeout_s is not None:
             with self.watch(stored) as receive:

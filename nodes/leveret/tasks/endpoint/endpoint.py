@@ -35,7 +35,7 @@ from .blocking_transport import BlockingTransport
 from .direct_reply import result_store_wait_s
 from .result_cache import SMALL_RESULT_BYTES_MAX, ResultCache, discarded_error, state_message
 from .result_queue import DELETE_HEADER, ResultQueue, choose_result_queue
-from .result_store import delete_result, finished_attempt_of, start_index, watch_states
+from .result_store import LongHistory, delete_result, finished_attempt_of, start_index, watch_states
 from .result_watcher import ResultWatcher
 from .urls import add_url_parameters, broker_urls, is_shared_with_celery, results_enabled
 
@@ -278,10 +278,13 @@ class Endpoint:
             self._result_queue = None
             self.replies.fail_waiters(error)
 
-    def look_up(self, task_id: str, timeout: float | None = None) -> TaskMeta:
+    def look_up(
+        self, task_id: str, timeout: float | None = None, *, is_poll: bool = False
+    ) -> TaskMeta:
         """Return a task's state, reading it from the broker if this process may not have it.
 
         timeout: how long to wait for the task to finish. None reads only the current state.
+        is_poll: the state's `history` may be incomplete.
         """
         if (
             self.has_results
@@ -290,12 +293,29 @@ class Endpoint:
             and self.reply_to() == RESULT_STREAM
         ):
             _pin = self.replies.pin(task_id)  # otherwise a large result isn't cached
-            with closing(self.link.read_states(task_id, timeout)) as replies:
-                for reply in replies:
-                    self.take_reply(reply)
-                    if self.replies.has_final_state(task_id):
-                        break
-        return self.replies.meta(task_id)
+            try:
+                with closing(self.link.read_states(task_id, timeout, is_poll=is_poll)) as replies:
+                    for reply in replies:
+                        self.take_reply(reply)
+                        if self.replies.has_final_state(task_id):
+                            break
+            except LongHistory as newest:
+                meta = self._decode_states(task_id, newest.args)
+                meta.is_history_partial = True
+                if meta.is_ready:  # any other state would get ahead of those that `get` reads
+                    self.replies.record(meta, meta.date_done and meta.date_done.isoformat())
+                return meta
+        meta = self.replies.meta(task_id)
+        if meta.is_history_partial and timeout is None and not is_poll:
+            meta.history = self._decode_states(task_id, self.link.read_states(task_id)).history
+            meta.is_history_partial = False
+        return meta
+
+    def _decode_states(self, task_id: str, replies: Iterable[BaseMessage]) -> TaskMeta:
+        cache = ResultCache()
+        for reply in replies:
+            self.take_reply(reply, cache)
+        return cache.meta(task_id)
 
     def _result_watcher(self) -> ResultWatcher:
         """Return the watcher that reads the results which don't arrive by themselves."""
@@ -350,14 +370,15 @@ class Endpoint:
     def _load_other_results(self, task_ids: Iterable[str]) -> None:
         """Cache the results that are stored outside the broker. This may block."""
 
-    def take_reply(self, reply: BaseMessage) -> None:
+    def take_reply(self, reply: BaseMessage, cache: ResultCache | None = None) -> None:
         """Decode a worker's result message, and record its task state in the cache."""
         properties, headers = reply.properties, reply.headers
         if DELETE_HEADER in headers:
             self.replies.forget(properties.correlation_id or "")
             return
         attempt = finished_attempt_of(reply)
-        if self.replies.has_final_state(properties.correlation_id or "", attempt):
+        cache = self.replies if cache is None else cache
+        if cache.has_final_state(properties.correlation_id or "", attempt):
             return  # a direct reply usually arrives a second time, once it is stored
         if len(reply.body) > SMALL_RESULT_BYTES_MAX:
             queue = self._consumed_result_queue()
@@ -375,7 +396,7 @@ class Endpoint:
                 serialization.decode(properties.content_type, reply.body, accept, types)
             )
             meta.attempt = attempt
-            self.replies.record(meta, headers.get(TIMESTAMP_HEADER))
+            cache.record(meta, headers.get(TIMESTAMP_HEADER))
         except Exception as error:  # noqa: BLE001 - anybody may write into the stream of results
             log.warning("skipped a result, because it cannot be read: %r", error)
 

@@ -199,14 +199,18 @@ class ResultCache:
                 if old.status != states.FAILURE or meta.attempt <= old.attempt:
                     return
                 old.history = old.history[:-1]  # an operator has run the failed call again
+                old.history_index = None
             if old is None:
                 meta.history = [(meta.status, now)]
-            elif (meta.status, now) in old.history[:-1]:
-                return  # each lookup of another process's task replays all its states
             else:
+                entry, known = (meta.status, now), old.history_index or set(old.history)
+                if entry not in known:
+                    known.add(entry)
+                    old.history.append(entry)
+                elif old.history[-1:] != [entry]:
+                    return  # each lookup of another process's task replays all its states
                 meta.extended = meta.extended or old.extended
-                is_known = old.history[-1:] == [(meta.status, now)]
-                meta.history = old.history if is_known else [*old.history, (meta.status, now)]
+                meta.history, meta.history_index = old.history, known
             is_ready = meta.is_ready
             if is_ready:
                 meta.date_done = now

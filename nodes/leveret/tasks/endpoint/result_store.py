@@ -31,10 +31,16 @@ EXPIRY_HEADER: Final = "told-expires"
 the result for longer, because another app may have declared it."""
 KEYS_PER_CONSUMER_MAX: Final = 1000
 """The broker's limit."""
+POLLED_STATES_MAX: Final = 8
+"""If a task has more states, a poll skips to the newest."""
 READ_TIMEOUT_S: Final = 60.0
 """How long a read waits for its next message."""
 LATE_RESULT_TIMEOUT_S: Final = 2.0
 """How long a deletion waits for a result that the worker has sent directly, but not yet stored."""
+
+
+class LongHistory(Exception):
+    """A poll has skipped to a task's newest state, which is the argument unless it is deleted."""
 
 
 @dataclass
@@ -44,6 +50,8 @@ class StoredMessages:
     by_key: dict[str, list[BaseMessage]] = field(default_factory=dict)
     watch_options: list[dict[str, Any]] = field(default_factory=list)
     """The options of the consumers that receive all later messages of these keys."""
+    is_partial: bool = False
+    """Whether messages were skipped."""
 
     def add(self, key: str, message: BaseMessage) -> None:
         """Add a message, or drop the key's earlier messages if it has expired or is a tombstone."""
@@ -90,12 +98,14 @@ def read_stored(
     newest: bool = False,
     stream: str = RESULT_STREAM,
     closes_channel: bool = False,
+    limit: int | None = None,
 ) -> Operation[StoredMessages]:
     """Read the messages that the broker has confirmed for these keys.
 
     has_index: whether the node knows keyed streams. It refuses them until the whole cluster does.
     newest: only the last message of each key is needed.
     closes_channel: the caller closes the channel next, which saves the round trip of a cancel.
+    limit: with an index, give up after this many messages.
 
     Raises:
         NotFound: the stream doesn't exist.
@@ -107,7 +117,7 @@ def read_stored(
         if has_index:
             try:
                 yield from _look_up(
-                    stored, stream, chunk, newest=newest, cancels=not closes_channel
+                    stored, stream, chunk, newest=newest, cancels=not closes_channel, limit=limit
                 )
             except PreconditionFailed:  # the cluster still has older nodes
                 has_index = False
@@ -116,16 +126,42 @@ def read_stored(
     return stored
 
 
+def poll_stored(keys: Sequence[str], *, has_index: bool) -> Operation[StoredMessages]:
+    """Read the states of one task, or only the newest if there are many."""
+    stored = yield from read_stored(keys, has_index=has_index, limit=POLLED_STATES_MAX + 1)
+    if stored.is_partial:
+        stored = yield from read_stored(keys, has_index=has_index, newest=True)
+        stored.is_partial = True
+        if any(
+            _is_final(one) and finished_attempt_of(one) < 0
+            for one in stored.by_key.get(keys[0], ())
+        ):
+            # Somebody may have revoked a finished task, and the first final state counts.
+            return (yield from read_stored(keys, has_index=has_index))
+    return stored
+
+
 def _is_valid_key(key: str) -> bool:
     return 0 < len(key.encode(errors="replace")) <= SHORTSTR_MAX
 
 
 def _look_up(
-    stored: StoredMessages, stream: str, keys: list[str], *, newest: bool, cancels: bool = True
+    stored: StoredMessages,
+    stream: str,
+    keys: list[str],
+    *,
+    newest: bool,
+    cancels: bool = True,
+    limit: int | None = None,
 ) -> Operation[None]:
     options = {"arguments": {KEY_ARGUMENT: keys, NEWEST_ARGUMENT: newest}}
-    deliveries = yield from _consume(stream, options)
+    deliveries = yield from _consume(stream, {**options, "prefetch": limit or RESULT_PREFETCH})
+    count = 0
     while not (message := (yield from _receive(deliveries))).is_end_marker:
+        if (count := count + 1) == limit:
+            stored.is_partial = True
+            yield deliveries.cancel, {}
+            return
         stored.add(message.properties.correlation_id or "", message)
     if cancels:
         yield deliveries.cancel, {}

@@ -52,9 +52,9 @@ class Replaced(Ignore):
     Code that was written for Celery expects `Ignore`, and lets it pass.
     """
 
-    def __init__(self, sig: Signature) -> None:
+    def __init__(self, sig: Signature, batch: Any = None) -> None:
         super().__init__(sig)
-        self.sig = sig
+        self.sig, self.batch = sig, batch
 
 
 class TaskKilled(BaseException):
@@ -254,6 +254,18 @@ async def call_async_task(task: AnyTask, /, *args: Any, **kwargs: Any) -> Any:
     return await run_on(task._choose_async_library(task.app.conf), task._bind(*args, **kwargs))
 
 
+async def call_async_errback(task: AnyTask, error: BaseException, call: Callable[[], Any]) -> None:
+    """Await a call of an `async def` task on its library, with `error` as the current exception."""
+
+    async def handle() -> None:
+        try:
+            raise error
+        except type(error):
+            await call()
+
+    await run_on(task._choose_async_library(task.app.conf), handle)
+
+
 def _should_propagate(request: Request, error: BaseException) -> bool:
     """Return whether an exception should propagate instead of becoming the task's result.
 
@@ -273,7 +285,9 @@ def fail_externally(
 ) -> TaskOutcome:
     """Run the hooks and return the outcome for a task killed by a time limit or a crash."""
     with _CurrentTaskScope(task, request):
-        return _handle_exception(task, request, error, time.perf_counter(), may_autoretry=True)
+        return _handle_exception(
+            task, request, error, time.perf_counter(), may_autoretry=True, is_killed=True
+        )
 
 
 def check_serializable(task: AnyTask, request: Request, value: object) -> None:
@@ -320,6 +334,8 @@ def _handle_return(
             return _handle_exception(task, request, error, started_at)
     if signals.task_success.receivers:
         signals.task_success.send(task, result=value, runtime=outcome.runtime_s)
+    if request.chain or request.callbacks or request.chord:
+        _lend_context(task, request, outcome)
     try:
         task.after_return(states.SUCCESS, value, *call, None)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - logged
@@ -350,10 +366,12 @@ def _handle_exception(
     started_at: float,
     *,
     may_autoretry: bool = False,
+    is_killed: bool = False,
 ) -> TaskOutcome:
     """Convert a task's exception to an outcome, and call its hooks and signal handlers.
 
     may_autoretry: the exception comes from the task's function, and not from a hook.
+    is_killed: the task's own thread or process is gone.
     """
     if may_autoretry:
         error = task.autoretry(error)
@@ -382,6 +400,8 @@ def _handle_exception(
     # As in Celery, a handler can't retry a call that has rejected its message.
     with _CurrentTaskScope(task, request.copy(called_directly=True) if is_rejected else request):
         signals.task_failure.send(task, **_call_fields(request), **details)
+    if request.has_follow_ups and not isinstance(error, TimeLimitExceeded) and not is_killed:
+        _lend_context(task, request, TaskOutcome(states.FAILURE, error, text, runtime_s))
     if not is_rejected:
         text += _call_hook(request, task.after_return, states.FAILURE, error, *call, info)
     outcome = TaskOutcome(states.FAILURE, error, text, runtime_s)
@@ -398,14 +418,18 @@ def _call_hook(request: Request, hook: Callable[..., object], *args: object) -> 
     return ""
 
 
+def _lend_context(task: AnyTask, request: Request, outcome: TaskOutcome) -> None:
+    """Let the worker prepare follow-ups, before `after_return` or `task_postrun` cleans up."""
+    request.save_context()
+    if request.task_context is not None and request.next_attempt is None:
+        request.task_context.pause(task, request, outcome)
+
+
 def _finish(task: AnyTask, request: Request, outcome: TaskOutcome, state: str) -> TaskOutcome:
     """Send `task_postrun` with `state`, and return the outcome that the worker must act on.
 
     After `retry` or `replace`, that is the next attempt, even if the task caught their exception.
     """
-    has_follow_ups = request.chain or request.callbacks or request.chord or request.next_attempt
-    if has_follow_ups or state != states.SUCCESS:
-        request.save_context()  # before handlers of `task_postrun` reset them
     if signals.task_postrun.receivers:
         signals.task_postrun.send(
             task, task=task, **_call_fields(request), retval=outcome.value, state=state

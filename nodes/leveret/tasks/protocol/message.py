@@ -219,6 +219,8 @@ class Request:
 
     # These aren't dataclass fields, because copies of a request may be sent to other processes.
     _saved_context = cast("Context | None", None)
+    task_context = cast("Any", None)
+    """In a worker, what builds the task's follow-ups: see `worker/task_context.py`."""
     earlier_retries = cast("list[Retry] | None", None)
     """The retries that the task has asked for before `next_attempt`."""
 
@@ -252,6 +254,13 @@ class Request:
         if name.startswith("__") or name not in headers:
             raise AttributeError(f"the task's request has no attribute or header named {name!r}")
         return headers[name]
+
+    @property
+    def has_follow_ups(self) -> bool:
+        """Whether other tasks depend on this one's outcome."""
+        return bool(
+            self.chain or self.callbacks or self.chord or self.errbacks or self.added_to_chord
+        )
 
     def add_next_attempt(self, predicate: BaseException) -> None:
         """Record a call of `retry` or `replace`."""
@@ -331,6 +340,8 @@ class Request:
         vars(request).update(zip(_PORTABLE_NAMES, portable, strict=True))
         is_encoded = isinstance(properties, bytes)
         request.message_properties = Properties.decode(properties) if is_encoded else properties
+        if request.headers:
+            _expose_headers(request)
         return request
 
 
@@ -498,10 +509,15 @@ def _apply_properties(request: Request, properties: Properties) -> Request:
     request.correlation_id = properties.correlation_id or request.id
     request.priority = properties.priority or 0
     request.message_properties = properties
+    if request.headers:
+        _expose_headers(request)
+    return request
+
+
+def _expose_headers(request: Request) -> None:
     for name, value in request.headers.items():  # as in Celery, `vars(request)` has them, too
         if not hasattr(Request, name) and name not in _ATTRIBUTE_ALIASES:
             vars(request).setdefault(name, value)
-    return request
 
 
 def to_utc(when: datetime) -> datetime:

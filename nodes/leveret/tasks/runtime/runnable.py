@@ -439,6 +439,9 @@ class RunnableTask(Generic[P, R, T]):
         request = self.request
         if request.called_directly:
             return
+        if request.task_context is not None:
+            request.save_context()
+            request.task_context.build_next_attempt(cast("Any", self).app, request, predicate)
         request.add_next_attempt(predicate)
         if request.report_state is not None:  # the task's process may still be killed
             request.report_state("", predicate)

@@ -19,6 +19,7 @@ from threading import RLock, Thread, Timer, main_thread
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
+from outcome import Error, Value
 
 from leveret.tasks import signals, states
 from leveret.tasks.app.loader import find_app
@@ -32,8 +33,8 @@ from leveret.tasks.execution.runner import (
 )
 from leveret.tasks.execution.step_errors import PickledByState, is_step
 from leveret.tasks.protocol.message import CustomEvent, Request
-from leveret.tasks.signature import signature
 
+from . import follow_ups
 from .child_pipe import ChildPipe
 from .portable import dumps_if_plain, portable, portable_error
 
@@ -48,6 +49,8 @@ log = logging.getLogger("leveret.tasks.worker")
 READY_MESSAGE: Final = "ready"
 LOG_MESSAGE: Final = "log"
 STATE_MESSAGE: Final = "state"
+PAUSE_MESSAGE: Final = "pause"
+REPLY_MESSAGE: Final = "reply"
 OUTCOME_MESSAGE: Final = "outcome"
 SOFT_LIMIT_SIGNAL: Final = signal.SIGUSR1
 """The signal that raises `SoftTimeLimitExceeded`, as in Celery. Tasks may use SIGALRM."""
@@ -130,8 +133,6 @@ class _TaskLoop:
                 values, soft_s, sent_at = self._pipe.receive()
                 request = Request.from_values(values)
                 outcome = self._run_task(app, request, soft_s, sent_at)
-                if outcome.is_failure and request.errbacks and self._calls_errbacks:
-                    _call_errbacks(app, request, outcome)
                 self._send(_pickle_outcome(app, request, outcome))
         signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
 
@@ -146,6 +147,7 @@ class _TaskLoop:
         task = app.tasks[request.task]
         self._task_count += 1
         request.report_state = partial(self._report_state, task, request)
+        request.task_context = self
         try:
             if task.is_async:
                 return trio.run(run_with_time_limits, task, request, (None, soft_s))
@@ -159,7 +161,23 @@ class _TaskLoop:
         except SoftTimeLimitExceeded as error:  # raised just before or after the task's own code
             return TaskOutcome(states.FAILURE, error, f"{error}\n")
         finally:
-            request.report_state = None
+            request.report_state = request.task_context = None
+
+    build_next_attempt = staticmethod(follow_ups.build_next_attempt)
+
+    def pause(self, task: Any, request: Request, outcome: TaskOutcome) -> None:
+        """Run the worker's calls, as `TaskContext.pause` does in a thread."""
+        app, calls_errbacks = task.app, outcome.is_failure and self._calls_errbacks
+        if not (calls_errbacks or follow_ups.need_context(app, request, outcome)):
+            return
+        self._is_interruptible = False  # the task's own code has ended
+        self._send(_pickle_outcome(app, request, outcome, PAUSE_MESSAGE))
+        while call := self._pipe.receive():
+            try:
+                reply = pickle.dumps((REPLY_MESSAGE, (Value, call(app, request, outcome))))
+            except Exception as error:  # noqa: BLE001 - the worker raises it
+                reply = pickle.dumps((REPLY_MESSAGE, (Error, portable_error(error, "json"))))
+            self._send(reply)
 
     def _report_state(self, task: Any, request: Request, state: str, meta: object) -> None:
         conf = task.app.conf
@@ -214,29 +232,15 @@ class _TaskLoop:
                 signal.signal(number, signal.SIG_DFL)
 
 
-def _call_errbacks(app: App, request: Request, outcome: TaskOutcome) -> None:
-    """Call the plain functions among the errbacks that take the error. The worker gets the rest."""
-    remaining = []
-    for errback in request.errbacks or ():
-        try:
-            call = signature(errback, app=app)
-            task = app.tasks.find(call.task)
-            if task is None or task.is_async or not task.takes_failure(call):
-                remaining.append(errback)
-            else:
-                task._bind(request, outcome.value, outcome.traceback, *call.args, **call.kwargs)()
-        except (Exception, SystemExit):
-            log.exception("an errback of task %s raised an exception", request.id)
-    request.errbacks = remaining
-
-
-def _pickle_outcome(app: App, request: Request, outcome: TaskOutcome) -> bytes:
-    """Return the message that ends a task."""
+def _pickle_outcome(
+    app: App, request: Request, outcome: TaskOutcome, kind: str = OUTCOME_MESSAGE
+) -> bytes:
+    """Return the message that ends or pauses a task."""
     memory_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
     def message(value: object, changes: list[Any]) -> object:
         values = outcome.state, value, outcome.traceback, outcome.runtime_s
-        return OUTCOME_MESSAGE, (values, memory_kib, changes)
+        return kind, (values, memory_kib, changes)
 
     value, changes = outcome.value, [getattr(request, name) for name in CHANGEABLE_FIELDS]
     if (pickled := dumps_if_plain(message(value, changes))) is not None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import pickle
+import signal
 import time
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -55,11 +56,13 @@ from .pools import TimeLimits, fail_abandoned_task
 from .progress import ProgressReporter
 from .rate_limiter import RateLimiter
 from .request import finish_request_hooks, start_request_hooks
+from .task_context import TaskContext
 from .unique_keys import UniqueKeyManager
 from .unknown_tasks import UnknownTasks
 
 if TYPE_CHECKING:
     from leveret.tasks.endpoint.async_transport import AsyncTransport
+    from leveret.tasks.endpoint.batch import OutgoingBatch
     from leveret.tasks.task import Task
 
     from .crash_journal import CrashJournal
@@ -101,6 +104,7 @@ class TaskExecutor:
         self._pools, self._registry, self._events = worker.pools, worker.registry, worker.events
         self._transport = transport
         self._nursery = nursery
+        self._trio_token = trio.lowlevel.current_trio_token()
         self._held_messages = held_messages
         self._leases = leases
         self._direct_replies = direct_replies
@@ -247,6 +251,8 @@ class TaskExecutor:
         """Record that a task neither waits nor runs. Its outcome isn't reported yet."""
         request, attempt.has_stopped = attempt.request, True
         attempt.waits_for.clear()
+        if request.task_context is not None:
+            request.task_context.close()
         # The journal keeps what nobody else would report after a crash.
         if self._journal and attempt.facts.acks_late and not self._direct_replies.was_sent(request):
             self._journal.task_finished(request)
@@ -439,7 +445,8 @@ class TaskExecutor:
         if outcome.state == states.REVOKED:
             is_expired = outcome.value.args == (REASON_EXPIRED,)
             is_terminated = outcome.value.args == (REASON_TERMINATED,)
-            signum = signum if is_terminated else None
+            named = (one for one in signal.Signals if one == signum)  # handlers read its name
+            signum = next(named, signum) if is_terminated else None
             details = {"terminated": is_terminated, "signum": signum, "expired": is_expired}
             signals.task_revoked.send(task, request=request, **details)
         self._events.task_finished(request, outcome)
@@ -594,6 +601,8 @@ class TaskExecutor:
         """Run a task as soon as a slot is free."""
         task, request, facts = attempt.task, attempt.request, attempt.facts
         request.report_state = progress.report
+        prepare = partial(self._prepare_follow_ups, attempt, progress)
+        request.task_context = TaskContext(prepare, self._nursery, self._trio_token)
         limits = self._time_limits(task, request)
         reports_start = self._events.task_events_enabled or self._tracks_start(task)
         in_child = is_isolated or self._pools.runs_in_child(task, limits)
@@ -654,6 +663,16 @@ class TaskExecutor:
             self._worker.prefetch.record_runtime(outcome.runtime_s)
         self.task_ran.set()
         return outcome
+
+    async def _prepare_follow_ups(
+        self, attempt: Attempt, progress: ProgressReporter, outcome: TaskOutcome
+    ) -> OutgoingBatch:
+        """Prepare the follow-ups of a task that has paused for that."""
+        request = attempt.request
+        if request.chord or (request.chain and outcome.is_failure):  # this may publish messages
+            await self._finish_early_ack(attempt)
+            await progress.flush()
+        return await self._finalizer.prepare_follow_ups(request, attempt.task, outcome)
 
     async def _run_in_pool(
         self,

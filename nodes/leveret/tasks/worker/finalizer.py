@@ -6,7 +6,7 @@ The broker confirms all of them before the task's own message is acknowledged.
 from __future__ import annotations
 
 import logging
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from traceback import format_exc
 from typing import TYPE_CHECKING, Any, Final
@@ -19,8 +19,6 @@ from leveret.client import (
     PublishRefused,
 )
 from leveret.client.tracing import extracted
-from leveret.client.type_tags import TYPES_HEADER
-from leveret.task_protocol import clock
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import RESULT_STREAM
@@ -30,33 +28,27 @@ from leveret.tasks.calls.chord_queue import (
     TASK_ID_HEADER,
     ChordQueue,
     CompleteHeader,
-    Part,
     make_part,
 )
 from leveret.tasks.calls.message_builder import (
     add_sent_events,
-    after_publish_notifier,
-    apply_before_publish,
 )
-from leveret.tasks.calls.message_groups import keep_order, retry_headers
-from leveret.tasks.calls.planner import ACCUMULATE_TASK, MULTI_PART_HEADER, freeze, plan_messages
 from leveret.tasks.canvas import (
     chord_memberships,
     errbacks_of,
     final_tasks,
-    first_result_tuples,
     group,
     leaf_tasks,
 )
-from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage, refresh_delays
 from leveret.tasks.endpoint.operations import run_steps_async
 from leveret.tasks.endpoint.result_cache import decoded_result, describe_run, state_message
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
-from leveret.tasks.exceptions import ChordError, Retry
+from leveret.tasks.exceptions import ChordError, Retry, WorkerLostError
 from leveret.tasks.execution.runner import (
     REPLACED,
     TaskOutcome,
-    call_async_task,
+    call_async_errback,
     exception_to_dict,
     unstorable_result_error,
 )
@@ -66,13 +58,13 @@ from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature, signature
 from leveret.tasks.workflows.messages import convert_result_for_destination
 
-from . import thread_pool
+from . import follow_ups, thread_pool
 from .delays import limit_blocking_delay
 from .duplicates import attempt_number
 from .held_messages import HeldMessages, RequeueMessage
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from leveret.client import Properties
     from leveret.tasks.app import App
@@ -81,6 +73,7 @@ if TYPE_CHECKING:
     from leveret.tasks.task import Task
 
     from .direct_reply import DirectReplySender
+    from .task_context import TaskContext
 
 RETRY_DELAY_S: Final = 0.1
 RETRY_DELAY_MAX_S: Final = 30.0
@@ -225,7 +218,7 @@ class TaskFinalizer:
         is_rejected: bool,
     ) -> None:
         # Send the result last, because a stored result means that the task needn't run again.
-        batch, result, sent_result = OutgoingBatch(), OutgoingBatch(), None
+        result, sent_result = OutgoingBatch(), None
         add_final_state = partial(
             self._add_result,
             result,
@@ -234,55 +227,29 @@ class TaskFinalizer:
             ends_attempt=not is_rejected,
             runtime_s=outcome.runtime_s,
         )
-        inherited = {"root_id": request.root_id, "parent_id": request.id}
-        if request.earlier_retries and outcome.state in {states.RETRY, REPLACED}:
-            await self._send_earlier_retries(request, request.earlier_retries)
+        batch = None
+        if outcome.state != states.SUCCESS or request.has_follow_ups:
+            batch = request.task_context and await request.task_context.take_prepared(outcome)
+            batch = batch or await self.prepare_follow_ups(request, task, outcome)
         if outcome.state == states.SUCCESS:
-            if request.callbacks or request.chain:
-                request.run_in_saved_context(
-                    self._add_successors, batch, request, outcome.value, inherited
-                )
-            if request.added_to_chord:
-                request.run_in_saved_context(
-                    self._add_chord_parts, batch, request, outcome.value, inherited
-                )
-            elif request.chord is not None and not request.chain:
-                await self._submit_chord_part(request, outcome.value)
             sent_result = self._direct_replies.pop_sent(request)
             if sent_result is None:
                 add_final_state(outcome.state, outcome.value)
             else:
                 result.messages.append(sent_result)
         elif outcome.state == states.RETRY:
-            if outcome.value.sig is not None:  # otherwise the program has sent the next try itself
-                batch.messages.append(
-                    request.run_in_saved_context(self._retry_message, request, outcome.value)
-                )
             add_final_state(outcome.state, exception_to_dict(outcome.value), outcome.traceback)
         elif outcome.state == states.IGNORED and request.failure is not None:
             add_final_state(*request.failure, is_explicit=True)
-        elif outcome.state == REPLACED:
-            request.run_in_saved_context(
-                self._add_replacement, batch, request, outcome.value.sig, inherited
-            )
         elif outcome.state in states.PROPAGATE_STATES:
-            to_dict = step_error_to_dict if is_step(request) else exception_to_dict
-            details = outcome.state, to_dict(outcome.value), outcome.traceback
-            # Send this failure before the failures of the skipped tasks, because their callers look
-            # up the cause. Send it again at the end, to mark the task as finished.
-            self._add_result(batch, request, task, *details)
-            own_message_count = len(batch.messages)
-            await self._propagate_failure(batch, request, outcome)
-            if len(batch.messages) == own_message_count:
-                batch.messages.clear()  # there are no follow-ups
-            add_final_state(*details)
-            if request.errbacks and result.messages and not batch.messages:
+            add_final_state(*_failure_details(request, outcome))
+            if request.errbacks and result.messages and not (batch and batch.messages):
                 self._direct_replies.journal_result(
                     request, result.messages[0]
                 )  # the errbacks have run here
         if not result.messages and outcome.state in states.EXCEPTION_STATES:
             await self._direct_replies.trace_outcome(request, outcome)
-        if batch.messages or batch.queues:
+        if batch and (batch.messages or batch.queues):
             await self._send_follow_ups(request, batch)
         if (
             request.direct_reply_to is not None
@@ -303,28 +270,66 @@ class TaskFinalizer:
             )
             await self._send_with_retry(result)
 
-    async def _send_earlier_retries(self, request: Request, retries: list[Retry]) -> None:
-        """Send these before the last one, whose result makes workers skip this attempt."""
+    async def prepare_follow_ups(
+        self, request: Request, task: Task[..., Any, Any] | None, outcome: TaskOutcome
+    ) -> OutgoingBatch:
+        """Call a task's errbacks, settle its part of a chord, and return what remains to send."""
         batch = OutgoingBatch()
-        for retry in retries:
-            assert isinstance(retry.sig, message.Request)
-            retry.sig.headers = {**retry.sig.headers, message.BRANCH_HEADER: new_id()}
-            batch.messages.append(request.run_in_saved_context(self._retry_message, request, retry))
-        await self._send_follow_ups(request, batch)
+        if outcome.state == states.SUCCESS:
+            if request.callbacks or request.chain or request.added_to_chord:
+                batch = await self._build(follow_ups.build_successors, request, outcome)
+            if request.chord is not None and not (request.chain or request.added_to_chord):
+                await self._submit_chord_part(request, outcome)
+        elif outcome.state in {states.RETRY, REPLACED}:
+            if request.earlier_retries:
+                # Send these before the last one, whose result makes workers skip this attempt.
+                for retry in request.earlier_retries:
+                    batch.messages += self._next_attempt(request, retry).messages
+                for outgoing in batch.messages:
+                    (outgoing.properties.headers or {})[message.BRANCH_HEADER] = new_id()
+                await self._send_follow_ups(request, batch)
+            batch = self._next_attempt(request, outcome.value)
+        elif outcome.state in states.PROPAGATE_STATES:
+            # Send this failure before the failures of the skipped tasks, because their callers look
+            # up the cause. It is sent again at the end, to mark the task as finished.
+            self._add_result(batch, request, task, *_failure_details(request, outcome))
+            own_messages = list(batch.messages)
+            await self._propagate_failure(batch, request, outcome)
+            if batch.messages == own_messages:
+                batch.messages.clear()  # there are no follow-ups
+        return batch
+
+    async def _build(
+        self, function: Callable[..., OutgoingBatch], request: Request, outcome: TaskOutcome
+    ) -> OutgoingBatch:
+        """Call a function of `follow_ups` in the task if it has paused for that, or else here."""
+        context: TaskContext | None = request.task_context
+        if context is not None and context.has_paused:
+            return await context.call(function)
+        return request.run_in_saved_context(function, self._app, request, outcome)
+
+    def _next_attempt(self, request: Request, predicate: Retry) -> OutgoingBatch:
+        batch: OutgoingBatch = predicate.batch or request.run_in_saved_context(
+            follow_ups.next_attempt_batch, self._app, request, predicate
+        )
+        refresh_delays(batch.messages)
+        for outgoing in batch.messages:
+            limit_blocking_delay(outgoing.properties.headers or {})
+        return batch
 
     async def _send_follow_ups(self, request: Request, batch: OutgoingBatch) -> None:
-        """Send follow-up messages, with their `task-sent` events and publish signals."""
+        """Send follow-up messages, with their `task-sent` events."""
         if request.delivery_info["redelivered"]:  # an earlier run may have sent them already
             for outgoing in batch.messages:
                 headers = outgoing.properties.headers
                 if headers is not None and "task" in headers:
                     headers[message.RESENT_HEADER] = True
         add_sent_events(self._app, batch)
-        notify_published = after_publish_notifier(batch)
-        await self._send_with_retry(batch)
-        notify_published()
+        await self._send_with_retry(batch, request.task_context)
 
-    async def _send_with_retry(self, batch: OutgoingBatch) -> None:
+    async def _send_with_retry(
+        self, batch: OutgoingBatch, context: TaskContext | None = None
+    ) -> None:
         """Send a batch, and retry only the refused messages, with backoff.
 
         Raises:
@@ -345,40 +350,18 @@ class TaskFinalizer:
                 )
             else:
                 return
+            if context is not None:
+                context.close()  # a full queue may need the task's slot to drain
             await self._held_messages.hold_for(wait_s)
             waited_s += wait_s
             wait_s = min(2 * wait_s, RETRY_DELAY_MAX_S)
             if waited_s > REPLY_RETRY_TIMEOUT_S:
                 batch.messages = [one for one in batch.messages if not _is_reply_queue_result(one)]
 
-    def _add_successors(
-        self, batch: OutgoingBatch, request: Request, value: object, inherited: Mapping[str, Any]
-    ) -> None:
-        """Add the callbacks, and the next task of the chain."""
-        callback_results: list[Any] = []
-        callbacks, group_id = request.callbacks or (), new_id()
-        for index, callback in enumerate(callbacks):
-            linked = signature(callback, app=self._app)
-            freeze(linked, self._app, request.reply_to)
-            callback_results += first_result_tuples(linked)
-            # Celery calls several callbacks as one group.
-            is_member = len(callbacks) > 1 and not isinstance(linked, group)
-            position = {"group_id": group_id, "group_index": index} if is_member else {}
-            plan_messages(batch, linked, self._app, (value,), {}, {**inherited, **position})
-        request.children += (
-            [((group_id, None), callback_results)]
-            if len(callback_results) > 1
-            else callback_results
-        )
-        if request.chain:
-            *rest, next_step = request.chain
-            step = signature(next_step, app=self._app)
-            request.children += first_result_tuples(step)
-            plan_messages(batch, step, self._app, (value,), {}, inherited, rest)
-
-    async def _submit_chord_part(self, request: Request, value: object) -> None:
+    async def _submit_chord_part(self, request: Request, outcome: TaskOutcome) -> None:
         """Submit a header task's value to its chord. If it is the last one, send the body."""
         assert request.chord is not None
+        value = outcome.value
         encoded = serialization.encode(value, self._app.conf.result_serializer)
         part = make_part(request, *encoded, type_headers=serialization.type_headers(value, encoded))
         fail_body = partial(self._fail_chord_body, OutgoingBatch(), request)
@@ -386,104 +369,23 @@ class TaskFinalizer:
         steps = ChordQueue(self._transport, str(request.group)).submit(
             part,
             body,
-            partial(self._send_chord_body, request),
+            partial(self._send_chord_body, request, outcome),
             lambda reason: fail_body(signature(body, app=self._app), ChordError(reason), []),
         )
         await run_steps_async(steps, self._transport.channel)
 
-    async def _send_chord_body(self, request: Request, header: CompleteHeader) -> None:
-        assert request.chord is not None
-        batch, body = OutgoingBatch(), signature(request.chord, app=self._app)
-        conf = self._app.conf
-        accept = serialization.content_types(conf.result_accept_content or conf.accept_content)
-
-        def decode(part: Part) -> Any:
-            types = part.headers.get(TYPES_HEADER)
-            return serialization.decode(part.properties.content_type, part.body, accept, types)
-
+    async def _send_chord_body(
+        self, request: Request, outcome: TaskOutcome, header: CompleteHeader
+    ) -> None:
         if (failed := header.failed_part) is not None:  # it has run on a Celery worker
-            meta = TaskMeta(failed.headers[TASK_ID_HEADER], states.FAILURE, decode(failed))
+            value = follow_ups.decode_part(self._app, failed)
+            meta = TaskMeta(failed.headers[TASK_ID_HEADER], states.FAILURE, value)
             error = ChordError(f"Dependency {meta.task_id} raised {decoded_result(meta)!r}")
-            await self._fail_chord_body(batch, request, body, error, [])
+            body = signature(request.chord, app=self._app)
+            await self._fail_chord_body(OutgoingBatch(), request, body, error, [])
             return
-        args, inherited = (
-            (header.values(decode),),
-            {"root_id": request.root_id, "parent_id": request.id},
-        )
-        request.run_in_saved_context(plan_messages, batch, body, self._app, args, {}, inherited)
+        batch = await self._build(partial(follow_ups.build_chord_body, header), request, outcome)
         await self._send_follow_ups(request, batch)
-
-    def _add_chord_parts(
-        self, batch: OutgoingBatch, request: Request, value: object, inherited: Mapping[str, Any]
-    ) -> None:
-        """Submit the task's value to its chord, together with the tasks from `add_to_chord`."""
-        own = Signature(ACCUMULATE_TASK, (value,), {"index": 0}, app=self._app)
-        parts = group([own, *request.added_to_chord]).set(**{MULTI_PART_HEADER: True})
-        freeze(parts, self._app, request.reply_to)
-        position = {
-            "chord": request.chord,
-            "group_id": request.group,
-            "group_index": request.group_index,
-        }
-        plan_messages(batch, parts, self._app, (), {}, {**inherited, **position})
-
-    def _retry_message(self, request: Request, retry: Retry) -> OutgoingMessage:
-        """Return the message for a retry. It goes to the same queue unless the options differ."""
-        retry_request = retry.sig
-        assert isinstance(retry_request, message.Request)
-        conf, info = self._app.conf, request.delivery_info
-        task = self._app.tasks[request.task]
-        eta, order_headers = retry_request.eta, retry_headers(request)
-        if order_headers and eta is not None and retry_request.expires is not None:
-            eta = min(eta, retry_request.expires)  # An expired retry must not hold up its key.
-        retry_request = retry_request.copy(
-            eta=eta,
-            priority=retry.options.get("priority", retry_request.priority),
-            headers={**retry_request.headers, **order_headers},
-        )
-        properties, body = message.encode(
-            retry_request,
-            serializer=task.serializer or conf.task_serializer,
-            compression=task.compression or conf.task_compression,
-            now=clock.now(),
-        )
-        limit_blocking_delay(properties.headers or {})
-        # Publish directly to the queue, because an exchange might route it to others too.
-        outgoing = OutgoingMessage("", info["queue"], properties, body)
-        if retry.options.get("queue") or retry.options.get("exchange"):
-            route = self._app.routes.route(retry.options)
-            outgoing = OutgoingMessage(
-                route.exchange, route.routing_key, properties, body, route.queue
-            )
-        return apply_before_publish(retry_request, outgoing)
-
-    def _add_replacement(
-        self, batch: OutgoingBatch, request: Request, sig: Any, inherited: Mapping[str, Any]
-    ) -> None:
-        """Add the signature that replaces the task. It inherits the callbacks, chain and chord."""
-        options = {
-            **inherited,
-            "link": request.callbacks,
-            "link_error": request.errbacks,
-            "chord": request.chord,
-            "group_id": request.group,
-            "group_index": request.group_index,
-            "replaced_task_nesting": request.replaced_task_nesting + 1,
-        }
-        sig.options.setdefault("task_id", request.id)
-        freeze(sig, self._app, request.reply_to)
-        planned_count = len(batch.messages)
-        nesting = {"replaced_task_nesting": options["replaced_task_nesting"]}
-        rest = [
-            {**one, "options": {**one.get("options", {}), **nesting}} for one in request.chain or ()
-        ]
-        plan_messages(batch, sig, self._app, (), {}, options, rest)
-        for outgoing in batch.messages[planned_count:]:
-            headers = outgoing.properties.headers or {}
-            keep_order(request, headers)
-            limit_blocking_delay(headers)
-            if message.BRANCH_HEADER in request.headers:
-                headers[message.BRANCH_HEADER] = request.headers[message.BRANCH_HEADER]
 
     async def _propagate_failure(
         self, batch: OutgoingBatch, request: Request, outcome: TaskOutcome
@@ -563,38 +465,49 @@ class TaskFinalizer:
         for one in final_tasks(body):
             errbacks = [errback for errback in errbacks_of(one) if errback not in called_errbacks]
             body_request = message.Request(task=one.task, id=one.id or "", root_id=request.root_id)
-            await self._call_errbacks(batch, body_request, errbacks, failed)
+            await self._call_errbacks(batch, request, errbacks, failed, body_request)
         called_errbacks.extend(errback for one in final_tasks(body) for errback in errbacks_of(one))
         await self._fail_skipped_tasks(batch, request, body, failed, called_errbacks)
         await self._send_follow_ups(request, batch)
 
     async def _call_errbacks(
-        self, batch: OutgoingBatch, request: Request, errbacks: Sequence[Any], outcome: TaskOutcome
+        self,
+        batch: OutgoingBatch,
+        request: Request,
+        errbacks: Sequence[Any],
+        outcome: TaskOutcome,
+        chord_body: Request | None = None,
     ) -> None:
         """Call errbacks: inline if they take the request and error, otherwise as tasks.
 
-        An errback that fails doesn't prevent the failure from being reported.
+        chord_body: the request that has these errbacks, if they aren't the task's own.
         """
         for errback in errbacks:
-            task = signature(errback, app=self._app)
-            registered_task = self._app.tasks.find(task.task)
-            try:
-                if registered_task is not None and registered_task.takes_failure(task):
-                    details = (request, outcome.value, outcome.traceback, *task.args)
-                    if registered_task.is_async:
-                        await call_async_task(registered_task, *details, **task.kwargs)
-                    else:
-                        await thread_pool.run_sync_in_thread(
-                            registered_task._bind(*details, **task.kwargs)
-                        )
-                else:
-                    freeze(task, self._app, None)
-                    inherited = {"root_id": request.root_id}
-                    request.run_in_saved_context(
-                        plan_messages, batch, task, self._app, (request.id,), {}, inherited
-                    )
-            except (Exception, SystemExit):
-                log.exception("errback %s of task %s raised an exception", task.task, request.id)
+            call = signature(errback, app=self._app)
+            with follow_ups.logging_errback_error(call, request):
+                built = await self._call_errback(call, request, outcome, chord_body)
+                batch.queues += built.queues
+                batch.messages += built.messages
+
+    async def _call_errback(
+        self, call: Signature, request: Request, outcome: TaskOutcome, chord_body: Request | None
+    ) -> OutgoingBatch:
+        task, context = self._app.tasks.find(call.task), request.task_context
+        is_inline = task is not None and task.takes_failure(call)
+        if task is not None and is_inline and task.is_async:
+            details = (chord_body or request, outcome.value, outcome.traceback, *call.args)
+            await call_async_errback(task, outcome.value, task._bind(*details, **call.kwargs))
+            return OutgoingBatch()
+        function = partial(
+            follow_ups.call_errback, dict(call), (chord_body, outcome) if chord_body else None
+        )
+        if context is not None and context.has_paused:
+            with suppress(WorkerLostError):  # like a killed task's errbacks, it then runs here
+                return await self._build(function, request, outcome)
+        run: Callable[[], OutgoingBatch] = partial(
+            request.run_in_saved_context, function, self._app, request, outcome
+        )
+        return await thread_pool.run_sync_in_thread(run) if is_inline else run()
 
     # Results
 
@@ -650,6 +563,11 @@ class TaskFinalizer:
                 meta, *addressing, finished_attempt=attempt, run_headers=run_headers
             )
         batch.messages += convert_result_for_destination(outgoing, request.id, meta.status)
+
+
+def _failure_details(request: Request, outcome: TaskOutcome) -> tuple[str, object, str | None]:
+    to_dict = step_error_to_dict if is_step(request) else exception_to_dict
+    return outcome.state, to_dict(outcome.value), outcome.traceback
 
 
 def is_plain_success(request: Request, outcome: TaskOutcome) -> bool:

@@ -66,7 +66,7 @@ def portable_error(error: BaseException, serializer: str, pickled_as: object = N
     pickled_as: what to pickle instead of the exception.
     """
     if isinstance(error, Replaced):
-        return _Call(Replaced, _Call(signature, portable(dict(error.sig), serializer)))
+        return _Call(Replaced, _Call(signature, portable(dict(error.sig), serializer)), error.batch)
     if isinstance(error, Retry):
         wrap: Any = portable_error if isinstance(error.exc, BaseException) else portable
         cause, sig = wrap(error.exc, serializer), error.sig
@@ -75,7 +75,7 @@ def portable_error(error: BaseException, serializer: str, pickled_as: object = N
             sig = sig.copy(**parts, added_to_chord=[])
         options = portable(error.options, serializer)
         retry = Retry(error.message, cause, error.when, sig=sig)
-        retry.is_separate = error.is_separate
+        retry.is_separate, retry.batch = error.is_separate, error.batch
         return _Call(_retry, retry, options)
     if isinstance(error, Reject):
         fallback: tuple[Any, ...] = Reject, (repr(error.reason), error.requeue)

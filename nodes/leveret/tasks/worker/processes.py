@@ -32,6 +32,8 @@ from .child_pipe import ChildPipe
 from .child_process import (
     CHANGEABLE_FIELDS,
     LOG_MESSAGE,
+    OUTCOME_MESSAGE,
+    REPLY_MESSAGE,
     SOFT_LIMIT_SIGNAL,
     STATE_MESSAGE,
     run_forked_child,
@@ -83,7 +85,7 @@ class _ChildProcess:
             if kind == LOG_MESSAGE:
                 logging.getLogger(payload.name).handle(payload)
             elif kind != STATE_MESSAGE:
-                return payload
+                return kind, payload
             elif report_state is not None:
                 report_state(*payload)
 
@@ -107,10 +109,24 @@ class _ChildProcess:
                     reply = await receive()
             if reply is None:
                 return None
-        outcome_fields, self.memory_kib, changes = reply
-        request.update(zip(CHANGEABLE_FIELDS, changes, strict=True))
-        self.task_count += 1
-        return TaskOutcome(*outcome_fields)
+        while True:
+            kind, payload = reply
+            if kind == REPLY_MESSAGE:
+                answer = payload[0](payload[1])
+            else:
+                outcome_fields, self.memory_kib, changes = payload
+                request.update(zip(CHANGEABLE_FIELDS, changes, strict=True))
+                answer = outcome = TaskOutcome(*outcome_fields)
+                if kind == OUTCOME_MESSAGE:
+                    self.task_count += 1
+                    return outcome
+            # The task has paused. Waiting for the broker doesn't count towards its time limit.
+            call = await request.task_context.next_call(answer)
+            with trio.move_on_after(float("inf") if hard is None else hard) as scope:
+                await self.pipe.send_async(pickle.dumps(call or False))
+                reply = await receive()
+            if scope.cancelled_caught:
+                return None
 
     def send_signal(self, number: int) -> None:
         """Send a signal to the child, unless it has exited."""

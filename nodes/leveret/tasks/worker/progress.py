@@ -103,7 +103,7 @@ class ProgressReporter:
         """
         if self._unsent:
             self._send_soon()
-        self._is_closed = close
+        self._is_closed |= close
         if self._sent is not None:
             await self._sent.wait()
 

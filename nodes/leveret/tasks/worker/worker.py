@@ -166,7 +166,7 @@ class Worker(WorkerState):
             one.name for one in app.tasks.values() if not one.send_events
         )
         self._heartbeat_s = HEARTBEAT_INTERVAL_S if heartbeats is True else float(heartbeats)
-        self._beat = Beat(app) if beat else None
+        self._beat = Beat(app, is_embedded=True) if beat else None
         self.options: dict[str, Any] = {}
         """The keyword arguments for the bootsteps."""
         self._steps: BootstepRunner | None = None
@@ -256,7 +256,8 @@ class Worker(WorkerState):
             ):
                 background.start_soon(_run_with_restarts, transport.connection, work)
             if self._beat is not None:
-                signals.beat_embedded_init.send(self._beat)
+                if self._beat.service is None:  # handlers may block
+                    await thread_pool.run_sync_in_thread(self._beat.send_init_signals)
                 background.start_soon(self._beat.run, transport)
             async with (
                 self._run_bootsteps(steps, transport, background),

@@ -1,0 +1,130 @@
+"""Lets the worker call functions in the thread or process of a task that is about to end.
+
+Projects keep a tenant, a request ID or a trace in thread-locals, and read it when a task is sent.
+So such a task pauses before its `after_return` hook, and runs the functions of `follow_ups` that
+the worker asks for. Only the worker talks to the broker, so a crash has the same effects as always.
+"""
+
+from __future__ import annotations
+
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import trio
+from outcome import acapture, capture
+
+from leveret.tasks.exceptions import WorkerLostError
+
+from . import follow_ups
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from leveret.tasks.endpoint.batch import OutgoingBatch
+    from leveret.tasks.execution.runner import TaskOutcome
+    from leveret.tasks.protocol.message import Request
+
+
+class TaskContext:
+    """The worker's end of the exchange with one attempt.
+
+    prepare: returns the follow-ups of an outcome. It may use `call`.
+    """
+
+    has_paused = False
+    is_closed = False
+
+    def __init__(
+        self,
+        prepare: Callable[[TaskOutcome], Awaitable[OutgoingBatch]],
+        nursery: trio.Nursery,
+        trio_token: trio.lowlevel.TrioToken,
+    ) -> None:
+        self._prepare, self._nursery, self._trio_token = prepare, nursery, trio_token
+
+    # In the task's thread
+
+    build_next_attempt = staticmethod(follow_ups.build_next_attempt)
+
+    def pause(self, task: Any, request: Request, outcome: TaskOutcome) -> None:
+        """Run the worker's calls, unless the task's context variables are all that they need."""
+        if task.is_async or not follow_ups.need_context(task.app, request, outcome):
+            return
+        reply: object = outcome
+        while call := self._next_call_from_thread(reply):
+            reply = capture(call, task.app, request, outcome)
+
+    def _next_call_from_thread(self, reply: object) -> Any:
+        call: Future[Any] = Future()  # unlike `trio.from_thread`, it also works in a greenlet
+
+        async def fetch() -> None:
+            found = None
+            try:
+                found = await self.next_call(reply)
+            finally:
+                call.set_result(found)
+
+        def start() -> None:
+            try:
+                self._nursery.start_soon(fetch)
+            except RuntimeError:  # the worker has abandoned the task
+                call.set_result(None)
+
+        with suppress(trio.RunFinishedError):
+            self._trio_token.run_sync_soon(start)
+            return call.result()
+        return None
+
+    # In the event loop
+
+    async def next_call(self, reply: Any) -> Any:
+        """Return the next function for the task to call, or None if the task may end.
+
+        reply: at first the task's outcome, and then what the previous call returned or raised.
+        """
+        if self.is_closed:
+            return None
+        if not self.has_paused:
+            self._state, self.has_paused, self._done = reply.state, True, trio.Event()
+            self._calls, self._next_calls = trio.open_memory_channel[Any](1)
+            self._replies, self._next_replies = trio.open_memory_channel[Any](1)
+            self._nursery.start_soon(self._run, partial(self._prepare, reply))
+        else:
+            self._replies.send_nowait(reply)
+        return await anext(self._next_calls, None)
+
+    async def _run(self, prepare: Callable[[], Awaitable[OutgoingBatch]]) -> None:
+        self._batch = await acapture(prepare)
+        self.close()
+        self._done.set()
+
+    async def call(self, function: Callable[..., OutgoingBatch]) -> OutgoingBatch:
+        """Let the paused task call `function(app, request, outcome)`.
+
+        Raises:
+            WorkerLostError: the task was killed first.
+        """
+        if not self.is_closed:
+            self._calls.send_nowait(function)
+        if (reply := await anext(self._next_replies, None)) is None:
+            raise WorkerLostError("the task was killed while it prepared its follow-up tasks")
+        batch: OutgoingBatch = reply.unwrap()
+        return batch
+
+    def close(self) -> None:
+        """Let the task end, or record that it has ended."""
+        if self.has_paused:
+            self._calls.close()
+            self._replies.close()
+        self.is_closed = True
+        vars(self).pop("_prepare", None)  # breaks a reference cycle with the attempt
+
+    async def take_prepared(self, outcome: TaskOutcome) -> OutgoingBatch | None:
+        """Return or raise what `prepare` did, unless the task has then ended in another state."""
+        if not self.has_paused:
+            return None
+        await self._done.wait()
+        self.has_paused = False
+        return self._batch.unwrap() if self._state == outcome.state else None
