@@ -1,4 +1,4 @@
-"""What follows a task is built in the task's own thread and process."""
+"""A task builds its follow-ups in its own thread and process."""
 
 import threading
 

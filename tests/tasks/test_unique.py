@@ -4,6 +4,7 @@ import logging
 import os
 import subprocess
 import sys
+from functools import partial
 from itertools import count, pairwise
 
 import pytest
@@ -104,7 +105,13 @@ async def test_a_call_brings_its_own_key_and_may_hear_of_the_other(
 
 
 @pytest.mark.drops("rejected", "celery")
-async def test_a_key_is_kept_by_retries_and_free_after_any_end(app, leveret_worker, autojump_clock):
+@pytest.mark.parametrize("overrides_send_task", [False, True])
+async def test_a_key_is_kept_by_retries_and_free_after_any_end(
+    app, leveret_worker, autojump_clock, overrides_send_task
+):
+    if overrides_send_task:
+        app.send_task = partial(app.send_task)
+
     @app.task(bind=True, unique="way")
     async def end(self, way, tries=0):
         if self.request.retries < tries:

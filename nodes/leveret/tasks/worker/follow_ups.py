@@ -27,6 +27,7 @@ from leveret.tasks.calls.planner import (
 )
 from leveret.tasks.canvas import first_result_tuples, group, leaf_tasks
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.endpoint.unique_keys import KEY_HEADER, KEY_TTL_HEADER
 from leveret.tasks.exceptions import Retry
 from leveret.tasks.execution.runner import Replaced, TaskOutcome
 from leveret.tasks.protocol import message, serialization
@@ -272,6 +273,9 @@ def _add_replacement(app: App, batch: OutgoingBatch, request: Request, sig: Any)
         "replaced_task_nesting": request.replaced_task_nesting + 1,
     }
     sig.options.setdefault("task_id", request.id)
+    if KEY_HEADER in request.headers and sig.subtask_type is None:  # the same ID holds the key
+        key = {name: request.headers.get(name) for name in (KEY_HEADER, KEY_TTL_HEADER)}
+        sig.options.setdefault("headers", {}).update(key)
     freeze(sig, app, request.reply_to)
     nesting = {"replaced_task_nesting": options["replaced_task_nesting"]}
     rest = [

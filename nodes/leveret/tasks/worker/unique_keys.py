@@ -113,12 +113,8 @@ class UniqueKeyManager:
     async def on_outcome(self, request: Request, outcome: TaskOutcome) -> None:
         """Release a task's key, or keep it for a retry, a requeue or a replacement."""
         if outcome.state == REPLACED and outcome.value.sig.subtask_type is None:
-            # The replacement has the same ID, so it inherits the key.
-            headers = outcome.value.sig.options.setdefault("headers", {})
-            headers.update(
-                {name: request.headers.get(name) for name in (KEY_HEADER, KEY_TTL_HEADER)}
-            )
-        elif outcome.state == states.RETRY:
+            return  # the replacement inherits the key
+        if outcome.state == states.RETRY:
             eta = getattr(outcome.value.sig, "eta", None)  # a task may raise `Retry` itself
             delay_s = 0.0 if eta is None else (eta - clock.now()).total_seconds()
             ttl_ms = _key_ttl_ms(request) + max(int(delay_s * 1000), 0)
