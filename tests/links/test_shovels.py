@@ -295,10 +295,11 @@ async def test_a_shovel_says_why_it_does_not_run_and_never_shows_a_password(capl
         uri = there.uri.replace("guest:guest", "ann:hush-hush")
         await here.shovel(src_queue="in", dest_uri=uri, dest_exchange="later")
         await here.wait_for_link(lambda link: "destination" in link.reason)
-        shown = [
-            (await api.call("GET", one)).json
-            for one in (path, "/api/parameters", "/api/shovels", "/api/links")
-        ]
+        assert "ann:hush-hush@" in (await api.get(path))["value"]["dest-uri"]
+        await here.do("put_user", user="pat", password="pat", tags="policymaker,monitoring")
+        await here.do("set_permissions", user="pat", vhost="/", configure="", write="", read="")
+        shown = [await api.as_user("pat").get(one) for one in (path, "/api/parameters")]
+        shown += [await api.get(one) for one in ("/api/shovels", "/api/links")]
         assert shown[2][0]["state"] == "terminated"
         # A definition can be sent back as it was shown.
         assert (await api.call("PUT", path, shown[0])).status == 204
@@ -325,7 +326,7 @@ async def test_an_imported_shovel_for_amqp10_says_why_it_does_not_run() -> None:
         answer = await here.here.api.call("POST", "/api/definitions", {"parameters": [shovel]})
         assert answer.status < 300
         (link,) = await here.links()
-        assert "hush" not in json.dumps((await here.here.api.call("GET", "/api/parameters")).json)
+        assert "hush" not in json.dumps(await here.here.api.get("/api/links"))
         assert (await here.do("export_definitions"))["parameters"] == [shovel]
         await here.do("delete_shovel", vhost="/", name="s")
     assert (link.state, "don't speak AMQP 1.0" in link.reason) == ("terminated", True)

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import functools
-import os
 import re
 import ssl
-import subprocess
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -32,7 +30,6 @@ from tests.logins.setups import CLAIMS, TLS_PORTS, Setup
 from tests.support import rabbitmq
 from tests.support.nodes import free_port
 
-START_WITHIN_S = 240
 CLIENTS_AT_ONCE = 24
 
 Admissions = dict[str, list[str]]
@@ -127,32 +124,8 @@ class Site:
             return await self._try_everything()
 
     async def admissions_of_rabbitmq(self) -> Admissions:
-        log, port_mapper = self._folder / "log", str(free_port())
-        variables = {
-            "PATH": os.environ["PATH"],
-            "HOME": str(self._folder),
-            "ERL_EPMD_PORT": port_mapper,
-            "RABBITMQ_NODENAME": "logins@localhost",
-            "RABBITMQ_DIST_PORT": str(free_port()),
-            "RABBITMQ_MNESIA_BASE": str(self._folder / "data"),
-            "RABBITMQ_LOG_BASE": str(self._folder),
-            "RABBITMQ_LOGS": "-",
-            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+S 1:1 +sbwt none "
-            "-kernel inet_dist_use_interface {127,0,0,1}",
-        } | self._variables
-        with log.open("w") as out:
-            run = functools.partial(
-                trio.run_process, env=variables, stdout=out, stderr=subprocess.STDOUT, check=False
-            )
-            async with self._back_ends() as nursery:
-                await nursery.start(run, [rabbitmq.PORT_MAPPER, "-address", "127.0.0.1"])
-                run = functools.partial(run, start_new_session=True, deliver_cancel=_kill_group)
-                server = await nursery.start(run, [rabbitmq.PROGRAM])
-                with trio.fail_after(START_WITHIN_S):
-                    while "Server startup complete" not in log.read_text():
-                        assert server.returncode is None, log.read_text()[-3000:]
-                        await trio.sleep(0.5)
-                return await self._try_everything()
+        async with self._back_ends(), rabbitmq.running(self._folder, self._variables):
+            return await self._try_everything()
 
     @asynccontextmanager
     async def _back_ends(self) -> AsyncIterator[trio.Nursery]:
@@ -188,7 +161,3 @@ class Site:
             for one in self._setup.attempts(self._credentials.tokens):
                 nursery.start_soon(attempt, *one)
         return {label: sorted(admissions[label]) for label in sorted(admissions)}
-
-
-async def _kill_group(process: trio.Process) -> None:
-    os.killpg(process.pid, 9)

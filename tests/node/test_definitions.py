@@ -37,6 +37,7 @@ from leveret.catalog.model import PasswordHash
 from leveret.node.definitions.export import export_catalog
 from leveret.node.definitions.files import decode_definitions, read_definitions
 from leveret.node.definitions.json_tables import arguments_as_json
+from leveret.node.definitions.limits import UNLIMITED
 from leveret.node.definitions.schema import Definitions, DefinitionsError, ImportContext
 
 # What RabbitMQ 3.10 exports for a user with the password "test".
@@ -289,7 +290,7 @@ def test_limits_are_taken_over_in_both_forms() -> None:
     _, properties, ada = definitions.commands(START)
 
     assert isinstance(properties, UpdateVirtualHost)
-    assert (-1, 5) == (properties.connections_max, properties.queues_max)
+    assert (UNLIMITED, 5) == (properties.connections_max, properties.queues_max)
     assert isinstance(ada, PutUser)
     assert (3, -1) == (ada.connections_max, ada.channels_max)
 

@@ -167,11 +167,30 @@ QUEUE_ARGUMENT_TYPES: Final[Mapping[str, type]] = {
 }
 """The type of each queue argument, for the protocols whose clients send only strings."""
 
-_EQUIVALENCE_KEYS: Final = (
+EQUIVALENCE_KEYS: Final = (
     *_QUEUE_ARGUMENT_VALIDATORS,
     "x-dead-letter-exchange",
     "x-queue-master-locator",
 )
+_NOT_COMPARED: Final = {
+    "classic": {"x-dead-letter-strategy", "x-delivery-limit", "x-quorum-initial-group-size"},
+    "quorum": {"x-max-priority", "x-queue-master-locator", "x-queue-mode", "x-queue-version"},
+    "stream": stream_arguments.UNSUPPORTED_STREAM_ARGUMENTS,
+}
+_ONLY_COMPARED_IN_STREAMS: Final = {
+    "x-initial-cluster-size",
+    *stream_arguments.STREAM_ONLY_ARGUMENTS,
+}
+_REDECLARATION_KEYS: Final[Mapping[object, tuple[str, ...]]] = {
+    kind: tuple(
+        key
+        for key in EQUIVALENCE_KEYS
+        if key not in {*ignored, "x-consumer-timeout"}
+        and (kind == "stream" or key not in _ONLY_COMPARED_IN_STREAMS)
+    )
+    for kind, ignored in _NOT_COMPARED.items()
+}
+"""The compared arguments by queue type: those that RabbitMQ compares, and our own."""
 
 DEFAULT_ARGUMENTS: Final[Mapping[str, object]] = {"x-queue-type": "classic"}
 """Default values of arguments. Omitting such an argument is equivalent to passing its default."""
@@ -268,20 +287,27 @@ def with_default_queue_type(
     return {**arguments, "x-queue-type": default}
 
 
+def check_exchange_type(exchange_type: str) -> None:
+    """Refuse an unknown exchange type with 406."""
+    if exchange_type not in {*EXCHANGE_TYPES, DELAYED_MESSAGE, FEDERATION_UPSTREAM}:
+        problem = "unknown" if exchange_type else "invalid"
+        raise errors.precondition_failed(f"{problem} exchange type '{exchange_type}'")
+
+
 def check_exchange_declaration(exchange_type: str, arguments: Mapping[str, object]) -> None:
     """Validate the type of an exchange.declare and the arguments that the type needs.
 
     Raises:
         AmqpError: 406 if the type is unknown, or a delayed or hash exchange has bad arguments.
     """
-    if exchange_type == DELAYED_MESSAGE:
-        if effective_type(exchange_type, arguments) not in EXCHANGE_TYPES:
-            raise errors.precondition_failed(
-                f"Invalid argument, '{DELAYED_TYPE_ARGUMENT}' must be an existing exchange type"
-            )
-    elif exchange_type not in EXCHANGE_TYPES and exchange_type != FEDERATION_UPSTREAM:
-        problem = "unknown" if exchange_type else "invalid"
-        raise errors.precondition_failed(f"{problem} exchange type '{exchange_type}'")
+    check_exchange_type(exchange_type)
+    if (
+        exchange_type == DELAYED_MESSAGE
+        and effective_type(exchange_type, arguments) not in EXCHANGE_TYPES
+    ):
+        raise errors.precondition_failed(
+            f"Invalid argument, '{DELAYED_TYPE_ARGUMENT}' must be an existing exchange type"
+        )
     if effective_type(exchange_type, arguments) == CONSISTENT_HASH:
         try:
             check_hash_exchange(arguments)
@@ -319,13 +345,16 @@ def check_equivalent_arguments(
     *,
     requested: Mapping[str, object],
     current: Mapping[str, object],
-    keys: tuple[str, ...] = _EQUIVALENCE_KEYS,
+    keys: tuple[str, ...] = (),
 ) -> None:
     """Check that a redeclaration has the same known arguments as the existing resource.
+
+    keys: the arguments to compare. By default, they depend on the type of the existing queue.
 
     Raises:
         AmqpError: 406, naming the first argument that differs.
     """
+    keys = keys or _REDECLARATION_KEYS.get(current.get("x-queue-type", "classic"), EQUIVALENCE_KEYS)
     for key in filter({*requested, *current}.__contains__, keys):
         if is_equivalent_argument(key, requested, current):
             continue

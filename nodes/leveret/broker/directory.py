@@ -176,7 +176,7 @@ class ActorDirectory:
         self._timers = timers
         self._compile_selector = compile_selector
         self._durability = durability
-        self._default_delivery_limit = default_delivery_limit
+        self.default_delivery_limit = default_delivery_limit
         self._wall_clock_ms = wall_clock_ms
         self.node = node
         self.boot = boot
@@ -658,7 +658,7 @@ class ActorDirectory:
             name=queue.name,
             auto_delete=queue.auto_delete,
             durability=self._durability,
-            default_delivery_limit=self._default_delivery_limit,
+            default_delivery_limit=self.default_delivery_limit,
             system_kind=self.system_queues.get(queue.uid),
         )
         exchange = delaying_exchange(queue)

@@ -60,7 +60,7 @@ FILTER_SIZE_RANGE: Final = range(16, 256)
 SEGMENT_BYTES_MAX: Final = 3_000_000_000
 """RabbitMQ's maximum for `x-stream-max-segment-size-bytes`. Leveret ignores the argument."""
 
-_UNSUPPORTED_STREAM_ARGUMENTS: Final = frozenset(
+UNSUPPORTED_STREAM_ARGUMENTS: Final = frozenset(
     {
         "x-dead-letter-exchange",
         "x-dead-letter-routing-key",
@@ -126,7 +126,7 @@ def check_supported_arguments(arguments: Mapping[str, object], *, name: str, vho
             raise errors.precondition_failed(
                 "Cannot declare a server-named queue for type rabbit_stream_queue"
             )
-        refused = [key for key in arguments if key in _UNSUPPORTED_STREAM_ARGUMENTS]
+        refused = [key for key in arguments if key in UNSUPPORTED_STREAM_ARGUMENTS]
     else:
         refused = [key for key in STREAM_ONLY_ARGUMENTS if key in arguments]
     for key in refused:

@@ -227,9 +227,7 @@ def resolve_features(
                 tombstone_ms=DELETE_RETENTION_MS if tombstone_ms is None else tombstone_ms,
             ),
         )
-    limit = number("x-delivery-limit")
-    if limit is None and arguments.get("x-queue-type") == "quorum":
-        limit = -1 if system_kind else default_delivery_limit
+    limit = resolve_delivery_limit(arguments, definition, system_kind, default_delivery_limit)
     overflow = cast("Overflow", text("x-overflow") or "drop-head")
     return QueueFeatures(
         vhost=vhost,
@@ -267,6 +265,19 @@ def resolve_features(
             (arguments.get("x-group-rate"), definition.get("group-rate")),
         ),
     )
+
+
+def resolve_delivery_limit(
+    arguments: Mapping[str, object],
+    definition: Mapping[str, object],
+    system_kind: SystemKind | None,
+    default: int,
+) -> int | None:
+    """Return a queue's delivery limit. It is negative if deliveries are only counted."""
+    limit = effective_number(arguments, definition, "x-delivery-limit")
+    if limit is None and arguments.get("x-queue-type") == "quorum":
+        return -1 if system_kind else default
+    return limit
 
 
 def as_delay_queue(features: QueueFeatures, exchange: str) -> QueueFeatures:

@@ -18,7 +18,7 @@ from leveret.management.operations.limits import (
     set_vhost_limits,
 )
 from leveret.management.operations.links import clear_link_parameter, set_link_parameter
-from leveret.management.operations.parameters import COMPONENTS, read_parameters
+from leveret.management.operations.parameters import COMPONENTS
 from leveret.management.operations.policies import clear_policy, set_policy
 from leveret.management.operations.processors import clear_processor, set_processor
 from leveret.node.definitions.policies import OPERATOR_POLICY, VHOST_LIMITS
@@ -124,10 +124,7 @@ def list_parameters(target: CtlTarget, vhost: str) -> None:
       leveret ctl list_parameters -p shop
     """
     exported: dict[str, Any] = target.invoke(export_definitions, vhost=vhost)
-    rows = [one for one in exported["parameters"] if one["component"] not in LINK_COMPONENTS]
-    if len(rows) < len(exported["parameters"]):  # list them without their passwords
-        listed = target.invoke(read_parameters, vhost=vhost)
-        rows += [msgspec.to_builtins(one) for one in listed if one.component in LINK_COMPONENTS]
+    rows = exported["parameters"]
     rows += [
         {"component": VHOST_LIMITS, "name": "limits", "value": found.limits}
         for found in target.invoke(list_vhost_limits, vhost=vhost)

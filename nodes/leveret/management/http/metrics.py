@@ -75,6 +75,7 @@ def _node_gauges(node: NodeDetails) -> MetricValues:
         "rabbitmq_connections": (status.connections, "Connections"),
         "rabbitmq_channels": (status.channels, "Channels"),
         "rabbitmq_consumers": (status.consumers, "Consumers"),
+        "rabbitmq_queue_consumers": (status.consumers, "Consumers"),
         "rabbitmq_queues": (node.queues_led, "Queues that this node leads"),
         "rabbitmq_queue_messages": (ready + unacked, "Messages in the queues that this node leads"),
         "rabbitmq_queue_messages_ready": (
@@ -175,6 +176,22 @@ def _message_counters(totals: Totals) -> MetricValues:
     }
 
 
+CHANNEL_COUNTERS: Final = {
+    "received": "messages_published",
+    "confirmed": "messages_confirmed",
+    "unroutable_dropped": "messages_unroutable_dropped",
+    "unroutable_returned": "messages_unroutable_returned",
+    "delivered_consume_manual_ack": "messages_delivered_ack",
+    "delivered_consume_auto_ack": "messages_delivered",
+    "delivered_get_manual_ack": "get_ack",
+    "delivered_get_auto_ack": "get",
+    "get_empty": "get_empty",
+    "redelivered": "messages_redelivered",
+    "acknowledged": "messages_acked",
+}
+"""The names under which RabbitMQ also reports the global counters, as sums over its channels."""
+PEER_IS_UP: Final = 3
+"""The value of `erlang_vm_dist_node_state` that RabbitMQ's alert rules count."""
 _RAFT_INDEX_METRICS: Final[Mapping[str, tuple[str, Callable[[LocalGroupStatus], float]]]] = {
     "commit_index": ("Last committed entry", lambda group: group.commit_index),
     "last_written_index": ("Last durable entry", lambda group: group.durable_index),
@@ -223,7 +240,7 @@ RAFT_METRICS: Final[Mapping[str, tuple[str, Callable[[LocalGroupStatus], float]]
 }
 """The metrics of each Raft group. Group 0 is the catalog, and the others are shards."""
 QUEUE_FAMILIES: Final[
-    Mapping[str, Mapping[str, tuple[str, Callable[[QueueCountsReport], float]]]]
+    Mapping[str, Mapping[str, tuple[str, Callable[[QueueCountsReport], float | None]]]]
 ] = {
     "queue_coarse_metrics": {
         "queue_messages": ("Messages", lambda report: report.messages),
@@ -239,7 +256,12 @@ QUEUE_FAMILIES: Final[
     "balance": {},
     "queue_consumer_count": {"queue_consumers": ("Consumers", lambda report: report.consumers)},
     "queue_metrics": {
-        "queue_messages_bytes": ("Bytes of messages", lambda report: report.message_bytes),
+        "queue_consumers": ("Consumers", lambda report: report.consumers),
+        "queue_messages_bytes": ("Bytes of message bodies", lambda report: report.message_bytes),
+        "queue_head_message_timestamp": (
+            "The timestamp property of the oldest message",
+            lambda report: report.head_timestamp,
+        ),
         "queue_duplicates_dropped": (
             "Repeated messages that the queue has dropped",
             lambda report: report.duplicates_dropped,
@@ -374,6 +396,16 @@ def _storage_metrics(scrub: ScrubStatus) -> Iterator[Metric]:
         )
 
 
+def _peer_metrics(call: ApiCall) -> Iterator[Metric]:
+    context = call.context
+    peers = [one for one in context.catalog.model.nodes() if one.id != context.identity.node]
+    up = [([one.name], PEER_IS_UP) for one in peers if one.id in context.rpc.connected_peers]
+    name, description = "erlang_vm_dist_node_state", "3 for each node that this node reaches"
+    yield _build_family(GaugeMetricFamily, name, description, up, ["peer"])
+    name, description = "rabbitmq_unreachable_cluster_peers_count", "Nodes that are unreachable"
+    yield _build_family(GaugeMetricFamily, name, description, [((), len(peers) - len(up))])
+
+
 def _node_metrics(call: ApiCall, node: NodeDetails) -> Iterator[Metric]:
     yield from _info_metrics(call)
     yield _workflow_metric(call)
@@ -387,6 +419,10 @@ def _node_metrics(call: ApiCall, node: NodeDetails) -> Iterator[Metric]:
         yield _build_family(
             CounterMetricFamily, metric_name, description, [(protocol, value)], PROTOCOL_LABEL
         )
+        if name in CHANNEL_COUNTERS:
+            metric_name = f"rabbitmq_channel_{CHANNEL_COUNTERS[name]}"
+            yield _build_family(CounterMetricFamily, metric_name, description, [((), value)])
+    yield from _peer_metrics(call)
     # These counters exist only locally; they aren't part of the node's status.
     description = "Turns that held up the event loop for over 100 ms"
     yield _build_family(
@@ -536,13 +572,13 @@ async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) ->
 
     reports = with_labels({report.uid: report for report in await call.invoke(count_local_queues)})
     found: list[Metric] = []
-    for metrics in wanted:
-        for name, (description, value) in metrics.items():
-            rows: Samples = [(label_values, value(report)) for label_values, report in reports]
-            found.append(
-                _build_family(GaugeMetricFamily, f"{prefix}{name}", description, rows, QUEUE_LABELS)
-            )
-            await trio.lowlevel.checkpoint()
+    gauges = {name: metric for metrics in wanted for name, metric in metrics.items()}
+    for name, (description, value_of) in gauges.items():
+        rows: Samples = [(at, value) for at, one in reports if (value := value_of(one)) is not None]
+        found.append(
+            _build_family(GaugeMetricFamily, f"{prefix}{name}", description, rows, QUEUE_LABELS)
+        )
+        await trio.lowlevel.checkpoint()
     if "balance" in families:
         for field, (family, label, description) in BALANCE_METRICS.items():
             rows = [

@@ -48,6 +48,8 @@ from .table import OperationError
 SUBJECT: Final = "Queues, exchanges and clients"
 if TYPE_CHECKING:
     from leveret.broker.connections.listener import ConnectedClient
+    from leveret.broker.queues.features import QueueFeatures
+    from leveret.broker.queues.messages import LocalConsumer
 
     from .context import NodeContext
     from .rates import RateTracker
@@ -74,6 +76,8 @@ class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True):
     priority: int
     exclusive: bool
     vhost: str
+    activity_status: str = "up"
+    consumer_timeout: int = 0
 
 
 class ChannelInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -305,7 +309,7 @@ def list_consumers(target: CommandTarget, vhost: str, columns: tuple[str, ...]) 
     """List consumers.
 
     Columns: queue_name channel_pid consumer_tag ack_required prefetch_count priority exclusive
-    vhost
+    vhost activity_status consumer_timeout
 
     Examples:
       leveret ctl list_consumers
@@ -423,12 +427,22 @@ async def _client_info(
                 priority=entry.consumer.priority,
                 exclusive=entry.consumer.exclusive,
                 vhost=session.vhost,
+                **_consumer_state(entry.consumer, context.directory.queue_features(queue)),
             )
             for channel in channels
             async for entry in paced(channel.consumers)
             if (queue := context.catalog.model.queue_by_uid(entry.uid)) is not None
         ],
     )
+
+
+def _consumer_state(consumer: LocalConsumer, features: QueueFeatures) -> JsonObject:
+    status, timeout_ms = "up", consumer.timeout_ms
+    if features.single_active_consumer:
+        status = "single_active" if consumer.activation_stamp else "waiting"
+    if timeout_ms is None:
+        timeout_ms = features.consumer_timeout_ms or consumer.default_timeout_ms
+    return {"activity_status": status, "consumer_timeout": timeout_ms}
 
 
 def _channel_rates(
@@ -847,11 +861,10 @@ def _consumer_json(row: tuple[ClientInfo, ConsumerInfo]) -> JsonObject:
     number = int(consumer.channel_pid.rpartition(".")[2])
     return {
         "consumer_tag": consumer.consumer_tag,
-        "active": True,
-        "activity_status": "up",
+        "active": consumer.activity_status != "waiting",
+        **pick_fields(consumer, "activity_status", "consumer_timeout"),
         **pick_fields(consumer, "ack_required", "prefetch_count", "exclusive"),
         "arguments": {"x-priority": consumer.priority} if consumer.priority else {},
-        "consumer_timeout": 0,
         "queue": {"name": consumer.queue_name, "vhost": consumer.vhost},
         "channel_details": {
             "name": f"{connection.name} ({number})",

@@ -410,7 +410,7 @@ async def show_bindings_between(call: ApiCall, vhost: str) -> object:
 async def bind(context: NodeContext, vhost: str, binding: BindingFields) -> None:
     """Bind a queue or an exchange to an exchange."""
     async with direct_channel(context, vhost) as channel:
-        await channel.bind(*binding)
+        await channel.bind(*await _as_stored(context, vhost, binding))
 
 
 @bind.route(f"POST {BINDINGS_PATH}")
@@ -435,16 +435,21 @@ async def show_binding(call: ApiCall, vhost: str, key: str) -> JsonObject:
 @operation(access=MANAGEMENT)
 async def unbind(context: NodeContext, vhost: str, binding: BindingFields) -> None:
     """Delete a binding, if it exists."""
-    source, kind, destination, routing_key, arguments = binding
-    declared: Mapping[str, Any] = arguments
-    existing = context.catalog.model.bindings_to(vhost, cast("DestinationKind", kind), destination)
-    async for one in paced(list(existing)):
-        # Use the stored arguments, because JSON doesn't preserve the AMQP types of numbers.
-        is_same = (one.source, one.routing_key) == (source, routing_key)
-        if is_same and arguments_as_json(one.arguments) == arguments:
-            declared = decode_arguments(one.arguments)
     async with direct_channel(context, vhost) as channel:
-        await channel.bind(source, kind, destination, routing_key, declared, unbind=True)
+        await channel.bind(*await _as_stored(context, vhost, binding), unbind=True)
+
+
+async def _as_stored(context: NodeContext, vhost: str, binding: BindingFields) -> BindingFields:
+    """Give an existing binding its stored arguments, because JSON lacks AMQP's types."""
+    source, kind, destination, routing_key, arguments = binding
+    existing = context.catalog.model.bindings_to(vhost, cast("DestinationKind", kind), destination)
+    async for one in paced(list(existing) if arguments else []):
+        is_same = (one.source, one.routing_key) == (source, routing_key)
+        if is_same and (shown := arguments_as_json(one.arguments)) == arguments:
+            if _properties_key("", shown) != _properties_key("", arguments):
+                continue  # Only Python takes 1 for true.
+            return source, kind, destination, routing_key, dict(decode_arguments(one.arguments))
+    return binding
 
 
 @unbind.route(f"DELETE {BINDINGS_PATH}/{{key}}")

@@ -59,6 +59,8 @@ async def set_global_parameter(
     """Set a global parameter."""
     _check_access(name)
     if name in CLUSTER_SPECIFIC_NAMES:
+        if GlobalParameterInfo(name=name, value=value) in await list_global_parameters(context):
+            return ChangeOutcome(outcome="exists")
         raise OperationError(
             "refused",
             f"the cluster manages the parameter {name} itself, so you cannot change it with this "

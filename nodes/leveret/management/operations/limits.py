@@ -71,7 +71,10 @@ async def put_vhost_limit(call: ApiCall, vhost: str, limit: str, value: int) -> 
 @set_vhost_limits.route("DELETE /api/vhost-limits/{vhost}/{limit}")
 async def delete_vhost_limit(call: ApiCall, vhost: str, limit: str) -> None:
     """Remove a limit of a virtual host."""
-    await put_vhost_limit(call, vhost, limit, -1)
+    _validate_limits({limit: 0}, VHOST_LIMITS)
+    rows = await call.invoke(list_vhost_limits, vhost=vhost)
+    limits = {name: most for row in rows for name, most in row.limits.items() if name != limit}
+    await call.invoke(set_vhost_limits, vhost=vhost, limits=limits)
 
 
 @operation(access=ADMINISTRATOR, success_message='virtual host "{vhost}" has no limits')
@@ -219,7 +222,7 @@ def _print_user_limits(target: CommandTarget, reply: list[UserLimitsInfo]) -> No
 
 
 def _validate_limits(limits: Mapping[str, int], valid_names: Collection[str]) -> dict[str, int]:
-    """Return the limits, with every number below zero as `NO_LIMIT`.
+    """Return the limits as the catalog stores them.
 
     Raises:
         OperationError: a limit's name is unknown.

@@ -83,7 +83,7 @@ async def set_link_parameter(
 
     model = await read_catalog_requiring(context, vhost=vhost)
     old = model.parameter(vhost, component, name)
-    # Lists show URIs without their passwords, and such a URI can be sent back unchanged.
+    # Policymakers see URIs without their passwords, and such a URI can be sent back unchanged.
     old_uris = uris_in(msgspec.json.decode(old.value)) if old else []
     originals = {masked_uri(uri): uri for uri in old_uris}
     try:

@@ -9,7 +9,7 @@ import msgspec
 from leveret.links import LINK_COMPONENTS, SHOVEL
 from leveret.processors import PARAMETER_COMPONENT as PROCESSOR
 
-from .access_rules import VhostAccess
+from .access_rules import VhostAccess, has_tag
 from .catalog_access import ChangeOutcome, read_catalog_requiring
 from .context import NodeContext
 from .http_call import ApiCall, bad_request, not_found
@@ -17,13 +17,14 @@ from .links import clear_link_parameter, set_link_parameter
 from .operation import VhostFilter, operation
 from .processors import clear_processor, set_processor
 from .rows import JsonObject, Rows, find_row
+from .table import SUPERUSER, current_principal
 
 SUBJECT: Final = "Policies and processors"
 COMPONENTS: Final = (PROCESSOR, *LINK_COMPONENTS)
 
 
 class ParameterInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A runtime parameter. URIs in its value have `***` in place of their passwords."""
+    """A runtime parameter. Only administrators see the passwords in its URIs."""
 
     vhost: str
     component: str
@@ -35,11 +36,13 @@ class ParameterInfo(msgspec.Struct, frozen=True, kw_only=True):
 async def read_parameters(context: NodeContext, vhost: VhostFilter = None) -> list[ParameterInfo]:
     """Return the definitions of processors, shovels, upstreams and upstream sets."""
     model = await read_catalog_requiring(context, vhost=vhost)
+    principal = current_principal.get()
+    sees_passwords = principal is SUPERUSER or has_tag(principal, "administrator")
     rows = []
     for one in sorted(model.parameters(), key=lambda one: (one.vhost, one.name, one.component)):
         if one.component in COMPONENTS and vhost in {None, one.vhost}:
             value = msgspec.json.decode(one.value)
-            if one.component != PROCESSOR:
+            if one.component != PROCESSOR and not sees_passwords:
                 value = _without_passwords(value)
             rows.append(
                 ParameterInfo(vhost=one.vhost, component=one.component, name=one.name, value=value)
@@ -67,7 +70,7 @@ async def _read(call: ApiCall, component: str | None, vhost: str | None) -> list
 async def list_parameters(
     call: ApiCall, component: str | None = None, vhost: str | None = None
 ) -> object:
-    """List runtime parameters, without their passwords.
+    """List runtime parameters. Only administrators see their passwords.
 
     COMPONENT is `processor`, `shovel`, `federation-upstream` or `federation-upstream-set`.
     """

@@ -40,6 +40,16 @@ class OldestMessage(NamedTuple):
     rejections: int
 
 
+class ContentSample(NamedTuple):
+    """Facts about a queue, taken from the headers of a few messages."""
+
+    version: tuple[int, ...] = ()
+    head_timestamp: int | None = None
+    """The `timestamp` property of the oldest message that isn't delayed."""
+    overhead_bytes: float = 0.0
+    """The average stored size of a message without its body."""
+
+
 class FlowSample(NamedTuple):
     """How many messages a queue had received and finished at one time, and how many were due."""
 
@@ -88,6 +98,7 @@ class ProblemState:
         self.searched_s = -math.inf
         self.lock = trio.Lock()
         self.oldest: dict[int, OldestMessage] = {}
+        self.contents: dict[int, ContentSample] = {}
         self.progress: dict[int, Progress] = {}
         self.balances: dict[int, Balance | None] = {}
         """The balances that have drops. None means that another node led the queue."""

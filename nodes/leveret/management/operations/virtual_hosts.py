@@ -106,6 +106,12 @@ async def put_vhost(
 
     If you change one, the fields that you leave out keep their values.
     """
+    known = (await read_catalog(call.context)).vhost(vhost)
+    # Without a default type, a virtual host shows "classic", and older brokers show "undefined".
+    if default_queue_type == "undefined" or (
+        default_queue_type == "classic" and known is not None and not known.default_queue_type
+    ):
+        default_queue_type = ""
     metadata: dict[str, Any] = {
         "vhost": vhost,
         "description": description,
@@ -282,6 +288,11 @@ def _vhost_json(
     if counts is not None:
         ready, unacknowledged = counts.messages_ready, counts.messages_unacknowledged
     up = {*call.context.peers.up_nodes, call.context.identity.node}
+    metadata = {
+        "description": vhost.description,
+        "tags": vhost.tags,
+        "default_queue_type": vhost.default_queue_type or "classic",
+    }
     return {
         "cluster_state": {
             node.name: "running" if node.id in up else "stopped"
@@ -291,10 +302,8 @@ def _vhost_json(
         "messages_ready": ready,
         "messages_unacknowledged": unacknowledged,
         "name": vhost.name,
-        "description": vhost.description,
-        "tags": vhost.tags,
-        "default_queue_type": vhost.default_queue_type or "undefined",
-        "metadata": {"description": vhost.description, "tags": vhost.tags},
+        **metadata,
+        "metadata": metadata,
         "tracing": vhost.tracing,
         "protected_from_deletion": vhost.protected_from_deletion,
     }

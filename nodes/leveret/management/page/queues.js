@@ -53,7 +53,7 @@ export const FeatureBadges = ({ queue }) =>
  * Return whether a queue has no messages. Delayed messages count only towards its size until they are due.
  * Return false while the leader is unreachable, since the counts are unknown then.
  */
-export const isEmpty = (queue) => queue.messages === 0 && !queue.message_bytes;
+export const isEmpty = (queue) => queue.messages === 0 && !queue.message_bytes && !queue.balance?.present;
 // The delivery rate is checked because a busy queue's size includes messages whose acks are being replicated.
 const isAllDelayed = (queue) => queue.messages === 0 && !isEmpty(queue) && !queue.message_stats?.deliver_get_details.rate;
 

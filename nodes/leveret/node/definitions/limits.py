@@ -12,25 +12,23 @@ from leveret.catalog.model import NO_LIMIT, User, VirtualHost
 
 VHOST_LIMITS: Final = ("max-connections", "max-queues")
 USER_LIMITS: Final = ("max-connections", "max-channels")
+UNLIMITED: Final = 2**63 - 1
+"""How a negative limit is stored. Unlike `NO_LIMIT`, it is listed, so tools can read it back."""
 
 
 def limits_of_vhost(vhost: VirtualHost) -> dict[str, int]:
     """Return the limits that are set for a virtual host, under RabbitMQ's names."""
-    return _without_unlimited(
-        zip(VHOST_LIMITS, (vhost.connections_max, vhost.queues_max), strict=True)
-    )
+    return _listed_limits(zip(VHOST_LIMITS, (vhost.connections_max, vhost.queues_max), strict=True))
 
 
 def limits_of_user(user: User) -> dict[str, int]:
     """Return the limits that are set for a user, under RabbitMQ's names."""
-    return _without_unlimited(
-        zip(USER_LIMITS, (user.connections_max, user.channels_max), strict=True)
-    )
+    return _listed_limits(zip(USER_LIMITS, (user.connections_max, user.channels_max), strict=True))
 
 
 def to_catalog_limit(limit: int | None) -> int:
     """Convert a limit for the catalog. As in RabbitMQ, a negative number means no limit."""
-    return NO_LIMIT if limit is None or limit < 0 else limit
+    return NO_LIMIT if limit is None else UNLIMITED if limit < 0 else limit
 
 
 def with_limits(command: UpdateVirtualHost, limits: Mapping[str, int]) -> UpdateVirtualHost:
@@ -39,5 +37,5 @@ def with_limits(command: UpdateVirtualHost, limits: Mapping[str, int]) -> Update
     return msgspec.structs.replace(command, connections_max=connections, queues_max=queues)
 
 
-def _without_unlimited(pairs: Iterable[tuple[str, int]]) -> dict[str, int]:
-    return {name: limit for name, limit in pairs if limit != NO_LIMIT}
+def _listed_limits(pairs: Iterable[tuple[str, int]]) -> dict[str, int]:
+    return {name: -1 if limit == UNLIMITED else limit for name, limit in pairs if limit != NO_LIMIT}

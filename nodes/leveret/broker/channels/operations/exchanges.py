@@ -12,6 +12,7 @@ from leveret.broker.arguments import (
     check_equivalent_properties,
     check_exchange_declaration,
     check_exchange_name,
+    check_exchange_type,
     decode_arguments,
 )
 from leveret.broker.channels.publish_handler import no_exchange_error
@@ -81,16 +82,12 @@ async def declare_exchange(
     """Create an exchange, or check that the existing one has the same properties."""
     vhost, name = channel.vhost, strip_newlines(name)
     await ensure_event_exchange(channel, name)
-    check_exchange_declaration(type, arguments)
+    check_exchange_type(type)
     directory = channel.services.directory
     if type == FEDERATION_UPSTREAM and not directory.supports_format(Format.FEDERATION):
         raise errors.precondition_failed(f"exchange type '{type}' needs all nodes to be upgraded")
     check_not_default_exchange(name)
     await check_permission(channel, "exchange", name, "configure")
-    alternate = arguments.get("alternate-exchange")
-    if isinstance(alternate, str):
-        await check_permission(channel, "exchange", name, "read")
-        await check_permission(channel, "exchange", alternate, "write")
     current = await find_existing(channel, lambda: lookup_exchange(channel, name))
     asked_queue: Queue | None = None
     while current is not None:
@@ -108,6 +105,11 @@ async def declare_exchange(
     if current is None:
         if name.startswith(RESERVED_PREFIX):
             raise errors.access_refused(f"exchange name '{name}' contains reserved prefix 'amq.*'")
+        check_exchange_declaration(type, arguments)
+        alternate = arguments.get("alternate-exchange")
+        if isinstance(alternate, str):
+            await check_permission(channel, "exchange", name, "read")
+            await check_permission(channel, "exchange", alternate, "write")
         check_exchange_name(
             arguments, "alternate-exchange", f"exchange '{name}' in vhost '{vhost}'"
         )

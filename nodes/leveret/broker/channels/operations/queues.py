@@ -12,6 +12,7 @@ from leveret.amqp import errors
 from leveret.amqp.fields import encode_table
 from leveret.broker import stream_arguments
 from leveret.broker.arguments import (
+    EQUIVALENCE_KEYS,
     check_equivalent_arguments,
     check_equivalent_properties,
     check_queue_arguments,
@@ -69,7 +70,7 @@ async def declare_queue_passively(
     )
     if arguments.get("x-compare") is True:
         await check_permission(channel, "queue", name, "configure")
-        _check_same_arguments(queue, arguments)
+        _check_same_arguments(queue, arguments, EQUIVALENCE_KEYS)
     check_queue_owner(channel, queue)
     channel.last_declared_queue = queue.name
     return queue
@@ -153,6 +154,8 @@ async def declare_queue(
     else:
         await check_permission(channel, "queue", name, "configure")
     check_queue_owner(channel, current, exclusive=exclusive)
+    if exclusive:  # It ends with its connection, so its durability makes no difference.
+        durable = current.durable
     check_equivalent_properties(
         "queue",
         name,
@@ -188,10 +191,12 @@ async def _is_left_behind(channel: ChannelState, queue: Queue) -> bool:
     return False
 
 
-def _check_same_arguments(queue: Queue, requested: Mapping[str, object]) -> None:
+def _check_same_arguments(
+    queue: Queue, requested: Mapping[str, object], keys: tuple[str, ...] = ()
+) -> None:
     current = decode_arguments(queue.arguments)
     check_equivalent_arguments(
-        "queue", queue.name, queue.vhost, requested=requested, current=current
+        "queue", queue.name, queue.vhost, requested=requested, current=current, keys=keys
     )
 
 

@@ -23,6 +23,7 @@ from leveret.management.operations.context import NodeContext
 from leveret.management.operations.failure_records import header_text
 from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.problem_state import OldestMessage, Problem
+from leveret.management.operations.queues.contents import sample_contents
 from leveret.management.operations.queues.counts import select_queues
 from leveret.storage import StorageError
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
@@ -82,10 +83,12 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
                     found += _failure_problems(context, queue, state, head) if head else ()
                 elif (state.live_count or balance.forwarded) and not is_stream(queue):
                     found += stall_problems(context, queue, seen, progress[uid], head)
+            await sample_contents(context, queue, state, 1)
         if kind == "failed":
             counted_until[uid] = await _count_failures(context, queue, state)
     memory.oldest, memory.counted_until, memory.progress = oldest, counted_until, progress
     memory.balances = balances
+    memory.contents = {uid: one for uid, one in memory.contents.items() if uid in progress}
     return found
 
 

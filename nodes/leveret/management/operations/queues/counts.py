@@ -16,12 +16,17 @@ from leveret.catalog.model import CatalogModel, Queue
 from leveret.management.operations.access_rules import MONITORING
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
+from leveret.management.operations.problem_state import ContentSample
+from leveret.management.operations.queues.contents import sample_contents
 from leveret.management.operations.rows import map_cooperatively
 
 E = TypeVar("E")
 
 COUNT_TIMEOUT_S: Final = 2.0
 """A queue that doesn't reply in time is shown without counts; its leader is probably changing."""
+HEADERS_READ_MAX: Final = 100
+"""How many headers one request reads. Longer lists use the samples of the search for problems."""
+NO_SAMPLE: Final = ContentSample()
 
 
 QueueSortKey = Literal[
@@ -49,6 +54,7 @@ class QueueCountsReport(msgspec.Struct, frozen=True, array_like=True):
     leaving: float = 0.0
     duplicates_dropped: int = 0
     balance: Balance | None = None
+    head_timestamp: int | None = None
 
     @property
     def messages(self) -> int:
@@ -64,6 +70,7 @@ async def count_local_queues(
     names: list[str] | None = None,
     *,
     is_rough: bool = False,
+    reads_headers: bool = True,
 ) -> list[QueueCountsReport]:
     """Return the counts of the queues that this node leads, optionally filtered.
 
@@ -100,6 +107,11 @@ async def count_local_queues(
                 counted[uid] = QueueCounts(0 if state is None else state.live_count, 0, 0)
     async for _, count in paced(requests):
         count.is_withdrawn = True
+    if reads_headers and not is_rough and len(counted) <= HEADERS_READ_MAX:
+        for uid in counted:
+            found, state = context.catalog.model.queue_by_uid(uid), directory.queue_state(uid)
+            if found is not None and state is not None:
+                await sample_contents(context, found, state, HEADERS_READ_MAX // len(counted))
     return await map_cooperatively(counted.items(), lambda one: _build_report(context, *one))
 
 
@@ -113,7 +125,8 @@ async def count_local_messages(
 ) -> dict[str, tuple[int, int]]:
     """Return the ready and unacknowledged totals of the queues this node leads, by vhost."""
     return await sum_counts_by_vhost(
-        context, await count_local_queues(context, vhost, names, is_rough=is_rough)
+        context,
+        await count_local_queues(context, vhost, names, is_rough=is_rough, reads_headers=False),
     )
 
 
@@ -140,12 +153,13 @@ def _build_report(context: NodeContext, uid: int, counts: QueueCounts) -> QueueC
         )
     queue = context.catalog.model.queue_by_uid(uid)
     rates = (0.0, 0.0, 0.0) if queue is None else context.queue_history.rates(queue)[1]
+    sample = context.problems.contents.get(uid, NO_SAMPLE) if state.live_count else NO_SAMPLE
     return QueueCountsReport(
         uid,
         counts.ready,
         counts.unacked,
         counts.consumers,
-        state.size_bytes,
+        max(state.size_bytes - round(sample.overhead_bytes * state.live_count), 0),
         state.is_paused,
         directory.dead_letter_cycles(uid),
         directory.quarantine_reason(uid) is not None,
@@ -154,6 +168,7 @@ def _build_report(context: NodeContext, uid: int, counts: QueueCounts) -> QueueC
         max(rates[0] - rates[1] - rates[2], 0.0),
         state.duplicate_count,
         directory.queue_balance(uid),
+        sample.head_timestamp,
     )
 
 

@@ -15,6 +15,7 @@ import msgspec
 
 from leveret.amqp.system_queues import SystemKind
 from leveret.broker.policies.system_queues import LOSS_BY_KIND
+from leveret.broker.queues.features import resolve_delivery_limit
 from leveret.broker.queues.messages import GetCounts, Purge
 from leveret.broker.queues.replicated.balance import Balance
 from leveret.catalog.commands import DeleteQueue
@@ -93,7 +94,7 @@ COUNT_COLUMNS: Final = frozenset(
     {
         *("messages", "messages_ready", "messages_unacknowledged", "consumers", "message_bytes"),
         *("dead_letter_cycles", "duplicates_dropped", "state", "arrived", "arriving", "leaving"),
-        "balance",
+        *("balance", "head_message_timestamp"),
     }
 )
 """The columns whose values come from the queues' leaders."""
@@ -130,7 +131,7 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
     leader: the node that leads the queue, or None.
     group: the Raft group that replicates the queue, or None if it isn't replicated.
     members, online: the nodes with a replica, and those of them that are up.
-    message_bytes: the size of the stored messages, including their properties.
+    message_bytes: the size of the bodies. Streams and system queues count the properties, too.
     dead_letter_cycles: how many dead letters the current leader has dropped to break a cycle.
     duplicates_dropped: how many repeated messages the current leader has recognized and dropped.
     """
@@ -168,6 +169,8 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
     system: SystemKind | None = None
     """What a system queue holds. None for all other queues."""
     balance: Balance | None = None
+    head_message_timestamp: int | None = None
+    delivery_limit: int | Literal["unlimited"] | None = None
 
 
 class QueueKey(NamedTuple):
@@ -213,7 +216,7 @@ async def list_queues(
     Columns: name type messages messages_ready messages_unacknowledged consumers message_bytes
     state leader members online group durable auto_delete exclusive arguments policy
     operator_policy effective_policy_definition vhost arrived arriving leaving system
-    duplicates_dropped balance
+    duplicates_dropped balance head_message_timestamp delivery_limit
 
     The state is running, paused, crashed or down. Counts are empty while the queue has no leader.
     The members are the nodes with a replica of the queue. The column arrived counts the messages
@@ -362,6 +365,7 @@ def with_counts(info: QueueInfo, queue_counts: QueueCountsReport | None) -> Queu
     return msgspec.structs.replace(
         info,
         balance=queue_counts.balance,
+        head_message_timestamp=queue_counts.head_timestamp,
         messages=queue_counts.messages,
         messages_ready=queue_counts.ready,
         messages_unacknowledged=queue_counts.unacknowledged,
@@ -395,6 +399,12 @@ def _queue_info(context: NodeContext, queue: Queue, voters: Sequence[int] | None
     node = context.catalog.model.node(leader) if leader is not None else None
     members = [queue.home] if voters is None else voters
     known = [member for number in members if (member := context.catalog.model.node(number))]
+    definition = context.directory.policies.queue_definition(queue)
+    system, default = (
+        context.directory.system_queues.get(queue.uid),
+        context.directory.default_delivery_limit,
+    )
+    limit = resolve_delivery_limit(arguments, definition, system, default)
     return QueueInfo(
         name=queue.name,
         type=str(arguments.get("x-queue-type", "classic")),
@@ -411,9 +421,10 @@ def _queue_info(context: NodeContext, queue: Queue, voters: Sequence[int] | None
         arguments=arguments,
         policy=policy_name(in_force.policy),
         operator_policy=policy_name(in_force.operator_policy),
-        effective_policy_definition=dict(context.directory.policies.queue_definition(queue)),
+        effective_policy_definition=dict(definition),
         vhost=queue.vhost,
-        system=context.directory.system_queues.get(queue.uid),
+        system=system,
+        delivery_limit="unlimited" if limit is not None and limit < 0 else limit,
     )
 
 
@@ -629,7 +640,13 @@ async def show_queue(call: ApiCall, vhost: str, queue: str) -> JsonObject:
         _add_queue_history(
             result, call.query, await call.invoke(get_queue_history, vhost=vhost, queue=queue)
         )
-    return result | {"consumer_details": consumers}
+    exclusive = (one["consumer_tag"] for one in consumers if one["exclusive"])
+    active = (one["consumer_tag"] for one in consumers if one["activity_status"] == "single_active")
+    return result | {
+        "consumer_details": consumers,
+        "exclusive_consumer_tag": next(exclusive, None),
+        "single_active_consumer_tag": next(active, None),
+    }
 
 
 @list_queues.route("GET /api/queues/quorum/{vhost}/{queue}/status")
@@ -698,6 +715,8 @@ def _queue_json(traffic: QueueTraffic | None, queue: QueueInfo) -> JsonObject:
     result = pick_fields(queue, *CATALOG_FIELDS)
     if queue.messages is not None:
         result |= _counts_json(queue, traffic)
+    if queue.delivery_limit is not None:
+        result["delivery_limit"] = queue.delivery_limit
     if queue.system is not None:
         result["system"] = {"kind": queue.system, "warning": LOSS_BY_KIND[queue.system]}
     if queue.leader is not None:
@@ -727,6 +746,7 @@ def _counts_json(queue: QueueInfo, traffic: QueueTraffic | None) -> JsonObject:
     return result | {
         "balance": msgspec.to_builtins(queue.balance),
         "consumers": queue.consumers,
+        "head_message_timestamp": queue.head_message_timestamp,
         "duplicates_dropped": queue.duplicates_dropped or 0,
         "consumer_capacity": capacity,
         "consumer_utilisation": capacity,
