@@ -249,7 +249,8 @@ class LeveretCluster(ProcessCluster):
 def _is_fully_replicated(group: LocalGroupStatus, nodes: Sequence[NodeProcess]) -> bool:
     """Return whether a group has all its replicas, spread over as many hosts as possible."""
     hosts = {node.number: node.host_number for node in nodes}
-    wanted = target_replica_count(group.group, len(nodes), REPLICA_COUNT)
+    locations = {node: (str(host), "") for node, host in hosts.items()}
+    wanted = target_replica_count(group.group, len(nodes), REPLICA_COUNT, locations)
     voter_hosts = {hosts[voter] for voter in group.voters if voter in hosts}
     return (
         len(group.voters) == wanted

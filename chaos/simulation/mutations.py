@@ -808,9 +808,9 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "copies-on-one-machine": Mutation(
         "copies are placed without a look at the machines",
         SourceEdit(
-            "leveret.catalog.placement:_PlacementPlan.colocation_cost",
-            "shared.append(len(known_domains) - len(set(known_domains)))",
-            "shared.append(0)",
+            "leveret.catalog.placement:_colocation_cost",
+            "if node in locations}",
+            "if False}",
         ),
         kinds=PLACED,
     ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import combinations
 from random import Random
 
 import pytest
@@ -120,3 +121,44 @@ def test_the_catalog_has_more_copies() -> None:
     assert target_replica_count(0, 4, 3) == 3
     assert target_replica_count(0, 9, 3) == CATALOG_REPLICAS
     assert target_replica_count(1, 9, 3) == 3
+
+
+@given(
+    st.lists(st.tuples(st.integers(1, 3), st.sampled_from(["", *"xyz"])), min_size=1, max_size=5),
+    st.integers(3, 7),
+    st.randoms(use_true_random=False),
+)
+def test_no_machine_or_zone_can_stop_a_group_if_any_placement_avoids_it(
+    machines: list[tuple[int, str]], copies: int, rng: Random
+) -> None:
+    processes = [(f"m{n}", zone) for n, (count, zone) in enumerate(machines) for _ in range(count)]
+    places = dict(enumerate(rng.sample(processes, len(processes)), 1))
+    now = {group: rng.sample(list(places), rng.randint(1, len(places))) for group in range(3)}
+
+    def survives(members: tuple[int, ...]) -> list[bool]:
+        votes = [Counter(places[node][level] or node for node in members) for level in (0, 1)]
+        return [2 * max(one.values()) < len(members) for one in votes]
+
+    placed = place_replicas(now, places, copies, locations=places)
+
+    for group, members in placed.items():
+        most = target_replica_count(group, len(places), copies)
+        counts = range(min(most, max(3, min(copies, len(machines)))), most + 1)
+        assert len(set(members)) == len(members) in counts
+        best = max(survives(one) for count in counts for one in combinations(places, count))
+        assert best == survives(members)
+        assert best[0] == (len(machines) >= 3)
+    assert place_replicas(placed, places, copies, locations=places) == placed
+
+
+def test_a_machine_loses_its_majority_although_another_node_is_down_or_full() -> None:
+    places = {node: (host, "") for node, host in enumerate("aaabcc", 1)}
+    placed = place_replicas(
+        {0: (1, 2, 3, 4, 5), 1: (1, 2, 5)},
+        places,
+        3,
+        locations=places,
+        down_nodes={5},
+        full_nodes={5, 6},
+    )
+    assert [["a", "b", "c"]] * 2 == [sorted(places[n][0] for n in one) for one in placed.values()]

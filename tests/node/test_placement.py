@@ -23,7 +23,7 @@ async def test_groups_whose_members_were_all_removed_get_copies_again() -> None:
         is_placement_paused=False,
         replica_nodes=lambda group: placements.get(group, ()),
         nodes=lambda: [SimpleNamespace(id=node) for node in (1, 5, 6)],
-        location=lambda _: None,
+        location=lambda _: SimpleNamespace(host="", zone=""),
     )
     alone = SimpleNamespace(voters={NodeId(1): 1})
     groups = [SimpleNamespace(group_id=n, leader=1, configuration=alone) for n in placements]
@@ -59,7 +59,7 @@ async def test_the_first_node_awaits_copies_on_nodes_that_were_admitted_a_moment
         is_placement_paused=False,
         replica_nodes=lambda _: (),
         nodes=lambda: nodes,
-        location=lambda _: None,
+        location=lambda _: SimpleNamespace(host="", zone=""),
     )
     alone = SimpleNamespace(voters={NodeId(1): 1})
     groups = [SimpleNamespace(group_id=n, leader=1, configuration=alone) for n in (0, 1)]

@@ -4,22 +4,71 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from math import comb
 from typing import Final
 
 CATALOG_REPLICAS: Final = 5
 """The number of replicas of the catalog, if the cluster has enough nodes. It is high because all
 queues depend on the catalog."""
+FAULT_TOLERANT_REPLICAS: Final = 3
+"""The fewest replicas that survive a failure."""
 
 ReplicaPlacement = dict[int, tuple[int, ...]]
 """Maps each Raft group to the nodes that hold its replicas. The first node is the preferred
 leader."""
 
+DOMAIN_KINDS: Final = ("machine", "zone")
+Locations = Mapping[int, Sequence[str]]
+"""Each node's machine and zone. A missing or empty name counts as unique."""
 
-def target_replica_count(group: int, node_count: int, replicas: int) -> int:
-    """Return how many replicas a group should have in a cluster of `node_count` nodes."""
+
+def failure_domains(locations: Locations, kind: str) -> dict[str | int, set[int]]:
+    """Return the nodes of each machine or zone. One without a name has its node's ID as key."""
+    domains: dict[str | int, set[int]] = {}
+    level = DOMAIN_KINDS.index(kind)
+    for node, names in locations.items():
+        domains.setdefault(names[level] or node, set()).add(node)
+    return domains
+
+
+def _colocation_cost(members: Iterable[int], locations: Locations, count: int) -> tuple[int, ...]:
+    """Rate the nodes of a group that will have `count` replicas. Lower is better.
+
+    The first two numbers count the votes that machines and zones have beyond what the group can
+    lose. The other two count the pairs of replicas that share a machine, and a zone.
+    """
+    located = {node: locations[node] for node in members if node in locations}
+    sizes = [list(map(len, failure_domains(located, kind).values())) for kind in DOMAIN_KINDS]
+    spare = max((count - 1) // 2, 1)
+    return (
+        *(sum(max(size - spare, 0) for size in level) for level in sizes),
+        *(sum(comb(size, 2) for size in level) for level in sizes),
+    )
+
+
+def target_replica_count(
+    group: int, node_count: int, replicas: int, locations: Locations | None = None
+) -> int:
+    """Return how many replicas a group should have in a cluster of `node_count` nodes.
+
+    locations: the nodes that can hold the group. It gets fewer replicas if only then it survives
+        the loss of any machine or zone, but it still uses `replicas` machines if they exist.
+    """
+    most = min(replicas, node_count)
     if group == 0 and node_count >= CATALOG_REPLICAS:
-        replicas = max(replicas, CATALOG_REPLICAS)
-    return min(replicas, node_count)
+        most = max(most, CATALOG_REPLICAS)
+    if not locations or most <= FAULT_TOLERANT_REPLICAS:
+        return most
+
+    def risks(count: int) -> list[bool]:
+        best: set[int] = set()
+        while len(best) < count and (others := sorted(locations.keys() - best)):
+            best.add(min(others, key=lambda n: _colocation_cost({*best, n}, locations, count)))
+        return [votes > 0 for votes in _colocation_cost(best, locations, count)[:2]]
+
+    fewest = max(FAULT_TOLERANT_REPLICAS, min(replicas, len(failure_domains(locations, "machine"))))
+    # An even count tolerates no more failures than the next lower one.
+    return min((n for n in range(most, fewest - 1, -1) if n % 2 or n in (most, fewest)), key=risks)
 
 
 def place_replicas(
@@ -27,7 +76,7 @@ def place_replicas(
     nodes: Collection[int],
     replicas: int,
     *,
-    locations: Mapping[int, Sequence[str]] | None = None,
+    locations: Locations | None = None,
     full_nodes: Collection[int] = (),
     leaving_nodes: Collection[int] = (),
     down_nodes: Collection[int] = (),
@@ -36,8 +85,7 @@ def place_replicas(
 
     current: each group's nodes, leader first.
     nodes: the nodes that may hold replicas; at least one.
-    locations: each node's host and zone. Spreading a group over hosts, and then over zones, has
-        priority. A missing or empty location counts as unique.
+    locations: surviving the loss of any machine, and then of any zone, has priority.
     full_nodes: nodes that keep their replicas but get no new ones.
     leaving_nodes: nodes outside `nodes`, whose replicas move away if another node can take them.
     down_nodes: the `nodes` that aren't running. If there are any, only their replicas move to even
@@ -50,10 +98,15 @@ def place_replicas(
         group: [node for node in current[group] if node in nodes] for group in sorted(current)
     }
     catalog = {group: shards.pop(group) for group in [0] if group in shards}
-    replica_counts = {
-        group: target_replica_count(group, len(nodes) + len(leaving_nodes), replicas)
-        for group in current
-    }
+    replica_counts = {}
+    for group, members in (catalog | shards).items():
+        usable = (node for node in nodes if node in members or node not in full_nodes)
+        replica_counts[group] = target_replica_count(
+            group,
+            len(nodes) + len(leaving_nodes),
+            replicas,
+            locations and {node: locations.get(node, ("", "")) for node in usable},
+        )
     for nodes_by_group in (catalog, shards):
         _optimize_plan(
             _PlacementPlan(nodes_by_group, nodes, locations or {}, full_nodes, down_nodes),
@@ -74,8 +127,9 @@ def _optimize_plan(plan: _PlacementPlan, replica_counts: Mapping[int, int]) -> N
             removed = min(
                 members,
                 key=lambda n: (
+                    _colocation_cost(set(members) - {n}, plan.locations, target_count)[:2],
                     n not in plan.down_nodes,
-                    plan.colocation_cost(members, without=n),
+                    _colocation_cost(set(members) - {n}, plan.locations, target_count),
                     -plan.replicas_per_node[n],
                     -n,
                 ),
@@ -88,7 +142,7 @@ def _optimize_plan(plan: _PlacementPlan, replica_counts: Mapping[int, int]) -> N
             new = min(
                 others,
                 key=lambda n: (
-                    plan.colocation_cost(members, adding=n),
+                    _colocation_cost([*members, n], plan.locations, target_count),
                     plan.replicas_per_node[n],
                     n,
                 ),
@@ -105,7 +159,7 @@ class _PlacementPlan:
         self,
         nodes_by_group: dict[int, list[int]],
         nodes: Collection[int],
-        locations: Mapping[int, Sequence[str]],
+        locations: Locations,
         full_nodes: Collection[int],
         down_nodes: Collection[int],
     ) -> None:
@@ -120,17 +174,9 @@ class _PlacementPlan:
     def colocation_cost(
         self, members: Iterable[int], *, without: int | None = None, adding: int | None = None
     ) -> tuple[int, ...]:
-        """Count the replicas that share a host, and those that share a zone, with another."""
+        """Rate a group's nodes, after one has been swapped for another."""
         nodes = [node for node in (*members, adding) if node is not None and node != without]
-        domain_count = max(map(len, self.locations.values()), default=0)
-        shared = []
-        for domain_index in range(domain_count):
-            domains = [
-                self.locations[node][domain_index] for node in nodes if self.locations.get(node)
-            ]
-            known_domains = [domain for domain in domains if domain]
-            shared.append(len(known_domains) - len(set(known_domains)))
-        return tuple(shared)
+        return _colocation_cost(nodes, self.locations, len(nodes))
 
     def move_replica(self, group: int, source: int | None, target: int | None) -> None:
         """Move a replica from `source` to `target`. Pass None to only add or only remove."""
@@ -157,7 +203,7 @@ class _PlacementPlan:
         if self.locations:
             for group, members in self.nodes_by_group.items():
                 cost = self.colocation_cost(members)
-                for source in [node for node in members if any(cost) and node in sources]:
+                for source in [n for n in members if any(cost if n in sources else cost[:2])]:
                     for target in targets:
                         if target not in members and (
                             self.colocation_cost(members, without=source, adding=target) < cost

@@ -727,7 +727,8 @@ class ConsensusSection:
         "Each queue has this many replicas, at most one per node. Use the same number on all nodes."
         " The setting has a second purpose: it says how many nodes vote on changes to users,"
         " exchanges and other definitions. But if the cluster has five or more nodes, at least five"
-        " of them vote, even if `copies` is lower.",
+        " of them vote, even if `copies` is lower. Both numbers are lowered if that keeps one"
+        " machine from having a majority.",
         bounds=(1, 7),
     )
     replace_after_s: float = SECONDS(

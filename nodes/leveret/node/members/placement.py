@@ -155,17 +155,18 @@ class ReplicaPlacer:
         new_group = model.cluster.shards + 1
         if model.replica_nodes(new_group) and self._is_bootstrapped(new_group):
             current[new_group] = self._current_placement(new_group)
-        if len(self._last_seen_s) <= self._replica_count and not any(
-            map(model.replica_nodes, current)
+        if (
+            len(self._last_seen_s) <= self._replica_count
+            and not any(map(model.replica_nodes, current))
+            and self._target_count(0) == len(self._last_seen_s)
         ):
             return {}  # The cluster is so small that every node holds every group.
         eligible = self._eligible_nodes()
-        locations = {node: at for node in eligible if (at := model.location(node)) is not None}
         planned = place_replicas(
             current,
             eligible,
             self._replica_count,
-            locations={node: (at.host, at.zone) for node, at in locations.items()},
+            locations=self.locations(),
             full_nodes={*self._low_disk_nodes(), *eligible}
             - (self._online_nodes() - set(self._low_disk_nodes())),
             leaving_nodes=self._last_seen_s.keys() - set(eligible),
@@ -174,6 +175,18 @@ class ReplicaPlacer:
         return {
             group: nodes for group, nodes in planned.items() if nodes != model.replica_nodes(group)
         }
+
+    def locations(self) -> dict[int, tuple[str, str]]:
+        """Return each node's machine and zone, which are empty if unknown."""
+        model = self._catalog.model
+        return {
+            node.id: (at.host, at.zone) if (at := model.location(node.id)) else ("", "")
+            for node in model.nodes()
+        }
+
+    def _target_count(self, group: int) -> int:
+        known = {node: at for node, at in self.locations().items() if node in self._last_seen_s}
+        return target_replica_count(group, len(self._last_seen_s), self._replica_count, known)
 
     async def wait_until_placed(self) -> None:
         """Wait until every group of a new cluster has all its replicas."""
@@ -211,8 +224,7 @@ class ReplicaPlacer:
         for group in range(model.cluster.shards + 1):
             members = set(self._current_placement(group))
             others = eligible & self._online_nodes() - members
-            target_count = target_replica_count(group, len(self._last_seen_s), self._replica_count)
-            if len(eligible & members) < target_count and others and others <= low:
+            if others and others <= low and len(eligible & members) < self._target_count(group):
                 blocked[group] = tuple(sorted(others))
         return blocked
 
@@ -248,10 +260,12 @@ class ReplicaPlacer:
         }
         moving |= self._groups_with_pending_change
         for group, nodes in self.plan_placement().items():
-            is_new = not set(nodes) <= set(self._current_placement(group))
-            if group in moving or (is_new and len(moving) >= CONCURRENT_MOVES_MAX):
+            added = set(nodes) - set(self._current_placement(group))
+            if group in moving or (added and len(moving) >= CONCURRENT_MOVES_MAX):
                 continue
-            if is_new:
+            if not all(map(self._catalog.model.location, added)):
+                continue  # a new node may turn out to share a machine with another replica
+            if added:
                 moving.add(group)
             yield group, nodes
 
