@@ -202,8 +202,13 @@ class Leases:
 
     def _duration_s(self) -> float:
         """Return how long a lease must last until a majority has answered the next request."""
-        peers_s = [self._grants[n].round_trip_s for n in self._links.up_nodes if n in self._grants]
-        majority_s = _nth_lowest([0.0, *peers_s], (len(peers_s) + 1) // 2 + 1)
+        voters = self._voters()
+        trips_s = [0.0] * (self._node in voters) + [
+            grant.round_trip_s
+            for node, grant in self._grants.items()
+            if node in voters and node in self._links.up_nodes
+        ]
+        majority_s = _nth_lowest(trips_s or [0.0], len(trips_s) // 2 + 1)
         return min(LEASE_S + 2 * majority_s, self._duration_max_s)
 
     def _renew(self) -> None:

@@ -181,7 +181,7 @@ class Peers:
             sockets=sockets,
         )
         self._nursery: trio.Nursery | None = None
-        self.voters: Callable[[], Collection[int]] = tuple
+        self.voters: Callable[[], Collection[NodeId]] = tuple
         """Returns the nodes of which a majority must grant a lease, if they are known."""
         leases = partial(Leases, self, node=identity.node, boot=identity.boot)
         # Routing goes on without a lease, only more slowly. Deliveries don't.
@@ -328,8 +328,10 @@ class Peers:
 
     @property
     def has_responsive_majority(self) -> bool:
-        """Whether this node and the peers whose links haven't stalled are a majority."""
-        return 2 * (1 + sum(map(self.is_responsive, self._members))) > 1 + len(self._members)
+        """Whether this node and the peers whose links haven't stalled have most of the votes."""
+        me = self._identity.node
+        voters = self.voters() or (me, *self._members)
+        return 2 * sum(n == me or self.is_responsive(n) for n in voters) > len(voters)
 
     async def is_process_down(self, node: NodeId) -> bool:
         """Return whether the host of `node` refuses connections, so its process must be down."""

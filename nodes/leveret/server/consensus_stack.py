@@ -72,6 +72,12 @@ class ConsensusStack:
         """Return the cluster's time."""
         return datetime.fromtimestamp(self.clock.now_ms() / 1000, UTC)
 
+    def one_member_per_machine(self) -> set[NodeId]:
+        """Return one node of each machine, a reachable one if possible."""
+        up, location = self.peers.up_nodes, self.catalog.model.location
+        nodes = sorted(self.all_members(), key=lambda node: (node == self.node, node in up, node))
+        return set({at.host if (at := location(n)) and at.host else n: n for n in nodes}.values())
+
     def all_members(self) -> set[NodeId]:
         """Return the IDs of all nodes that count as cluster members.
 
@@ -214,7 +220,7 @@ def build_consensus_stack(
         catalog=catalog,
     )
     clock.start(
-        members=stack.all_members,
+        members=stack.one_member_per_machine,
         voters=lambda: replicas.groups[0].configuration.voters or membership.members,
     )
     return stack

@@ -71,7 +71,8 @@ class ClusterClock:
         while True:
             await trio.sleep(POLL_INTERVAL_S if self.is_set.is_set() else UNSET_POLL_INTERVAL_S)
             # A round stays open until a majority has answered, so that slow links count, too.
-            is_complete = 2 * len(self._samples) > len(self._members())
+            members = self._members()
+            is_complete = 2 * len(self._samples_of(members)) > len(members)
             self._poll(is_new_round=is_complete and self.is_set.is_set())
 
     def now_ms(self) -> int:
