@@ -213,6 +213,8 @@ def _memory_text(status: NodeStatus) -> str:
 def _state_text(node: NodeInfo) -> Text:
     if not node.is_up:
         return Text("down", style="red")
+    if node.is_disk_full:
+        return Text("full disk", style="red")
     if node.is_disk_slow:
         return Text("slow disk", style="red")
     return _phase_text(node.phase) if node.phase else Text("silent", style="yellow")

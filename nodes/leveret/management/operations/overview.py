@@ -19,11 +19,13 @@ from typing import Final, NamedTuple, cast
 import msgspec
 import trio
 
+from leveret.amqp.blocked import LOW_ON_DISK, LOW_ON_MEMORY
 from leveret.transport import NodeId
 
 from .access_rules import MONITORING, has_tag
 from .clients import index_clients
 from .cluster.node import listener_addresses_of, status
+from .cluster.outages import critical_groups, stopped_groups, voters_by_reach, voters_by_status
 from .cluster_wide import call_all_nodes
 from .context import NodeContext
 from .depths import GroupDepth, cluster_totals, local_depths
@@ -444,15 +446,15 @@ def _queue_totals(
 
 
 @overview.route("GET /api/nodes")
-async def show_nodes(_: ApiCall, reply: Overview) -> object:
+async def show_nodes(call: ApiCall, reply: Overview) -> object:
     """List the nodes of the cluster."""
-    return Rows(_all_nodes_json(reply))
+    return Rows(_all_nodes_json(call.context, reply))
 
 
 @overview.route("GET /api/nodes/{name}")
-async def show_node(_: ApiCall, reply: Overview, name: str) -> JsonObject:
+async def show_node(call: ApiCall, reply: Overview, name: str) -> JsonObject:
     """Show a node."""
-    return find_row(_all_nodes_json(reply), name)
+    return find_row(_all_nodes_json(call.context, reply), name)
 
 
 @overview.route("GET /api/nodes/{name}/memory")
@@ -491,8 +493,18 @@ def _memory_breakdown(summary: Overview, name: str) -> JsonObject:
     raise not_found()
 
 
-def _all_nodes_json(cluster: Overview) -> list[JsonObject]:
-    nodes = [_node_json(node) for node in cluster.nodes]
+def _all_nodes_json(context: NodeContext, cluster: Overview) -> list[JsonObject]:
+    statuses = {node.status.node: node.status for node in cluster.nodes}
+    voters = voters_by_status(context, statuses)
+    has_majority = 0 not in stopped_groups(voters_by_reach(context, statuses))
+    nodes = [
+        {
+            **_node_json(node),
+            "has_majority": has_majority,
+            "critical_groups": critical_groups(context, voters, node.status.node),
+        }
+        for node in cluster.nodes
+    ]
     # Strict clients expect the same fields for a node that is down.
     nothing = {name: type(value)() for name, value in nodes[0].items()}
     nodes += [{**nothing, "name": name, "type": "disc"} for name in cluster.silent]
@@ -514,10 +526,10 @@ def _node_json(node: NodeDetails) -> JsonObject:
         "proc_used": node.tasks,
         "mem_used": status.memory_bytes or 0,
         "mem_limit": status.memory_limit_bytes or 0,
-        "mem_alarm": any("memory" in alarm for alarm in status.alarms),
+        "mem_alarm": f"{LOW_ON_MEMORY} on node {status.node}" in status.alarms,
         "disk_free": status.disk_free_bytes,
         "disk_free_limit": status.disk_free_limit_bytes,
-        "disk_free_alarm": any("disk" in alarm for alarm in status.alarms),
+        "disk_free_alarm": f"{LOW_ON_DISK} on node {status.node}" in status.alarms,
         "uptime": int(status.uptime_s * 1000),
         "run_queue": node.tasks_runnable,
         "processors": node.processors,

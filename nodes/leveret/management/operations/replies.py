@@ -172,6 +172,7 @@ class NodeInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The newest data format that the node supports, or None if unknown."""
     put_aside: int = 0
     """The number of stored Raft commands that couldn't be applied."""
+    is_disk_full: bool = False
     is_disk_slow: bool = False
     relayed: dict[str, str] = {}
     """Maps each peer that is reachable only through a relay to the name of the relay node."""

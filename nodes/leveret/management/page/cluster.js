@@ -14,7 +14,7 @@ export function Cluster({ user }) {
   return html`<h1>Cluster</h1>
     <${Health} nodes=${nodes} />
     ${nodes.error?.status !== 401 && html`<${Loaded} response=${nodes}>${(allNodes) => html`
-      <div class="cards">${allNodes.map((node) => html`<${NodeCard} key=${node.name} node=${node} hasMajority=${hasMajority(allNodes)} mayRemove=${allNodes.length > 1 && user.tags.includes("administrator")} />`)}</div>
+      <div class="cards">${allNodes.map((node) => html`<${NodeCard} key=${node.name} node=${node} hasMajority=${allNodes.some((one) => one.has_majority)} mayRemove=${allNodes.length > 1 && user.tags.includes("administrator")} />`)}</div>
       <details class="card"><summary>Add a node</summary>
         <p>Copy the cluster's token to a file on the new machine. Then run this command there, with the address of any node of this cluster:</p>
         <pre>leveret node --join HOST:25672 --token-file token --peer-listen ITS-ADDRESS:25672</pre></details>
@@ -30,8 +30,6 @@ function RemoveNode({ node: { name } }) {
   return html`<${DialogButton} label="Remove" ariaLabel=${`Remove ${name}`} title=${withNames`Remove ${name} permanently?`} submitLabel="Remove the node" isDangerous action=${run}
     text="The other nodes keep all replicated queues. Queues that exist only on this node are deleted. You don't have to remove a node to restart it: a removed node can come back only as a new one." />`;
 }
-
-const hasMajority = (nodes) => 2 * nodes.filter((node) => node.running).length > nodes.length;
 
 function NodeCard({ node, hasMajority, mayRemove }) {
   if (!node.running) {
@@ -56,6 +54,7 @@ function NodeCard({ node, hasMajority, mayRemove }) {
       ["Version", node.applications[0]?.version],
       ["Process ID", node.os_pid],
     ]} />
+    ${node.critical_groups.length > 0 && html`<p>Keep this machine running: ${node.critical_groups.includes(CATALOG_GROUP) ? "the whole cluster" : "some queues"} would stop without it.</p>`}
     ${mayRemove && html`<div class="buttons"><${RemoveNode} node=${node} /></div>`}
   </section>`;
 }

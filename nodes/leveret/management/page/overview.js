@@ -30,8 +30,7 @@ export function Health({ nodes }) {
     const leader = running.find((node) => node.raft.some((replica) => replica.group === 0 && replica.role === "leader"));
     const alarms = allNodes.filter((node) => node.mem_alarm || node.disk_free_alarm || node.disk_slow);
     const isHealthy = running.length === allNodes.length && leader && !alarms.length;
-    // After `cluster survive`, the lost nodes are still listed, but have no votes.
-    const hasMajority = leader || running.length > allNodes.length / 2;
+    const hasMajority = running.some((node) => node.has_majority);
     const nodesUp = running.length === allNodes.length ? `${pluralize(allNodes.length, "node")} running` : `${running.length} of ${pluralize(allNodes.length, "node")} running`;
     const text = [
       nodesUp,

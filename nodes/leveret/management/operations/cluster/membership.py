@@ -34,6 +34,14 @@ from leveret.transport import Address, NodeId
 from leveret.transport.listener import is_loopback
 
 from .lookup import blocked_moves_reason, find_member
+from .outages import (
+    DISK_FULL,
+    DOWN,
+    describe_faults,
+    stopped_groups,
+    survey_voters,
+    voters_by_reach,
+)
 
 DEMOTION_DURATION_S: Final = 10.0
 """How long a node that is being removed stays demoted to a learner, unless the request is
@@ -102,6 +110,9 @@ async def demote_node(context: NodeContext, node: str) -> LeavingNode:
             "must first move to other nodes",
             remedy="to resume rebalancing, run: leveret ctl cluster rebalance --resume",
         )
+    is_starting = member.id in up and member.id not in context.replicas.draining_nodes
+    if is_starting and (waiting := await _check_drain(context, member, up)):
+        return waiting
     replies = await _demote_on_all_nodes(context.rpc, up, member.id, duration_s=DEMOTION_DURATION_S)
     try:
         leaving = _removal_progress(member, names, up, replies)
@@ -146,6 +157,35 @@ def _check_removable(node: Node, names: Mapping[int, str], *, local_node: NodeId
         )
 
 
+async def _check_drain(context: NodeContext, node: Node, up: set[int]) -> LeavingNode | None:
+    """Return what to wait for, if draining a running node would stop groups that work now.
+
+    Raises:
+        OperationError: the remaining nodes have no room.
+    """
+    voters = await survey_voters(context)
+    roomy = up.difference(context.alarms.nodes_low_on_disk)
+    # `_check_majority` reports nodes that are down.
+    ignored = stopped_groups(voters) + stopped_groups(
+        voters_by_reach(context, up), {node.id}, is_removal=True
+    )
+    groups = [
+        group
+        for group in stopped_groups(voters, {node.id}, is_removal=True)
+        if group not in ignored and roomy <= voters[group].keys()  # no other node can take over
+    ]
+    causes = " and ".join(describe_faults(context, voters, groups))
+    if any(DISK_FULL in voters[group].values() for group in groups):
+        raise OperationError(
+            "unavailable",
+            f"{node.name} cannot be removed now, because {causes}",
+            remedy="free some disk space or add a node, then try again",
+        )
+    if not groups:
+        return None
+    return LeavingNode(node=node.id, name=node.name, groups=groups, waits_for=causes)
+
+
 def _check_majority(
     node: Node,
     names: Mapping[int, str],
@@ -160,7 +200,8 @@ def _check_majority(
         after `leveret ctl cluster survive`, because it still includes the lost nodes.
     """
     others = voters - {node.id}
-    if others and 2 * len(others & live_nodes) <= len(others):
+    group = {0: {voter: "" if voter in live_nodes else DOWN for voter in voters}}
+    if stopped_groups(group, {node.id}, is_removal=True):
         stopped = _join_names(others - live_nodes, names)
         raise OperationError(
             "unavailable",
@@ -171,7 +212,7 @@ def _check_majority(
                 "node first"
             ),
         )
-    if not has_leader and 2 * len(voters & live_nodes) <= len(voters):
+    if not has_leader and stopped_groups(group):
         down = _join_names(voters - live_nodes, names)
         raise OperationError(
             "unavailable",

@@ -137,8 +137,6 @@ class NodeHealth(msgspec.Struct, frozen=True, kw_only=True):
     amqp: list[str]
     amqp_tls: list[str]
     management: list[str]
-    critical_groups: list[int]
-    """The groups that would lose their quorum without this node."""
     mqtt: list[str] = []
     mqtt_tls: list[str] = []
     stomp: list[str] = []
@@ -152,8 +150,6 @@ class NodeHealth(msgspec.Struct, frozen=True, kw_only=True):
 @operation(access=MANAGEMENT)
 async def health(context: NodeContext) -> NodeHealth:
     """Return this node's health."""
-    up = {context.rpc.node, *context.rpc.connected_peers}
-    voters = {group.group_id: group.status().voters for group in context.groups}
     return NodeHealth(
         phase=context.phase,
         connections=context.listener.connections,
@@ -169,13 +165,6 @@ async def health(context: NodeContext) -> NodeHealth:
         management=list(context.endpoints.management),
         is_disk_slow=context.replicas.disk_health.is_slow,
         has_majority=not context.alarms.has_lost_quorum,
-        critical_groups=[
-            group
-            for group, members in voters.items()
-            if context.rpc.node in members
-            and len(members) > 1
-            and 2 * (len(up.intersection(members)) - 1) <= len(members)
-        ],
     )
 
 
@@ -334,11 +323,11 @@ async def check_local_alarms(call: ApiCall, reply: list[AlarmInfo]) -> object:
 async def check_service(_: ApiCall, reply: NodeHealth) -> object:
     """Check that the node serves clients. This call is for load balancers, and needs no login."""
     if reply.phase != "serving":
-        return _failed_check_reply(f"the node is {reply.phase}")
+        return failed_check_reply(f"the node is {reply.phase}")
     if reply.is_disk_slow:
-        return _failed_check_reply("the node's disk hangs or is very slow")
+        return failed_check_reply("the node's disk hangs or is very slow")
     if not reply.has_majority:
-        return _failed_check_reply("the node cannot reach a majority of the cluster's nodes")
+        return failed_check_reply("the node cannot reach a majority of the cluster's nodes")
     return CHECK_PASSED
 
 
@@ -347,19 +336,7 @@ async def check_connections(_: ApiCall, reply: NodeHealth) -> object:
     """Check that the node is below its connection limit. Needs no login."""
     if reply.connections < reply.connections_max:
         return CHECK_PASSED
-    return _failed_check_reply("node connection limit is reached")
-
-
-@health.route(f"{CHECKS_ENDPOINT}/node-is-quorum-critical")
-async def check_quorum(_: ApiCall, reply: NodeHealth) -> object:
-    """Check that every queue would still have a majority of its replicas without this node."""
-    critical = reply.critical_groups
-    if not critical:
-        return CHECK_PASSED
-    return _failed_check_reply(
-        "There are queues that would lose their quorum if the target node is shut down",
-        groups=critical,
-    )
+    return failed_check_reply("node connection limit is reached")
 
 
 @health.route(f"{CHECKS_ENDPOINT}/port-listener/{{port}}")
@@ -370,7 +347,7 @@ async def check_port(_: ApiCall, reply: NodeHealth, port: str) -> object:
     ports = [int(address.rpartition(":")[2]) for _, address in listener_addresses_of(reply)]
     if int(port) in ports:
         return CHECK_PASSED | {"port": int(port)}
-    return _failed_check_reply("No active listener", missing=int(port), ports=ports)
+    return failed_check_reply("No active listener", missing=int(port), ports=ports)
 
 
 @health.route(f"{CHECKS_ENDPOINT}/protocol-listener/{{protocols}}")
@@ -382,7 +359,7 @@ async def check_protocols(_: ApiCall, reply: NodeHealth, protocols: str) -> obje
     if wanted <= known:
         return CHECK_PASSED
     missing = sorted(wanted - known)
-    return _failed_check_reply("No active listener", missing=missing, protocols=sorted(known))
+    return failed_check_reply("No active listener", missing=missing, protocols=sorted(known))
 
 
 @operation(access=MANAGEMENT)
@@ -407,7 +384,7 @@ async def check_certificate(call: ApiCall, within: str, unit: str) -> object:
     if left_ms > int(within) * days * DAY_MS:
         return CHECK_PASSED
     expired = {"certfile_expires_on": until.isoformat(sep=" ", timespec="seconds")}
-    return _failed_check_reply("Certificates expiring", expired=[expired])
+    return failed_check_reply("Certificates expiring", expired=[expired])
 
 
 @alarms.route(
@@ -428,10 +405,11 @@ def _alarms_response(active_alarms: Sequence[AlarmInfo], scope_text: str) -> obj
     if not active_alarms:
         return CHECK_PASSED
     rows = [{"node": alarm.node, "resource": alarm.reason} for alarm in active_alarms]
-    return _failed_check_reply(f"There are alarms in effect in {scope_text}", alarms=rows)
+    return failed_check_reply(f"There are alarms in effect in {scope_text}", alarms=rows)
 
 
-def _failed_check_reply(reason: str, **details: object) -> HttpReply:
+def failed_check_reply(reason: str, **details: object) -> HttpReply:
+    """Return the response of a health check that has failed."""
     return HttpReply(503, {"status": "failed", "reason": reason, **details})
 
 

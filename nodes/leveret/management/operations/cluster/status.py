@@ -56,6 +56,7 @@ async def cluster_status(context: NodeContext) -> ClusterStatus:
             reported.get(node.id),
             model.node_version(node.id),
             is_up=node.id == context.rpc.node or node.id in context.rpc.connected_peers,
+            is_disk_full=node.id in context.alarms.nodes_low_on_disk,
             led_groups=leads.get(node.id, []),
         )
         for node in sorted(model.nodes(), key=lambda node: node.id)
@@ -76,6 +77,7 @@ def _node_info(
     recorded_version: NodeVersion | None,
     *,
     is_up: bool,
+    is_disk_full: bool,
     led_groups: list[int],
 ) -> NodeInfo:
     version, newest_format = None, None
@@ -96,6 +98,7 @@ def _node_info(
         leads=led_groups,
         newest_format=newest_format,
         put_aside=len(node_status.put_aside) if node_status else 0,
+        is_disk_full=is_disk_full,
         is_disk_slow=node_status is not None and node_status.is_disk_slow,
         relayed=node_status.relayed if node_status else {},
     )

@@ -19,7 +19,7 @@ from leveret.management.operations.rows import format_utc_time
 from leveret.management.operations.table import Principal
 
 from .drops import drop_problems
-from .nodes import certificate_problems, cluster_problems, resource_problems
+from .nodes import certificate_problems, cluster_problems, placement_problems, resource_problems
 from .queues import queue_problems
 from .work import link_problems, processor_problems, run_problems
 
@@ -31,7 +31,7 @@ SEARCH_INTERVAL_S: Final = 15.0
 INTERVAL_PER_QUEUE_S: Final = 0.002
 """With many queues, searches become rarer, so that their share of the CPU stays small."""
 PER_KIND_MAX: Final = 20
-_LOGGED_KINDS: Final = frozenset({"certificate", "failed_calls_limit"})
+_LOGGED_KINDS: Final = frozenset({"certificate", "failed_calls_limit", "single_point_of_failure"})
 """The problems that nothing else writes to the log."""
 
 
@@ -93,6 +93,7 @@ async def local_problems(context: NodeContext) -> list[Problem]:
     # The problems of nodes are cheap to find, so they are never outdated.
     found = [
         *cluster_problems(context),
+        *placement_problems(context),
         *resource_problems(context),
         *certificate_problems(context),
     ]

@@ -12,12 +12,15 @@ import trio
 
 from leveret.amqp.blocked import LOW_ON_DISK, LOW_ON_MEMORY
 from leveret.broker.global_parameters import HOLD_FORMAT, is_format_held
+from leveret.catalog.placement import DOMAIN_KINDS, failure_domains
 from leveret.management.operations.cluster.lookup import blocked_moves_reason
 from leveret.management.operations.cluster.node import DAY_MS, node_name
+from leveret.management.operations.cluster.outages import stopped_groups, voters_by_reach
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.problem_state import Problem
 from leveret.management.operations.repair import scrub_status
 from leveret.node.members.force_new_cluster import ForceNewCluster
+from leveret.transport.listener import is_loopback
 
 CRITICAL_EXPIRY_MS: Final = 7 * DAY_MS
 DISK_WARNING_S: Final = 3_600
@@ -34,11 +37,11 @@ def cluster_problems(context: NodeContext) -> Iterator[Problem]:
     """Yield the problems with other nodes, as this node sees them."""
     me, peers = context.identity, context.peers
     up = {me.node, *peers.up_nodes} - peers.silent_nodes
-    voters = {group.group_id: set(group.status().voters) for group in context.groups}
-    stuck = [n for n, nodes in voters.items() if nodes and 2 * len(nodes & up) <= len(nodes)]
+    voters = voters_by_reach(context, up)
+    stuck = stopped_groups(voters)
     is_surviving = False
     if stuck or context.alarms.has_lost_quorum:
-        lost = sorted({node_name(context, node) for n in stuck for node in voters[n] - up})
+        lost = sorted({node_name(context, node) for n in stuck for node in voters[n].keys() - up})
         effect = "it can neither store nor deliver durable messages"
         if stuck and 0 not in stuck:
             effect = f"the queues of {len(stuck)} Raft groups stand still"
@@ -101,6 +104,33 @@ def cluster_problems(context: NodeContext) -> Iterator[Problem]:
             f"{pair} reach each other only through {node_name(context, via)}.",
             "Check the network between the two.",
         )
+
+
+def placement_problems(context: NodeContext) -> Iterator[Problem]:
+    """Yield the machines and zones that a group depends on, unless a move will correct that."""
+    locations, listen = context.placer.locations(), context.endpoints.peers
+    voters = voters_by_reach(context, locations)
+    is_local = listen is None or is_loopback(listen.host)
+    for kind in DOMAIN_KINDS:
+        domains = failure_domains(locations, kind)
+        if len(domains) == 1:
+            continue  # nobody expects a cluster to survive its only machine or zone
+        for key, nodes in domains.items():
+            if isinstance(key, int) and (is_local or kind == "zone"):
+                continue
+            stopped = set(stopped_groups(voters, nodes))
+            if stopped and (stopped := stopped - context.placer.pending_moves().keys()):
+                subject = f"{kind} {node_name(context, key) if isinstance(key, int) else key}"
+                effect = "the whole cluster stops" if 0 in stopped else "some queues stop"
+                yield Problem(
+                    "single_point_of_failure",
+                    subject,
+                    f"If {subject} fails, {effect}, because the other {kind}s have no majority.",
+                    "Run `leveret ctl cluster rebalance --resume`."
+                    if context.catalog.model.is_placement_paused
+                    else f"Spread the nodes evenly over three or more {kind}s with free disk "
+                    "space, and set consensus.copies to 3 or 5. The replicas then move.",
+                )
 
 
 def resource_problems(context: NodeContext) -> Iterator[Problem]:
