@@ -38,7 +38,7 @@ class _Links(Protocol):
 
     config: TransportConfig
     up_nodes: frozenset[NodeId]
-    voters: Callable[[], Collection[int]]
+    voters: Callable[[], Collection[NodeId]]
 
     @property
     def known_nodes(self) -> frozenset[int]: ...
