@@ -647,7 +647,6 @@ class CatalogMachine:
 def _node_start_sort_key(node: Node) -> tuple[int, int]:
     """Return a sort key that increases each time a node starts.
 
-    The boot number isn't enough: it comes from the clock, and a new data folder may be on a machine
-    whose clock is behind.
+    The boot number isn't enough, because a new data folder may start with a lower one.
     """
     return node.incarnation, node.boot

@@ -373,6 +373,13 @@ class Journal:
             self._active_segment.mark_full()
             self.write_probe()
 
+    def durable_position(self) -> int:
+        """Return a number that grows with each sync, and that no crash or power loss lowers."""
+        if (active := self._active_segment) is not None and active.durable_bytes:
+            return active.number << 36 | active.durable_bytes
+        number, size = max(self.sealed_segment_sizes.items(), default=(0, 0))
+        return number << 36 | size
+
     def durable_segment_sizes(self) -> dict[int, int]:
         """Return the number of durable bytes in each segment."""
         if self._active_segment is None or not self._active_segment.durable_bytes:

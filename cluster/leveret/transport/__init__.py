@@ -5,7 +5,7 @@ Other packages use the links only through `Peers`.
 
 from .buffers import ATTACHMENT_BYTES_MIN, BufferList, attach_if_large
 from .config import TransportConfig
-from .errors import FrameError, HandshakeRefused, TransportError
+from .errors import FrameError, HandshakeRefused, OutdatedFolder, TransportError
 from .formats import Format
 from .identity import Address, Identity, NodeId
 from .join_client import JoinResult, JoinUnreachable, join_cluster
@@ -37,6 +37,7 @@ __all__ = [
     "JoinUnreachable",
     "LapseCounter",
     "NodeId",
+    "OutdatedFolder",
     "Peers",
     "SocketFactory",
     "TlsFiles",

@@ -2,7 +2,7 @@
 
 The node with the higher ID dials, so that each pair has one connection. A node that misses a link
 *probes* the members that should dial it, and the address in `node.join`. A probe is a handshake
-that makes no link. It tells a node that it was removed, or where a member has moved.
+that makes no link. It tells a node that it was removed or is a copy, or where a member has moved.
 
 The catalog can't record new addresses until a majority is connected. So this node also dials
 *hints*: addresses from its configuration, from probes, and from the hello of an accepted link.
@@ -25,7 +25,7 @@ from .wire import connect, describe_error
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Awaitable, Callable, Iterable, Mapping
 
     from .config import TransportConfig
     from .identity import Address, NodeId
@@ -57,7 +57,7 @@ class Dialler:
 
     members, links: the other members and the current links; the caller keeps both up to date.
     handshake: called with a node, a new connection to it, and the route's name for the log.
-    probe: called with a new connection to any member, and its address.
+    probe: called with the expected member if any, a new connection, and its address.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class Dialler:
         links: Mapping[NodeId, Link],
         relays: TunnelManager,
         handshake: Callable[[NodeId, Connection, str], Awaitable[None]],
-        probe: Callable[[Connection, Address], Awaitable[None]],
+        probe: Callable[[NodeId | None, Connection, Address], Awaitable[None]],
         seed: Address | None,
         log_filter: RepeatedLogFilter,
         config: TransportConfig,
@@ -153,12 +153,20 @@ class Dialler:
                 for address, expected in targets.items():
                     nursery.start_soon(self._dial_probe, expected, address)
 
+    async def probe_all(self, nodes: Iterable[NodeId]) -> None:
+        """Probe those of `nodes` that are members and can be reached."""
+        with trio.move_on_after(self._config.connect_timeout_s):
+            async with trio.open_nursery() as nursery:
+                for node in sorted(self._members.keys() & nodes):
+                    for address in dict.fromkeys(self._addresses(node)):
+                        nursery.start_soon(self._dial_probe, node, address)
+
     def _addresses(self, node: NodeId) -> tuple[Address, Address]:
         return self._hints.get(node, self._members[node]), self._members[node]
 
     async def _dial_probe(self, node: NodeId | None, address: Address) -> None:
         if (socket := await self._connect(node, address)) is not None:
-            await self._probe(socket, address)
+            await self._probe(node, socket, address)
 
     async def _dial_forever(self, node: NodeId) -> None:
         config, failures = self._config, 0

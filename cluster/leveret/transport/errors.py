@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-__all__ = ["FrameError", "HandshakeRefused", "TransportError"]
+__all__ = ["FrameError", "HandshakeRefused", "OutdatedFolder", "TransportError"]
 
 
 class TransportError(Exception):
@@ -22,3 +22,15 @@ class HandshakeRefused(TransportError):
     def __init__(self, reason: str, *, by_peer: bool = False) -> None:
         super().__init__(reason)
         self.by_peer = by_peer
+
+
+class OutdatedFolder(Exception):
+    """The cluster knows a later state of this node than its data folder has.
+
+    boot, incarnation: the numbers to exceed. Both are 0 if an older release didn't name them.
+    is_taken: another process is running as this node.
+    """
+
+    def __init__(self, *, boot: int = 0, incarnation: int = 0, is_taken: bool = False) -> None:
+        super().__init__("the data folder of this node is out of date")
+        self.boot, self.incarnation, self.is_taken = boot, incarnation, is_taken

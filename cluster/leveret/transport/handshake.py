@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from .errors import HandshakeRefused
@@ -34,6 +34,7 @@ from .handshake_frames import (
 from .identity import Address, Identity, NodeId
 from .security import ClusterCredentials
 from .wire import Wire
+from .witness import Sighting, Testimony
 
 __all__ = ["HELLO_CHANNEL", "PROOF_CHANNEL", "WELCOME_CHANNEL", "Handshaker", "Hello"]
 
@@ -62,10 +63,12 @@ class Hello:
     acceptor echoes the ID if it has that link; otherwise a new link starts."""
     address: Address | None = None
     """Where the sender can be dialled. Releases before format 8 neither send nor read it."""
+    testimony: Testimony | None = None
+    """What the sender knows about the receiver. Releases before format 8 know nothing of it."""
 
     def payload(self) -> dict[str, object]:
         """Return the frame's payload."""
-        me = self.identity
+        me, known = self.identity, self.testimony
         return {
             "magic": PROTOCOL_MAGIC,
             "version": self.version,
@@ -83,6 +86,7 @@ class Hello:
             "dial": self.dial_number,
             "nonce": self.nonce,
             "resume": self.resume_session,
+            **({"seen": (*map(int, known[:4]), *known.sighting)} if known else {}),
             **(self.address._asdict() if self.address and self.address.port else {}),
         }
 
@@ -105,7 +109,13 @@ class Hello:
         )
         dial, resume = fields.integer("dial"), fields.optional_integer("resume")
         address = fields.address() if fields.optional_integer("port") else None
-        return cls(identity, dial, version, oldest, fields.nonce(), resume, address)
+        seen = fields.optional_integers("seen", count=8)
+        known = (
+            Testimony(seen[0], seen[1], seen[2], bool(seen[3]), Sighting(*seen[4:]))
+            if seen
+            else None
+        )
+        return cls(identity, dial, version, oldest, fields.nonce(), resume, address, known)
 
 
 @dataclass(frozen=True)
@@ -126,6 +136,7 @@ class Handshaker:
         dial_number: int,
         check_peer: Callable[[Hello], None],
         resume_session: int = 0,
+        testimony: Testimony | None = None,
     ) -> Hello:
         """Run the dialler's side of the handshake, and return the acceptor's hello.
 
@@ -135,7 +146,7 @@ class Handshaker:
         Raises `HandshakeRefused` if either side rejects the other, and `OSError` if the connection
         breaks.
         """
-        my_body = await self._send_hello(wire, dial_number, resume_session)
+        my_body = await self._send_hello(wire, dial_number, resume_session, testimony)
         hello_frame = await self._read_frame(wire, HELLO_CHANNEL)
         peer_hello, their_body = self._parse_hello(wire, hello_frame), hello_frame.body
         if expected_node not in (None, peer_hello.identity.node):
@@ -151,7 +162,11 @@ class Handshaker:
         return peer_hello
 
     async def accept(
-        self, wire: Wire, hello_frame: HandshakeFrame, can_resume: Callable[[Hello], bool]
+        self,
+        wire: Wire,
+        hello_frame: HandshakeFrame,
+        can_resume: Callable[[Hello], bool],
+        testify: Callable[[Hello], Awaitable[Testimony | None]] | None = None,
     ) -> tuple[Hello, bytes]:
         """Run the acceptor's side of the handshake, until the dialler is authenticated.
 
@@ -162,14 +177,17 @@ class Handshaker:
         breaks.
         """
         peer_hello, their_body = self._parse_hello(wire, hello_frame), hello_frame.body
+        testimony = await testify(peer_hello) if testify else None
         my_body = await self._send_hello(
-            wire, 0, peer_hello.resume_session if can_resume(peer_hello) else 0
+            wire, 0, peer_hello.resume_session if can_resume(peer_hello) else 0, testimony
         )
         answer = await self._read_frame(wire, PROOF_CHANNEL)
         self._check_proof(answer.payload, self._compute_proof("dialler", their_body, my_body))
         return peer_hello, self._compute_proof("acceptor", their_body, my_body)
 
-    async def _send_hello(self, wire: Wire, dial_number: int, resume_session: int) -> bytes:
+    async def _send_hello(
+        self, wire: Wire, dial_number: int, resume_session: int, testimony: Testimony | None
+    ) -> bytes:
         hello = Hello(
             self.identity,
             dial_number,
@@ -178,6 +196,7 @@ class Handshaker:
             self.make_nonce(NONCE_BYTES),
             resume_session,
             self.address,
+            testimony,
         )
         return await send_frame(wire, HELLO_CHANNEL, hello.payload())
 

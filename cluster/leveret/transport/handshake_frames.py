@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection
-from typing import NamedTuple
+from typing import NamedTuple, TypeGuard
 
 import trio
 
@@ -27,6 +27,7 @@ __all__ = [
     "FieldReader",
     "HandshakeFrame",
     "TlsRequired",
+    "are_integers",
     "check_format_supported",
     "encode_frame",
     "parse_refusal",
@@ -159,6 +160,13 @@ def check_format_supported(software: str, newest_format: int, agreed_format: int
         )
 
 
+def are_integers(value: object, count: int) -> TypeGuard[tuple[int, ...]]:
+    """Return whether `value` is a tuple of `count` integers that fit a signed 64-bit field."""
+    if not isinstance(value, tuple) or len(value) != count:
+        return False
+    return {*map(type, value)} == {int} and min(value) >= 0 and max(value) < 2**63
+
+
 class FieldReader:
     """Reads the fields of a payload, and raises `HandshakeRefused` for a wrong type or range.
 
@@ -212,6 +220,14 @@ class FieldReader:
     def optional_integer(self, key: str) -> int:
         """Return an integer field that older releases don't send, or 0 if it is missing."""
         return self.integer(key) if key in self._payload else 0
+
+    def optional_integers(self, key: str, *, count: int) -> tuple[int, ...]:
+        """Return a list of `count` integers that older releases don't send, or () if missing."""
+        if key not in self._payload:
+            return ()
+        if not are_integers(value := self._payload[key], count):
+            raise self._malformed_field_error(key)
+        return value
 
     def text(self, key: str, *, may_be_empty: bool = False) -> str:
         """Return the text field `key`, which must be printable and at most 255 bytes long."""

@@ -29,8 +29,7 @@ class Identity:
     node: NodeId
     name: str
     incarnation: int
-    """Identifies the data folder by its creation time in Unix milliseconds. A node that lost its
-    disk returns with a higher incarnation."""
+    """Identifies the data folder. A node that lost its disk returns with a higher incarnation."""
     boot: int
     """The node's boot number, which increases with each start."""
     software: str
@@ -38,7 +37,7 @@ class Identity:
     newest_format: int = 1
     """The newest version of the cluster's data and message format that the node supports."""
     restored_at_ms: int = 0
-    """When the cluster was restored from a backup, in Unix milliseconds, or 0. This distinguishes
+    """A random number if the cluster was restored from a backup, or 0. This distinguishes
     it from the original cluster, which has the same name and secrets."""
     is_recovering: bool = False
     """Whether the node is running only to repair its data folder. Peers answer such a node, but

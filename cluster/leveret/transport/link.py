@@ -224,6 +224,16 @@ class Link:
         """Whether the link is direct and working, so that a tunnel may use it."""
         return self.via is None and self.failure_reason is None and not self.is_stalled
 
+    async def answers(self) -> bool:
+        """Return True once the peer acknowledges a new frame, or False once the link fails."""
+        sent_bytes = self._acked_bytes + self._resend_buffer.size
+        if not self.session_id:
+            self.fail("a newer connection to the same node replaces this one")
+        self._send_ack()
+        while self.failure_reason is None and self._acked_bytes <= sent_bytes:  # noqa: ASYNC110 - rare
+            await trio.sleep(self._config.retry_min_s)
+        return self.failure_reason is None
+
     def take_activity(self, now_s: float) -> bool:
         """Return whether any byte has arrived since the last call, or the peer is pausing."""
         has_activity, self._has_new_activity = self._has_new_activity, False

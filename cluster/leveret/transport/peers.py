@@ -1,6 +1,6 @@
 """Manages all links of a node, and notifies listeners when they go up or down.
 
-A new connection from a node replaces its old link, which may be half-open. Listeners always see the
+A new connection replaces a node's old link, unless another process answers on it. Listeners see the
 down before the next up, and get no message from the old link after the down. Listeners and handlers
 must not block or raise; an exception ends `run`.
 
@@ -21,10 +21,17 @@ import trio
 
 from .config import TransportConfig
 from .dialler import Dialler
-from .errors import HandshakeRefused, TransportError
+from .errors import HandshakeRefused, OutdatedFolder, TransportError
 from .formats import Format
 from .handshake import HELLO_CHANNEL, PROBE_ENDED, WELCOME_CHANNEL, Handshaker, Hello
-from .handshake_frames import check_format_supported, encode_frame, read_frame, send_refusal
+from .handshake_frames import (
+    are_integers,
+    check_format_supported,
+    encode_frame,
+    read_frame,
+    send_last_frame,
+    send_refusal,
+)
 from .join_frames import JOIN_CHANNEL
 from .join_server import JoinServer
 from .leases import Leases
@@ -35,6 +42,7 @@ from .relay import RELAY_CHANNEL, Tunnel, TunnelManager
 from .security import certified_in_trial
 from .timing import LEASE_S, SLOW_LEASE_MAX_S, TICKS_UNTIL_OVERDUE
 from .wire import WIRE_ERRORS, connect, describe_error, plain_wire, tls_wire
+from .witness import CLOCK_NUMBER_MIN, Sighting, Testimony, Witness
 
 if TYPE_CHECKING:
     import random
@@ -54,6 +62,8 @@ __all__ = ["Peers"]
 log = logging.getLogger("leveret.transport")
 
 
+STATE_CHANNEL = "#state"
+
 PAUSE_NOTICE_S = 0.01
 """The time that the links get to write the announcement of a pause."""
 
@@ -71,6 +81,7 @@ class Peers:
         "_down_listeners",
         "_handlers",
         "_handshaker",
+        "_has_probed",
         "_identity",
         "_incarnations",
         "_join_server",
@@ -89,6 +100,7 @@ class Peers:
         "_unauthenticated_connections",
         "_unresponsive_ticks",
         "_up_listeners",
+        "_witness",
         "config",
         "delivery_leases",
         "overdue_nodes",
@@ -110,6 +122,7 @@ class Peers:
         config: TransportConfig | None = None,
         make_nonce: Callable[[int], bytes] = secrets.token_bytes,
         sockets: SocketFactory = trio.socket,
+        witness: Witness | None = None,
     ) -> None:
         """Set up the links. Nothing is opened before `run`.
 
@@ -155,7 +168,9 @@ class Peers:
         self._links: dict[NodeId, Link] = {}
         self._relays = TunnelManager(self._links, self._on_tunnel)
         self._handlers[RELAY_CHANNEL] = self._relays.receive
-        # The newest known incarnation of each member.
+        self._witness, self._has_probed = witness, trio.Event()
+        self._handlers[STATE_CHANNEL] = self._on_state
+        # The incarnation of each member that the cluster has admitted.
         self._incarnations: dict[NodeId, int] = {}
         self._dial_count = 0
         self._unauthenticated_connections: dict[trio.CancelScope, bool] = {}
@@ -362,7 +377,7 @@ class Peers:
             link = self._links.get(node)
             if link is not None and link.peer_hello.identity.incarnation < incarnation:
                 link.fail("the other node has restarted with a new data folder")
-        if self._nursery is not None:
+        if self._nursery is not None and self._has_probed.is_set():
             self._dialler.start(node, self._nursery)
 
     def remove_peer(self, node: NodeId) -> None:
@@ -390,6 +405,7 @@ class Peers:
 
         Raises:
             TransportError: this node may not or cannot listen on its address.
+            OutdatedFolder: a peer has shown that this node runs on a copy.
         """
         listener, bound = await listen(
             self._listen_address, has_tls=self._server_tls is not None, sockets=self._sockets
@@ -401,8 +417,7 @@ class Peers:
                 nursery.start_soon(self.routing_leases.run)
                 nursery.start_soon(self.delivery_leases.run)
                 nursery.start_soon(self._dialler.run_probes)
-                for node, address in list(self._members.items()):
-                    self.add_peer(node, address)
+                nursery.start_soon(self._start_linking, nursery)
                 task_status.started(bound)
                 await accept_forever(listener, self._on_connection)
         finally:
@@ -410,6 +425,14 @@ class Peers:
             self._nursery = None
             self._links.clear()
             self.up_nodes = frozenset()
+
+    async def _start_linking(self, nursery: trio.Nursery) -> None:
+        """Hear every reachable witness first, so that a copy can't vote with a peer that lags."""
+        if self._witness is not None:
+            await self._dialler.probe_all(self._members)
+        self._has_probed.set()
+        for node in self._members:
+            self._dialler.start(node, nursery)
 
     async def _tick_forever(self, nursery: trio.Nursery) -> None:
         while True:
@@ -437,6 +460,58 @@ class Peers:
             for listener in self._overdue_listeners:
                 listener(node)
 
+    # Clones and older copies (see `witness`)
+
+    def announce_state(self) -> None:
+        """Tell the peers how far the journal goes, together with the next message."""
+        if self._links and self._witness is not None:
+            state = self._witness.own_state()
+            for link in self._links.values():
+                if link.peer_hello.testimony:
+                    link.enqueue(STATE_CHANNEL, state, is_urgent=False)
+
+    def _on_state(self, node: NodeId, state: object) -> None:
+        # An empty folder that was started by mistake must not erase what is known of the real one.
+        witness = self._witness
+        if witness and are_integers(state, 4) and self._incarnations.get(node) in {None, state[0]}:
+            witness.sightings[node] = Sighting(*state)
+            witness.changed.set()
+
+    def _testimony(self, node: NodeId | None, *, is_taken: bool = False) -> Testimony | None:
+        if (witness := self._witness) is None:
+            return None
+        if node is None:
+            return Testimony()
+        seen = witness.sightings.get(node, Sighting())
+        return Testimony(
+            node, self._incarnations.get(node, 0), witness.session_boot(node), is_taken, seen
+        )
+
+    def _judge(self, peer_hello: Hello) -> None:
+        """Raise `OutdatedFolder` if an authenticated peer shows that this node must not go on."""
+        known = peer_hello.testimony
+        # A node that is in use doesn't give way to a clone that has reached one of its peers.
+        if (
+            self._witness
+            and known
+            and known.node == self._identity.node
+            and not (known.is_taken and self.up_nodes)
+        ):
+            self._witness.judge(known)
+
+    def _rival_link(self, peer: Identity) -> Link | None:
+        """Return the link to another process with the same node ID, if there is one."""
+        link = self._links.get(peer.node)
+        return (
+            link if link and not link.failure_reason and link.peer_hello.identity != peer else None
+        )
+
+    def _check_testimony_is_current(self, peer: Identity, sent: Testimony | None) -> None:
+        """Abort a handshake during which another process has acted as the same node."""
+        now = self._testimony(peer.node)
+        if sent and now and now.sighting != sent.sighting and now.sighting.boot != peer.boot:
+            raise ConnectionAbortedError("the other node has just restarted")
+
     # The dialler's side
 
     async def _handshake_as_dialler(
@@ -445,8 +520,21 @@ class Peers:
         """Make a link to `node` on a new connection, or move its link there."""
         self._dial_count += 1
         dial_number, old = self._dial_count, self._links.get(node)
+        testimony = self._testimony(node)
 
         def check_peer(peer_hello: Hello) -> None:
+            known = peer_hello.testimony
+            if (
+                self._witness
+                and known
+                and self._nursery
+                and (known.is_taken or self._witness.is_outdated(known))
+            ):
+                # The hello isn't authenticated yet, and going on would make a link.
+                self._nursery.start_soon(self._dialler.probe_all, [node])
+                raise HandshakeRefused(
+                    f"node {node} knows another process or a later state of node {known.node}"
+                )
             self._check_peer(peer_hello)
             if isinstance(connection, Tunnel) and self.is_responsive(node):
                 raise ConnectionAbortedError("the link works again")
@@ -459,10 +547,12 @@ class Peers:
                 dial_number=dial_number,
                 check_peer=check_peer,
                 resume_session=resume_session,
+                testimony=testimony,
             )
             await self._before_link_hook()
             # The membership may have changed during the handshake, so check again.
             self._check_peer(peer_hello)
+            self._check_testimony_is_current(peer_hello.identity, testimony)
             link = self._links.get(node)
             if link is not None and link.dial_number > dial_number:
                 return False  # The acceptor also keeps the newer connection.
@@ -484,20 +574,29 @@ class Peers:
             peer_address=peer_address,
         )
 
-    async def _probe(self, connection: Connection, address: Address) -> None:
+    async def _probe(
+        self, expected: NodeId | None, connection: Connection, address: Address
+    ) -> None:
         """Introduce this node to whichever member answers, so that the right one of them dials."""
 
         def check_peer(peer_hello: Hello) -> None:
-            self._check_peer(peer_hello)
+            if not (is_witness := self._witness and peer_hello.testimony):
+                self._check_peer(peer_hello)
             if (node := peer_hello.identity.node) < self._identity.node:
                 if node not in self._links:
                     self._dialler.add_hint(node, address)
-                raise HandshakeRefused(PROBE_ENDED)
+                if not is_witness:
+                    raise HandshakeRefused(PROBE_ENDED)
 
         async def exchange_frames(wire: Wire) -> bool:
-            await self._handshaker.dial(
-                wire, expected_node=None, dial_number=0, check_peer=check_peer
+            peer_hello = await self._handshaker.dial(
+                wire,
+                expected_node=None,
+                dial_number=0,
+                check_peer=check_peer,
+                testimony=self._testimony(expected),
             )
+            self._judge(peer_hello)
             return False
 
         await self._run_handshake(
@@ -551,8 +650,7 @@ class Peers:
             if first_frame.channel == JOIN_CHANNEL:
                 await self._join_server.admit(wire, first_frame, deadline_scope=deadline_scope)
                 return False
-            await self._handshake_as_acceptor(wire, first_frame)
-            return True
+            return await self._handshake_as_acceptor(wire, first_frame)
 
         try:
             host = str(socket.getpeername()[0])
@@ -576,8 +674,7 @@ class Peers:
             first_frame = await read_frame(
                 wire, (HELLO_CHANNEL,), max_bytes=self.config.hello_max_bytes
             )
-            await self._handshake_as_acceptor(wire, first_frame)
-            return True
+            return await self._handshake_as_acceptor(wire, first_frame)
 
         assert self._nursery is not None, "`run` must be running"
         deadline_scope = self._handshake_scope()
@@ -588,9 +685,20 @@ class Peers:
         )
         self._nursery.start_soon(run_handshake, tunnel, None, exchange_frames, deadline_scope)
 
-    async def _handshake_as_acceptor(self, wire: Wire, first_frame: HandshakeFrame) -> None:
-        """Answer a hello, then create a link on its connection or resume an existing link."""
+    async def _handshake_as_acceptor(self, wire: Wire, first_frame: HandshakeFrame) -> bool:
+        """Answer a hello. Return whether a new or resumed link now uses its connection."""
         resumed: Link | None = None
+        testimony: Testimony | None = None
+
+        async def testify(peer_hello: Hello) -> Testimony | None:
+            nonlocal testimony
+            if peer_hello.dial_number:
+                await self._has_probed.wait()
+            # After a restart, the old link may be half-open. Only an answer proves a clone.
+            rival = self._rival_link(peer_hello.identity)
+            is_taken = rival is not None and await rival.answers()
+            testimony = self._testimony(peer_hello.identity.node, is_taken=is_taken)
+            return testimony
 
         def can_resume(peer_hello: Hello) -> bool:
             nonlocal resumed
@@ -603,13 +711,29 @@ class Peers:
                 resumed = link
             return resumed is not None
 
-        peer_hello, proof = await self._handshaker.accept(wire, first_frame, can_resume)
+        peer_hello, proof = await self._handshaker.accept(wire, first_frame, can_resume, testify)
+        self._judge(peer_hello)
+        peer = peer_hello.identity
+        if testimony and peer_hello.testimony and not peer_hello.dial_number:
+            if peer.node in self._removed_nodes:
+                raise HandshakeRefused(_removal_reason(peer.node))
+            if testimony.is_taken:
+                self._warn_connection_failed(
+                    f"clone {peer.node}", str(peer_hello.address), _clone_reason(peer.node)
+                )
+            else:
+                self._dialler.add_hint(peer.node, peer_hello.address)
+            await send_last_frame(wire, WELCOME_CHANNEL, proof)  # It authenticates the testimony.
+            return False
         await self._before_link_hook()
         self._check_peer(peer_hello)
-        self._check_may_replace_link(peer_hello)
+        self._check_testimony_is_current(peer, testimony)
         if peer_hello.identity.node < self._identity.node:
             self._dialler.add_hint(peer_hello.identity.node, peer_hello.address)
             raise HandshakeRefused(PROBE_ENDED)
+        old = self._links.get(peer.node)
+        if old and old.failure_reason is None and peer_hello.dial_number <= old.dial_number:
+            raise HandshakeRefused("dropped a duplicate connection between two nodes")
         welcome_frame = encode_frame(WELCOME_CHANNEL, proof)
         if resumed is None:
             self._register_link(
@@ -621,25 +745,7 @@ class Peers:
             )
         else:
             raise ConnectionAbortedError("the link broke while it moved to a new connection")
-
-    def _check_may_replace_link(self, peer_hello: Hello) -> None:
-        """Raise `HandshakeRefused` unless this connection may replace the peer's current link."""
-        peer, old = peer_hello.identity, self._links.get(peer_hello.identity.node)
-        if old is None or old.failure_reason is not None:
-            return
-        known = old.peer_hello.identity
-        if peer.incarnation > known.incarnation:
-            return
-        if peer.boot < known.boot or (
-            peer.boot == known.boot and peer.instance_id != known.instance_id
-        ):
-            raise HandshakeRefused(
-                f"another process is already connected as node {peer.node}; give each node its "
-                "own node.id and data folder"
-            )
-        is_probe = peer.node < self._identity.node
-        if not is_probe and peer.boot == known.boot and peer_hello.dial_number <= old.dial_number:
-            raise HandshakeRefused("dropped a duplicate connection between two nodes")
+        return True
 
     # Both sides
 
@@ -673,6 +779,13 @@ class Peers:
                         )
                         if str(refused) == _removal_reason(self._identity.node):
                             self._removed_handler()
+                        me = self._identity
+                        if (
+                            self._witness
+                            and me.incarnation < CLOCK_NUMBER_MIN
+                            and str(refused) == _outdated_reason(me.node)
+                        ):
+                            raise OutdatedFolder from None
                     else:
                         self._warn_connection_failed(
                             log_subject,
@@ -748,10 +861,12 @@ class Peers:
                 "with --join"
             )
         if peer.incarnation < self._incarnations.get(peer.node, 0):
-            raise HandshakeRefused(
-                f"the data folder of node {peer.node} is out of date; perhaps it was copied from "
-                "a back-up. Replace it with that node's latest data folder, or with an empty one"
-            )
+            if self._witness and peer_hello.testimony and self._nursery:
+                self._nursery.start_soon(self._dialler.probe_all, [peer.node])  # to tell it
+                raise HandshakeRefused(f"node {peer.node} must first register its new data folder")
+            raise HandshakeRefused(_outdated_reason(peer.node))
+        if self._rival_link(peer) is not None:
+            raise HandshakeRefused(_clone_reason(peer.node))
         check_format_supported(peer.software, peer.newest_format, self._agreed_format())
         for node, link in self._links.items():
             if node != peer.node and link.peer_hello.identity.name == peer.name:
@@ -781,8 +896,9 @@ class Peers:
             self._report_down(old)
         self._links[node] = link
         self._dialler.on_link_up(link)
-        # `_check_peer` has ensured that this incarnation isn't older than the known one.
-        self._incarnations[node] = peer.incarnation
+        if self._witness is not None:
+            self._witness.has_linked = True
+            self.announce_state()
         if peer.is_recovering:
             return
         self.up_nodes |= {node}
@@ -860,6 +976,21 @@ class Peers:
                 "could not connect to another node",
                 extra={"address": peer_address, "reason": reason},
             )
+
+
+def _clone_reason(node: NodeId) -> str:
+    return (
+        f"another process is already connected as node {node}; give each node its own node.id and "
+        "data folder"
+    )
+
+
+def _outdated_reason(node: NodeId) -> str:
+    """Return the exact text with which releases before format 8 refuse a lower incarnation."""
+    return (
+        f"the data folder of node {node} is out of date; perhaps it was copied from a back-up. "
+        "Replace it with that node's latest data folder, or with an empty one"
+    )
 
 
 def _removal_reason(node: NodeId) -> str:

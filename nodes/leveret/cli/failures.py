@@ -17,6 +17,7 @@ from leveret.cli.exits import (
     PortUnusable,
 )
 from leveret.cli.local.free_ports import bind_errno, find_free_address
+from leveret.consensus import SafetyViolation
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.definitions.schema import DefinitionsError
 from leveret.node.members.membership import MembershipError
@@ -76,6 +77,15 @@ def _explain_known_error(error: BaseException, config: NodeConfig) -> CommandErr
             return PortUnusable(text)
     if isinstance(error, FolderInUse):
         return DataUnusable(f"{error}; choose another folder with --data-dir")
+    if isinstance(error, SafetyViolation):
+        folder = config.node.data_dir
+        return DataUnusable(
+            f"the cluster may have lost confirmed messages that this node still has: {error}. This "
+            "happens if another node starts from an older copy of its data folder. This node has "
+            f"stopped to keep them in {folder}. To get them back, run `leveret ctl restore_queue "
+            f"{folder} QUEUE` against a running node for each queue. Then start this node with an "
+            "empty folder. If nobody has used a copy, please report this"
+        )
     if isinstance(error, DataLost):
         return DataUnusable(
             f"the data in {config.node.data_dir} is damaged: {error}. To see what is lost and go on"

@@ -83,6 +83,7 @@ async def back_up(
         cluster=status.cluster,
         node=source.node,
         name=source.name,
+        incarnation=source.incarnation,
         boot=source.boot,
         now_ms=now_ms,
     )

@@ -16,11 +16,11 @@ A running node has these layers, from top to bottom. Each layer may use the ones
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 import trio
 
@@ -35,7 +35,7 @@ from leveret.broker.policies.resolver import PolicyResolver
 from leveret.broker.queues.logs.spill import SpillStore
 from leveret.broker.routing.router import RouterRegistry
 from leveret.broker.tracing.spans import SpanCollector
-from leveret.consensus import Replicas
+from leveret.consensus import Replicas, SafetyViolation
 from leveret.links.manager import LinkManager
 from leveret.management.amqp10_management import handle_management_request
 from leveret.management.control_socket import ControlServer
@@ -58,7 +58,7 @@ from leveret.node.auth_backends.chain import AuthChain
 from leveret.node.certificates import CertificateWatcher
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.endpoints import Endpoints
-from leveret.node.machine.boot_counter import allocate_boot_number, read_last_boot_number
+from leveret.node.machine.boot_counter import allocate_boot
 from leveret.node.machine.disk_space import reclaim_disk_space
 from leveret.node.machine.memory import MemoryMonitor
 from leveret.node.members.admission import JoinHandler
@@ -66,18 +66,23 @@ from leveret.node.members.bootstrap import bootstrap_if_new, has_held_data, mark
 from leveret.node.members.lost_nodes import LostNodeDetector
 from leveret.node.members.membership import (
     Membership,
+    MembershipError,
     apply_membership,
     load_or_create_membership,
+    read_membership,
     renew_incarnation,
 )
 from leveret.node.members.peer_metadata import PeerMetadataExchange
 from leveret.node.members.placement import ReplicaPlacer
 from leveret.node.members.quorum import QuorumMonitor
 from leveret.node.members.roster import Roster
+from leveret.node.members.sightings import open_witness, store_sightings
 from leveret.node.members.upgrades import FormatUpgrader
 from leveret.node.repair.catalog_copy import snapshot_catalog_after_changes
 from leveret.node.repair.folder import (
     DamagedFolder,
+    RecoveryFolder,
+    answer_repairs,
     open_for_recovery,
     quarantine_damaged_files,
     recover_in_cluster,
@@ -89,7 +94,9 @@ from leveret.processors.manager import ProcessorManager
 from leveret.protocols.amqp10.filters import compile_selector
 from leveret.protocols.stream.messages import to_stored_record
 from leveret.storage import CorruptJournal, Disk, Journal, JournalConfig, Scrubber
-from leveret.transport import Address
+from leveret.storage.recovery import mark_incomplete
+from leveret.transport import Address, OutdatedFolder, Peers
+from leveret.transport.witness import CLOCK_NUMBER_MIN
 
 from .consensus_stack import SOFTWARE, ConsensusStack, build_consensus_stack, build_transport
 from .environment import SYSTEM_ENVIRONMENT, Environment
@@ -106,6 +113,8 @@ from .startup import (
 )
 
 log = logging.getLogger(__name__)
+
+_E = TypeVar("_E", bound=Exception)
 
 SHUTDOWN_REASON: Final = "broker forced connection closure with reason 'shutdown'"
 LEADER_TRANSFER_TIMEOUT_S: Final = 2.0
@@ -147,28 +156,96 @@ async def serve_until(
             disk,
             software=SOFTWARE,
             newest_format=environment.newest_format,
-            now_ms=environment.wall_clock_ms(),
             random_bytes=environment.secure_random_bytes,
         )
         membership = await run_unless_stopped(stop, load_membership)
         if membership is None:
             return
         config = apply_membership(config, membership)
-        try:
-            await _open_and_run(stop, config, membership, disk, on_ready, environment, stop_app)
-        except DamagedFolder as damage:
-            recover = partial(
-                _recover_damaged_folder, config, membership, disk, environment, damage
-            )
-            membership = await run_unless_stopped(stop, recover)
-            if membership is None:
-                return
+        while not stop.is_set():
+            was_empty = not has_held_data(disk)
             try:
-                await _open_and_run(stop, config, membership, disk, on_ready, environment, stop_app)
-            except DamagedFolder as again:
-                raise again.reason from None
+                await _repair_and_run(
+                    stop, config, membership, disk, on_ready, environment, stop_app
+                )
+            except Exception as error:
+                if _find(error, SafetyViolation):
+                    # The node with the copy can't catch up unless all voters answer.
+                    async with _recovering(config, membership, disk, environment) as opened:
+                        await answer_repairs(*opened)
+                    raise
+                if (outdated := _find(error, OutdatedFolder)) is None:
+                    raise
+            else:
+                return
+            membership = await _supersede(disk, environment, outdated, was_empty=was_empty)
     finally:
         disk.close()
+
+
+def _find(error: BaseException | None, kind: type[_E]) -> _E | None:
+    """Return an exception of this kind from among the parts and causes of `error`."""
+    if error is None or isinstance(error, kind):
+        return error
+    parts = error.exceptions if isinstance(error, BaseExceptionGroup) else (error.__cause__,)
+    return next(filter(None, (_find(part, kind) for part in parts)), None)
+
+
+async def _supersede(
+    disk: Disk, environment: Environment, outdated: OutdatedFolder, *, was_empty: bool
+) -> Membership:
+    """Prepare the folder to take the place of the later state that the cluster knows.
+
+    Raises:
+        MembershipError: another process is running as this node.
+    """
+    member, random_bytes = read_membership(disk), environment.secure_random_bytes
+    assert member is not None
+    if outdated.is_taken:
+        if not was_empty:
+            await mark_incomplete(disk)  # The other process goes on voting.
+        raise MembershipError(
+            f"another process is already running as node {member.node}, so the cluster refused "
+            "this one. Its machine or data folder is probably a clone. To add a node, start it "
+            "with an empty data folder and --join. To move the node, stop the other process first"
+        )
+    boot, incarnation = outdated.boot, outdated.incarnation
+    if not (boot or incarnation):
+        # A release before format 8 doesn't say which numbers it expects, but they are times.
+        boot = incarnation = max(environment.wall_clock_ms(), CLOCK_NUMBER_MIN)
+    has_peers = len(member.members) > 1
+    if (was_empty and has_peers) or incarnation > member.incarnation:
+        log.info("this data folder replaces another one, so the node first fetches the data")
+        member = await renew_incarnation(disk, member, random_bytes, above=incarnation)
+    elif has_peers:
+        log.warning(
+            "the data folder is an older copy: the cluster has seen a later state of this node. "
+            "The node won't vote or serve clients until it has caught up with the other nodes"
+        )
+        await mark_incomplete(disk)
+    await allocate_boot(disk, random_bytes, above=boot)
+    return member
+
+
+async def _repair_and_run(
+    stop: trio.Event,
+    config: NodeConfig,
+    membership: Membership,
+    disk: Disk,
+    on_ready: Callable[[Endpoints], None],
+    environment: Environment,
+    stop_app: Callable[[], None] | None,
+) -> None:
+    try:
+        await _open_and_run(stop, config, membership, disk, on_ready, environment, stop_app)
+    except DamagedFolder as damage:
+        recover = partial(_recover_damaged_folder, config, membership, disk, environment, damage)
+        if (repaired := await run_unless_stopped(stop, recover)) is None:
+            return
+        try:
+            await _open_and_run(stop, config, repaired, disk, on_ready, environment, stop_app)
+        except DamagedFolder as again:
+            raise again.reason from None
 
 
 def _with_absolute_disk_limit(config: NodeConfig, environment: Environment) -> NodeConfig:
@@ -194,8 +271,8 @@ async def _open_and_run(
     Raises:
         DamagedFolder: the data is damaged; raised before any part of the node has started.
     """
-    last_boot = read_last_boot_number(disk)
-    boot = await allocate_boot_number(disk, environment.wall_clock_ms())
+    start = await allocate_boot(disk, environment.secure_random_bytes)
+    last_boot = start.previous_boot
     try:
         journal = await Journal.open(disk, _journal_config(config))
     except CorruptJournal as error:
@@ -209,11 +286,10 @@ async def _open_and_run(
         if last_boot and journal.is_empty and not membership.is_founding:
             # The journal of an earlier boot is gone, and with it the node's Raft votes and
             # acknowledgements. So the node must rejoin as a new incarnation.
-            membership = await renew_incarnation(
-                disk, membership, now_ms=environment.wall_clock_ms()
-            )
+            membership = await renew_incarnation(disk, membership, environment.secure_random_bytes)
+        witness = await open_witness(disk, journal, membership.incarnation, start)
         stack = build_consensus_stack(
-            config, membership, environment, disk, journal, boot, exit_stack
+            config, membership, environment, disk, journal, witness, exit_stack
         )
         await _run_broker(stop, stack, exit_stack, on_ready, stop_app, has_run_before=last_boot > 0)
 
@@ -224,6 +300,23 @@ def _journal_config(config: NodeConfig) -> JournalConfig:
         cache_bytes=config.storage.cache_bytes,
         reserve_bytes=config.storage.reserve_bytes * 3 // 4,
     )
+
+
+@asynccontextmanager
+async def _recovering(
+    config: NodeConfig, membership: Membership, disk: Disk, environment: Environment
+) -> AsyncIterator[tuple[RecoveryFolder, Peers]]:
+    """Open the folder without its Raft groups, and with links that carry only repairs."""
+    start = await allocate_boot(disk, environment.secure_random_bytes)
+    async with open_for_recovery(
+        disk, membership, _journal_config(config), groups=1 + config.consensus.shards
+    ) as folder:
+        witness = await open_witness(disk, folder.journal, membership.incarnation, start)
+        _, peers, _, _ = build_transport(
+            config, membership, environment, witness, is_recovering=True
+        )
+        peers.accept_unknown_nodes(lambda: True)
+        yield folder, peers
 
 
 async def _recover_damaged_folder(
@@ -238,27 +331,20 @@ async def _recover_damaged_folder(
     Raises:
         DataLost, CorruptJournal: the node has no peers to restore the data from.
     """
-    groups, is_alone = 1 + config.consensus.shards, len(membership.members) < 2
+    is_alone = len(membership.members) < 2
     await mark_has_held_data(disk)
     try:
-        async with open_for_recovery(
-            disk, membership, _journal_config(config), groups=groups
-        ) as folder:
+        async with _recovering(config, membership, disk, environment) as (folder, peers):
             if is_alone:
                 await recover_standalone(folder)
                 return membership
-            boot = await allocate_boot_number(disk, environment.wall_clock_ms())
-            _, peers, _, _ = build_transport(
-                config, membership, environment, boot, is_recovering=True
-            )
-            peers.accept_unknown_nodes(lambda: True)
             if await recover_in_cluster(folder, disk, peers):
                 return membership
     except CorruptJournal:
         if is_alone:
             raise
     # Take a new incarnation first. Only then is it safe to discard the old votes and log.
-    membership = await renew_incarnation(disk, membership, now_ms=environment.wall_clock_ms())
+    membership = await renew_incarnation(disk, membership, environment.secure_random_bytes)
     quarantine_damaged_files(disk, damage.reason)
     return membership
 
@@ -340,6 +426,7 @@ async def _run_broker(
             if membership.listen is not None:  # a standalone node has no peers to track
                 nursery.start_soon(introductions.run)
                 nursery.start_soon(roster.run)
+                nursery.start_soon(store_sightings, stack.disk, stack.witness)
                 nursery.start_soon(context.placer.run)
                 nursery.start_soon(_build_lost_node_detector(stack, services).run)
             nursery.start_soon((upgrader := _build_format_upgrader(stack)).run)

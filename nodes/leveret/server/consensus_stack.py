@@ -30,6 +30,7 @@ from leveret.node.repair.folder import DamagedFolder
 from leveret.node.version import version
 from leveret.storage import CorruptSnapshot, DamagedEntry, Disk, Journal, SnapshotFiles
 from leveret.transport import Identity, NodeId, Peers
+from leveret.transport.witness import Testimony, Witness
 
 from .environment import Environment
 
@@ -50,6 +51,7 @@ class ConsensusStack:
     token: bytes | None
     """The token that another node needs to join the cluster."""
     peers: Peers
+    witness: Witness
     poison_store: PoisonCommandStore
     force_new_cluster: ForceNewCluster
     clock: ClusterClock
@@ -94,7 +96,7 @@ def build_transport(
     config: NodeConfig,
     membership: Membership,
     environment: Environment,
-    boot: int,
+    witness: Witness,
     *,
     is_recovering: bool = False,
 ) -> tuple[Identity, Peers, bytes | None, Random]:
@@ -111,7 +113,7 @@ def build_transport(
         node=membership.node,
         name=membership.name,
         incarnation=membership.incarnation,
-        boot=boot,
+        boot=witness.boot,
         software=SOFTWARE,
         newest_format=environment.newest_format,
         restored_at_ms=membership.restored,
@@ -128,6 +130,7 @@ def build_transport(
         config=environment.transport_config,
         make_nonce=environment.secure_random_bytes,
         sockets=environment.peer_sockets,
+        witness=witness,
     )
     return identity, peers, credentials.token, rng
 
@@ -138,7 +141,7 @@ def build_consensus_stack(
     environment: Environment,
     disk: Disk,
     journal: Journal,
-    boot: int,
+    witness: Witness,
     exit_stack: ExitStack,
 ) -> ConsensusStack:
     """Build the consensus stack from the data on disk, without starting it.
@@ -148,7 +151,9 @@ def build_consensus_stack(
     Raises:
         DamagedFolder: a snapshot or a log entry is unusable.
     """
-    identity, peers, token, rng = build_transport(config, membership, environment, boot)
+    identity, peers, token, rng = build_transport(config, membership, environment, witness)
+    if membership.listen is not None:
+        journal.on_durable(peers.announce_state)  # before the groups send votes and acks
     # Only a standalone node may apply entries before they are synced. In a cluster, data must be on
     # this node's disk before other nodes learn of it.
     journal.sync_barrier.applies_before_sync = membership.members.keys() <= {membership.node}
@@ -175,7 +180,7 @@ def build_consensus_stack(
             incarnation=membership.incarnation,
             cluster_members=desired,
             placement=desired.placement,
-            boot=boot,
+            boot=witness.boot,
             journal=journal,
             snapshots=snapshots,
             machines=[catalog_machine, *shards],
@@ -191,6 +196,16 @@ def build_consensus_stack(
         )
     except (CorruptSnapshot, BadSnapshot, DamagedEntry) as error:
         raise DamagedFolder(error) from error
+    witness.session_boot = lambda node: max(
+        group.member.applier.sessions.last_applied_batch(NodeId(node))[0]
+        for group in replicas.groups
+    )
+
+    def check_own_sessions() -> None:
+        witness.judge(Testimony(session_boot=witness.session_boot(membership.node)))
+
+    check_own_sessions()
+    peers.on_tick(check_own_sessions)  # A snapshot may bring sessions that no peer has reported.
     # The catalog's leader may have joined while this node was down. This node can only learn that
     # from the leader itself, so it must accept links from unknown nodes.
     peers.accept_unknown_nodes(
@@ -210,6 +225,7 @@ def build_consensus_stack(
         identity=identity,
         token=token,
         peers=peers,
+        witness=witness,
         poison_store=poison_store,
         force_new_cluster=force_new_cluster,
         clock=clock,

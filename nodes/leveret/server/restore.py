@@ -107,7 +107,8 @@ async def _verify_copy(disk: Disk, backup_folder: Path) -> RestoreResult:
     finally:
         snapshots.close()
         journal.close()
-    return RestoreResult(member.cluster, member.name, member.incarnation, 0)
+    # Releases before format 8 store the time of a back-up as its incarnation.
+    return RestoreResult(member.cluster, member.name, member.restored or member.incarnation, 0)
 
 
 def _copy_file(source: str, target: str, *, owner: os.stat_result) -> str:

@@ -308,6 +308,7 @@ class RaftMember:
     def on_disconnected(self, node: NodeId) -> None:
         self.connected_nodes.pop(node, None)
         self.engine.on_disconnected(node)
+        self.reads.forget(node)
         self.non_members.forget(node)
         if node == self.engine.leader:
             self._paused_in_term = None

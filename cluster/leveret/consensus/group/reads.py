@@ -9,7 +9,7 @@ with three voters, the leader grants it at once.
 
 Lost requests are retried. A late grant is still valid, even from an earlier leader, because it was
 requested after the reader arrived. This matters on slow links, where every grant arrives after a
-retry. Request IDs increase across restarts, so grants from an earlier boot are ignored.
+retry. The leader drops the requests of a node whose link breaks, so no grant reaches a later boot.
 """
 
 from __future__ import annotations
@@ -100,6 +100,11 @@ class ReadIndexTracker:
         """Resend unanswered requests, because the leader may have missed them."""
         self._readers.retry()
 
+    def forget(self, node: NodeId) -> None:
+        """Drop the requests of a disconnected node, so that its next boot gets no stale answer."""
+        for requests in self._unconfirmed_requests, *(one[2] for one in self._heartbeat_rounds):
+            requests[:] = [request for request in requests if request[0] != node]
+
     def on_role_change(self) -> None:
         """Reset after the leader, the term or the leader's readiness has changed."""
         self._unconfirmed_requests.clear()
@@ -155,8 +160,7 @@ class ReadIndexTracker:
 class PendingReads:
     """This node's reads that wait for a read index from the leader, or for its apply.
 
-    boot: the node's start time in milliseconds, which keeps request IDs increasing across
-        restarts.
+    boot: the node's boot number, at which the request IDs start.
     """
 
     def __init__(self, boot: int) -> None:

@@ -93,8 +93,7 @@ class CoreJournal(Journal):  # type: ignore[misc]  # the base class is untyped
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         if entryFrom <= self._log.commit_index:
             raise SafetyViolation(
-                f"this node was about to delete log entry {entryFrom}, which is already "
-                "committed; please report this"
+                f"this node was about to delete log entry {entryFrom}, which is already committed"
             )
         self._log.truncate_from(entryFrom)
         self._configurations.truncate_from(entryFrom)

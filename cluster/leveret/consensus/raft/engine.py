@@ -43,7 +43,7 @@ from leveret.consensus.raft.quiescence import CoalescedHeartbeats, Quiescence
 from leveret.consensus.raft.safety_guard import SafetyGuard, SyncProgress
 from leveret.consensus.raft.speculative_apply import SpeculativeApply
 from leveret.storage import GroupLog, NewerFormat
-from leveret.transport import NodeId
+from leveret.transport import NodeId, OutdatedFolder
 
 APPLY_CHUNK_BYTES_MAX = 1024 * 1024
 """The maximum number of bytes of entries that are read at once to be applied. A single larger entry
@@ -554,7 +554,7 @@ class RaftEngine:
     def _apply_entry(self, index: int, payload: memoryview) -> bool | None:
         try:
             return self._apply_callback(index, payload)
-        except (ConsensusError, NewerFormat) as error:
+        except (ConsensusError, NewerFormat, OutdatedFolder) as error:
             self._error = error
             raise
         except Exception as error:

@@ -221,7 +221,7 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
         if index <= commit:
             raise SafetyViolation(
                 f"the leader and this node have different log entries at index {index}, "
-                "although this entry is committed; please report this"
+                "although this entry is committed"
             )
         floor, term = max(commit, log.first_index), log.term_at(index)
         while index - 1 > floor and log.term_at(index - 1) == term:
@@ -328,7 +328,7 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
         elif core.leader is not None and core.leader != leader:
             raise SafetyViolation(
                 f"nodes {core.leader} and {leader} are both leaders in term {core.term}, "
-                "although a term can have only one leader; please report this"
+                "although a term can have only one leader"
             )
         self._election_timer.on_leader_contact(core.now_s, is_newer_term=is_newer_term)
         return True
@@ -411,7 +411,7 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
         if matched < last and matched < self.core.commit_index:
             raise SafetyViolation(
                 f"this node and the leader disagree about log entry {matched + 1}, which is "
-                "already committed; please report this"
+                "already committed"
             )
         return matched, matched_term, new, matched
 

@@ -22,12 +22,11 @@ from leveret.consensus.entries import (
     split_commands,
     unframe_entry,
 )
-from leveret.consensus.errors import SafetyViolation
 from leveret.consensus.membership import Configuration
 from leveret.consensus.state.manifest import SnapshotManifest
 from leveret.consensus.state.sessions import BATCHES_IN_FLIGHT_MAX, SessionTable
 from leveret.storage import GroupLog, Snapshot
-from leveret.transport import NodeId
+from leveret.transport import NodeId, OutdatedFolder
 from leveret.transport.formats import FormatVersions
 
 log = logging.getLogger(__name__)
@@ -120,7 +119,7 @@ class EntryApplier:
 
         Raises:
             NewerFormat: the entry needs a newer release.
-            SafetyViolation: the entry is from a later boot of this node.
+            OutdatedFolder: the entry is from a later boot of this node.
         """
         timestamp_ms, batches = decode_entry(payload, newest_format=self._formats.newest)
         self.timestamp_ms = timestamp_ms = max(timestamp_ms, self.timestamp_ms)
@@ -129,11 +128,7 @@ class EntryApplier:
         completed: list[tuple[int, list[object]]] = []
         for batch, batch_offset in batches:
             if batch.node == self._node and batch.boot > self._boot:
-                raise SafetyViolation(
-                    f"the data folder of node {self._node} is out of date; perhaps it was copied "
-                    "from a back-up. Replace it with the node's latest data folder, or with an "
-                    "empty one"
-                )
+                raise OutdatedFolder(boot=batch.boot)
             if not self.sessions.admit(batch):
                 continue
             replies: list[object] = []

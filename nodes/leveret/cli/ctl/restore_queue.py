@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import closing
@@ -21,6 +22,7 @@ from leveret.cli.ctl.target import CtlTarget, custom_command
 from leveret.cli.exits import DataUnusable, OperationFailed
 from leveret.management.operations.operation import vhost_option
 from leveret.management.operations.queues.restore import RestoredBatch, restore_messages
+from leveret.node.members.bootstrap import HAS_HELD_DATA_FILE
 from leveret.node.members.membership import read_membership
 from leveret.node.repair.folder import open_for_recovery
 from leveret.storage import JournalConfig, RealDisk, StorageError
@@ -42,6 +44,7 @@ def restore_queue(target: CtlTarget, folder: Path, queue: str, vhost: str, to: s
     """Add the messages that QUEUE has in the back-up in FOLDER to the running cluster.
 
     This includes messages that were consumed after the back-up. A missing queue is created.
+    FOLDER may also be the data folder of a stopped node.
 
     Examples:
       leveret ctl restore_queue /backups/monday orders
@@ -52,8 +55,11 @@ def restore_queue(target: CtlTarget, folder: Path, queue: str, vhost: str, to: s
 
     async def copy_messages(disk: RealDisk) -> None:
         member = read_membership(disk)
-        assert member is not None, "the copy was verified"
+        if member is None:
+            target.fail(f"{folder} is neither a back-up nor the data folder of a node")
         async with open_for_recovery(disk, member, JournalConfig(), groups=1) as opened:
+            if not all(group.is_consistent for group in opened.groups):
+                raise DataUnusable(f"the data in {folder} is damaged; run `leveret ctl repair`")
             found = await opened.salvage.read_queue(vhost, queue)
             if found is None:
                 target.fail(f'the back-up has no durable queue "{queue}" in "{vhost}"')
@@ -66,7 +72,10 @@ def restore_queue(target: CtlTarget, folder: Path, queue: str, vhost: str, to: s
 
     # Opening a journal writes to it, so read a copy.
     with tempfile.TemporaryDirectory(prefix="leveret-restore.") as copy:
-        restore_or_fail(folder.absolute(), Path(copy))
+        if (folder / HAS_HELD_DATA_FILE).is_file():
+            _copy_data_folder(folder, copy)
+        else:
+            restore_or_fail(folder.absolute(), Path(copy))
         try:
             with closing(RealDisk(Path(copy))) as disk:
                 trio.run(copy_messages, disk)
@@ -84,6 +93,15 @@ def restore_queue(target: CtlTarget, folder: Path, queue: str, vhost: str, to: s
     target.print_result(
         total, f'{total.messages} messages were added to queue "{destination}"{note}'
     )
+
+
+def _copy_data_folder(folder: Path, copy: str) -> None:
+    try:
+        with closing(RealDisk(folder)):  # The lock shows that no node is running.
+            skipped = shutil.ignore_patterns("*.sock", "tls", "reserve")
+            shutil.copytree(folder, copy, ignore=skipped, dirs_exist_ok=True)
+    except (StorageError, OSError) as error:
+        raise DataUnusable(f"cannot copy the data folder {folder}: {error}") from error
 
 
 def _batches(records: Iterable[bytes]) -> Iterator[list[bytes]]:

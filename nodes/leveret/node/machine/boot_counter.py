@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
 from leveret.node.members.membership import BOOT_FILE
+from leveret.node.members.sightings import ANY_POSITION, read_starts
 from leveret.storage import Disk, SyncFailed, write_using_reserve
+from leveret.transport.witness import Start
 
+_BOOT_STEP_MAX: Final = 1024
+"""Steps are random, so that copies of a folder differ. They are small, because releases before
+format 8 take the time in milliseconds for a new folder, and that must still be higher."""
 _BOOT_NUMBER_BYTES: Final = 20
 """The width of the boot number in the file. Older versions read only this many bytes, and write no
 checksum."""
@@ -29,16 +35,19 @@ def read_last_boot_number(disk: Disk) -> int:
     return int(digits) if is_valid else 1
 
 
-async def allocate_boot_number(disk: Disk, wall_clock_ms: int) -> int:
-    """Store and return a boot number that is greater than all earlier ones."""
-    # Using the clock keeps the number increasing even if the data folder was lost.
-    boot = max(read_last_boot_number(disk) + 1, wall_clock_ms)
+async def allocate_boot(
+    disk: Disk, random_bytes: Callable[[int], bytes], *, above: int = 0
+) -> Start:
+    """Store a boot number that is greater than all earlier ones, and return the new start."""
+    last = max(above, read_last_boot_number(disk), *(one.boot for one in read_starts(disk)))
+    nonce = int.from_bytes(random_bytes(7))
+    boot = last + 1 + nonce % _BOOT_STEP_MAX
     try:
         await write_using_reserve(disk, BOOT_FILE, [_encode_boot_file(boot)])
     # The disk is probably full, so report a normal error instead of a bug.
     except OSError as error:
         raise SyncFailed(f"{BOOT_FILE}: {error.strerror}") from error
-    return boot
+    return Start(last, boot, nonce, ANY_POSITION)
 
 
 def _encode_boot_file(boot: int) -> bytes:

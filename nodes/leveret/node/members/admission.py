@@ -162,7 +162,7 @@ class JoinHandler:
         """Return the name that this node got in an earlier attempt, or else generate one."""
         model, peer = self._catalog.model, str(request.address)
         for node in model.nodes():
-            # Two nodes may have the same incarnation (a timestamp), but not also the same address.
+            # Two nodes may have the same incarnation, but not also the same address.
             if (node.incarnation, node.peer) == (request.incarnation, peer):
                 return node.name
         return f"node-{model.next_node_id}"

@@ -86,8 +86,8 @@ class Membership:
     is_founding: bool = False
     """Whether this node has started to bootstrap the cluster, but may not have finished."""
     restored: int = 0
-    """The Unix time in milliseconds at which the cluster was restored from a back-up, or 0 if it
-    never was."""
+    """A random number if the cluster was restored from a back-up, or 0. In the back-up itself, it
+    is the Unix time in milliseconds at which that was taken."""
 
 
 class _MemberFile(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
@@ -116,13 +116,11 @@ async def load_or_create_membership(
     *,
     software: str,
     newest_format: int,
-    now_ms: int,
     random_bytes: Callable[[int], bytes],
 ) -> Membership:
     """Return the data folder's membership, creating it or joining a cluster if necessary.
 
     software, newest_format: this program's version and data format, sent when joining.
-    now_ms: Unix time in milliseconds, used as a new folder's incarnation.
 
     Raises:
         MembershipError: the configuration and folder disagree, or a join setting is missing.
@@ -140,16 +138,17 @@ async def load_or_create_membership(
             )
         member = await _updated_from_config(config, stored)
         if member_file.is_copy:
-            # Use the current time, not the back-up's, because a back-up may be restored more than
-            # once.
-            began_ms = max(now_ms, stored.incarnation + 1)
-            member = dataclasses.replace(member, incarnation=began_ms, restored=began_ms)
+            member = dataclasses.replace(
+                member,
+                incarnation=_incarnation_above(stored.incarnation, random_bytes),
+                restored=1 + int.from_bytes(random_bytes(7)),  # It may be restored more than once.
+            )
         if member != stored:
             await _write_member_file(disk, _to_file(member))
         else:
             await _sync_both_copies(disk, member_file)
         return member
-    incarnation = member_file.incarnation if member_file is not None else max(now_ms, 1)
+    incarnation = member_file.incarnation if member_file else 2 + int.from_bytes(random_bytes(4))
     if config.node.join is None:
         member = _initial_membership(config, incarnation)
         await _write_member_file(disk, _to_file(member))
@@ -209,21 +208,27 @@ async def save_members(
     return changed
 
 
-async def renew_incarnation(disk: Disk, member: Membership, *, now_ms: int) -> Membership:
+def _incarnation_above(known: int, random_bytes: Callable[[int], bytes]) -> int:
+    """Take a random step, because a lost folder may have started from the same number."""
+    return known + 1 + (int.from_bytes(random_bytes(3)) >> 4)
+
+
+async def renew_incarnation(
+    disk: Disk, member: Membership, random_bytes: Callable[[int], bytes], *, above: int = 0
+) -> Membership:
     """Store a new incarnation after the data was lost or damaged; return the new membership.
 
     Raises:
         SyncFailed: the write failed, which is fatal.
     """
-    renewed = dataclasses.replace(
-        member, incarnation=max(member.incarnation + 1, now_ms), is_founding=False
-    )
+    incarnation = _incarnation_above(max(member.incarnation, above), random_bytes)
+    renewed = dataclasses.replace(member, incarnation=incarnation, is_founding=False)
     await _write_member_file(disk, _to_file(renewed))
     return renewed
 
 
 async def write_backup_membership(
-    disk: Disk, *, cluster: str, node: int, name: str, boot: int, now_ms: int
+    disk: Disk, *, cluster: str, node: int, name: str, incarnation: int, boot: int, now_ms: int
 ) -> None:
     """Mark a folder of copied data as a standalone node, which others can join later.
 
@@ -238,7 +243,8 @@ async def write_backup_membership(
         cluster=cluster,
         node=number,
         name=name,
-        incarnation=now_ms,
+        incarnation=max(incarnation, 1),
+        restored=now_ms,
         is_founder=True,
         listen=None,
         members={number: at},

@@ -24,6 +24,7 @@ _QUARANTINED_FOLDERS: Final = ("segments", "snapshots")
 RECOVERY_BLOCKED_FILE: Final = "segments/stuck"
 """The marker file that exists while the other nodes can't repair this node. An operator may discard
 data only while it exists."""
+LAST_ANSWERS_S: Final = 5.0
 REPORT_INTERVAL_S: Final = 10.0
 """How often a node that can't recover logs the reason."""
 
@@ -124,6 +125,13 @@ async def recover_in_cluster(folder: RecoveryFolder, disk: Disk, peers: Peers) -
     with suppress(FileNotFoundError):
         disk.remove(RECOVERY_BLOCKED_FILE)
     return True
+
+
+async def answer_repairs(folder: RecoveryFolder, peers: Peers) -> None:
+    """Let the other nodes query this folder for a moment, before its node gives up."""
+    RepairRpc(peers, {group.log.group_id: group for group in folder.groups})
+    with trio.move_on_after(LAST_ANSWERS_S):
+        await peers.run()
 
 
 async def _report_blockers(

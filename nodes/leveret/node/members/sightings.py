@@ -1,0 +1,73 @@
+"""Stores a folder's starts and its sightings of the peers (see `transport.witness`).
+
+Both files are only evidence. If one is lost, a copy may go unnoticed, but no folder is accused.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+from contextlib import closing, suppress
+from itertools import chain
+from typing import Final
+
+import trio
+from xxhash import xxh3_64_digest
+
+from leveret.storage import Disk, Journal
+from leveret.transport.witness import Sighting, Start, Witness
+
+STARTS_FILE: Final = "starts"
+SIGHTINGS_FILE: Final = "sightings"
+STARTS_MAX: Final = 1000
+WRITE_INTERVAL_S: Final = 0.05
+SYNC_INTERVAL_S: Final = 1.0
+ANY_POSITION: Final = 2**63 - 1
+
+
+def read_starts(disk: Disk) -> list[Start]:
+    """Return the folder's latest starts, oldest first."""
+    return [Start(*row) for row in _read_rows(disk, STARTS_FILE, 4)]
+
+
+async def open_witness(disk: Disk, journal: Journal, incarnation: int, start: Start) -> Witness:
+    """Record a start, before anything is written to the journal."""
+    if journal.is_incomplete:
+        starts = [start]  # The node catches up with whatever its peers have seen.
+    else:
+        starts = [*read_starts(disk), start._replace(position=journal.durable_position())]
+    with suppress(OSError):
+        await disk.write_atomically(STARTS_FILE, [_encode_rows(starts[-STARTS_MAX:])])
+    sightings = {node: Sighting(*row) for node, *row in _read_rows(disk, SIGHTINGS_FILE, 5)}
+    return Witness(incarnation, starts, journal.durable_position, sightings)
+
+
+async def store_sightings(disk: Disk, witness: Witness) -> None:
+    """Write the sightings when they change. Syncs are rare, so that they don't delay confirms."""
+    while True:
+        await witness.changed.wait()
+        with suppress(OSError), closing(disk.open_for_append(SIGHTINGS_FILE)) as file:
+            with trio.move_on_after(SYNC_INTERVAL_S):
+                while True:
+                    witness.changed = trio.Event()
+                    rows = ((node, *seen) for node, seen in witness.sightings.items())
+                    file.overwrite(0, _encode_rows(rows))
+                    await trio.sleep(WRITE_INTERVAL_S)
+                    await witness.changed.wait()
+            await file.sync()
+        await trio.sleep(WRITE_INTERVAL_S)
+
+
+def _encode_rows(rows: Iterable[Iterable[int]]) -> bytes:
+    numbers = list(chain.from_iterable(rows))
+    body = struct.pack(f"<{len(numbers)}Q", *numbers)
+    return xxh3_64_digest(body) + len(body).to_bytes(8) + body
+
+
+def _read_rows(disk: Disk, name: str, width: int) -> Iterable[tuple[int, ...]]:
+    with suppress(FileNotFoundError), closing(disk.open_for_read(name)) as file:
+        data = file.read(0, 1 << 20)
+        body = data[16 : 16 + int.from_bytes(data[8:16])]
+        if xxh3_64_digest(body) == data[:8]:
+            return struct.iter_unpack(f"<{width}Q", body)
+    return ()
