@@ -325,6 +325,14 @@ class SimulatedDisk:
         self._handle.revoke()
         return SimulatedDisk(self._rng, faults=self.faults, folder=self._folder)
 
+    def copy(self) -> SimulatedDisk:
+        """Return a snapshot of everything that was written so far, and leave this disk in use."""
+        files = {name: _File() for name in self._folder.files}
+        for name, file in files.items():
+            file.content[:] = file.durable_content[:] = self._folder.files[name].content
+        faults = DiskFaults()
+        return SimulatedDisk(self._rng, faults=faults, folder=_Folder(self._rng, faults, files))
+
     def power_loss(self) -> SimulatedDisk:
         """Simulate a power loss, which loses a random part of the unsynced data.
 

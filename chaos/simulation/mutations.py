@@ -258,6 +258,45 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ),
         simulator=SCRIPTED,
     ),
+    "clone-admitted": Mutation(
+        "a new process takes the link of a node that still answers",
+        SourceEdit("leveret.transport.link:Link.answers", "return True", "self.fail('replaced')"),
+        needs="copy",
+    ),
+    "copy-votes": Mutation(
+        "a node ignores that its peers have seen a longer journal",
+        SourceEdit(
+            "leveret.transport.witness:Witness._has_been_through",
+            "return seen.position <= start.position",
+            "return True",
+        ),
+        needs="copy",
+    ),
+    "sightings-forgotten": Mutation(
+        "a node that restarts forgets how far its peers had got",
+        SourceEdit(
+            "leveret.node.members.sightings:store_sightings",
+            "_encode_rows(rows)",
+            "_encode_rows(())",
+        ),
+        needs="copy",
+    ),
+    "unsynced-position-announced": Mutation(
+        "a node announces more of its journal than a power cut leaves",
+        SourceEdit(
+            "leveret.storage.journal:Journal.durable_position",
+            "| active.durable_bytes",
+            "| active.capacity",
+        ),
+        kinds=("power", "outage"),
+    ),
+    "fork-unnoticed": Mutation(
+        "two logs count as equal if their terms are",
+        SourceEdit(
+            "leveret.consensus.repair.forks:watch_for_forks", "peers.on_up(send_marks)", "pass"
+        ),
+        simulator=SCRIPTED,
+    ),
     "repeats-admitted": Mutation(
         "a batch that was sent again is applied again",
         SourceEdit(

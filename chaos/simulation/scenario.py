@@ -25,6 +25,7 @@ from chaos.simulation import gray_failures, node_removal, replica_moves
 from chaos.simulation import maintenance as planned_work
 from chaos.simulation.address_changes import change_addresses, draws_address_changes
 from chaos.simulation.amqp10 import Amqp10Clients
+from chaos.simulation.copies import draw_copy, run_copy
 from chaos.simulation.delays import DelayRun, DelayScenario, generate_delay_scenario
 from chaos.simulation.faults import FAULT_KINDS, Nemesis, ScheduledFault, generate_faults
 from chaos.simulation.load import generate_load
@@ -130,6 +131,12 @@ class SimulationPlan:
         """Whether nodes restart at other addresses after the other faults."""
         is_excluded = self.has_written_queue or self.delays or not self.faults
         return not is_excluded and draws_address_changes(self.seed)
+
+    @property
+    def copy(self) -> str:
+        """How a copy of a node's disk is used after the other faults, or "" if there is none."""
+        is_excluded = self.has_written_queue or self.delays or self.placement or not self.faults
+        return "" if is_excluded else draw_copy(self.seed)
 
     @property
     def skips_lease_waits(self) -> bool:
@@ -437,6 +444,8 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
                 )
             problems += await planned_work.run_maintenance(world, history, plan.maintenance)
             problems += await gray_failures.run_gray_failure(clients, plan.gray_failure)
+            if plan.copy:
+                problems += await run_copy(world, history, plan.copy)
             if plan.has_address_changes:
                 problems += await change_addresses(world, history)
             if problems:

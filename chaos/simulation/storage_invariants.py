@@ -15,7 +15,8 @@ from chaos.simulation.process import CURRENT_PROCESS
 from chaos.simulation.world import SimulatedCluster
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.consensus.state.manifest import SnapshotManifest
-from leveret.storage import GroupLog
+from leveret.server import boot
+from leveret.storage import Disk, GroupLog
 from leveret.storage.segments import segment_name
 from leveret.storage.sparse import is_sparse
 from leveret.storage.table import UNWRITTEN_SEGMENT
@@ -32,12 +33,13 @@ class StorageInvariants:
     @contextmanager
     def checked(self) -> Iterator[None]:
         """Check the rules for the duration of the block."""
-        observers: list[tuple[type, str, Callable[..., None]]] = [
+        observers: list[tuple[object, str, Callable[..., None]]] = [
             (GroupLog, "append", self._on_append),
             (GroupLog, "repair", self._on_repair),
             (GroupLog, "on_synced", self._on_synced),
             (SnapshotManifest, "encode", self._on_snapshot),
             (ShardMachine, "restore", self._on_restore),
+            (boot, "mark_incomplete", self._on_outdated),
         ]
         with ExitStack() as stack:
             for owner, name, observer in observers:
@@ -67,7 +69,8 @@ class StorageInvariants:
         if host is None or (replicas := self._world.replicas(host.node_id)) is None:
             return
         journal, table = replicas.journal, log.table
-        if journal.durable_count < journal.appended_count:
+        # A node that repairs its folder has opened the journal again.
+        if log not in journal.logs or journal.durable_count < journal.appended_count:
             return
         if (row := log.locate(log.durable_index)) is not None:
             is_synced = host.disk.is_synced(segment_name(row.segment), row.offset)
@@ -76,6 +79,11 @@ class StorageInvariants:
             for index, segment in zip(table.indexes, table.segments, strict=True):
                 is_known = segment != UNWRITTEN_SEGMENT or index in log.damaged_entries
                 self._require(is_known, f"entry {index} is only in memory")
+
+    def _on_outdated(self, _: object, disk: Disk) -> None:
+        for host in self._world.hosts.values():
+            is_intact = host.disk is disk and host.disk_count == 1 and not host.has_bad_disk
+            self._require(not is_intact, "an original data folder was taken for a copy")
 
     def _on_snapshot(self, encoded: bytes, manifest: SnapshotManifest) -> None:
         decoded = SnapshotManifest.decode(encoded)

@@ -55,7 +55,6 @@ from leveret.node.configuration.sections import (
 )
 from leveret.node.configuration.units import StaticMember
 from leveret.node.endpoints import Endpoints
-from leveret.node.members.membership import MEMBER_FILE
 from leveret.node.repair.folder import DataLost
 from leveret.server import boot
 from leveret.server.environment import Environment, ManagementServer
@@ -131,10 +130,8 @@ class SimulatedHost:
         self.disk = disk
         self.process: SimulatedNodeProcess | None = None
         self.clock_offset_ms = 0
-        self.highest_clock_offset_ms = 0
-        """The highest offset that the host's clock has had so far.
-
-        A new data folder must not get an earlier creation time than a previous one."""
+        self.exit_text = ""
+        """The error with which the node last exited."""
         self.start_count = 0
         self.start_blocker_count = 0
         """The number of faults that currently keep the node from starting."""
@@ -240,10 +237,11 @@ class SimulatedCluster:
             while host.start_blocker_count:
                 host.start_allowed = trio.Event()
                 await host.start_allowed.wait()
-            await self._run_node(host)
+            await self.run_node(host)
             await trio.sleep(self._restart_rng.uniform(*RESTART_DELAY_RANGE_S))
 
-    async def _run_node(self, host: SimulatedHost) -> None:
+    async def run_node(self, host: SimulatedHost) -> None:
+        """Run a host's node once, until it exits or is killed."""
         host.start_count += 1
         self._has_run_old_release |= host.newest_format < Format.CLUSTER_CLOCK
         process = host.process = SimulatedNodeProcess(host.name, host.address, self.apply_recorder)
@@ -278,13 +276,16 @@ class SimulatedCluster:
     def _check_exit(
         self, host: SimulatedHost, process: SimulatedNodeProcess, error: BaseException
     ) -> None:
-        if process.is_dead or host.is_retired:
+        if process.is_dead:
             return  # errors of a killed process don't count
         causes = list(_leaf_exceptions(error))
         if any(isinstance(cause, (trio.Cancelled, KeyboardInterrupt)) for cause in causes):
             raise error
         text = "; ".join(f"{type(cause).__name__}: {cause}" for cause in causes)
         self.trace(f"{host.name} ended: {text}")
+        host.exit_text = text
+        if host.is_retired:
+            return
         if host.has_bad_disk and all(isinstance(cause, DISK_ERRORS) for cause in causes):
             self.expected_exit_count += 1
             return
@@ -325,30 +326,21 @@ class SimulatedCluster:
         self.allow_start(node)
 
     def replace_disk(self, node: NodeId) -> None:
-        """Kill a node and give its host an empty disk, correcting the clock if necessary."""
+        """Kill a node and give its host an empty disk."""
         self.kill(node)
         host = self.hosts[node]
         host.disk_count += 1
         host.disk = SimulatedDisk(
             self.rng(f"disk {node} {host.disk_count}"), faults=host.disk.faults
         )
-        self.shift_clock(node, 0)
         self.trace(f"{host.name} has an empty disk")
 
     def shift_clock(self, node: NodeId, offset_ms: int) -> None:
-        """Shift a host's wall clock by `offset_ms`.
-
-        If the host has no data folder yet, its clock is never set below its highest value so far. A
-        new folder's incarnation number comes from the wall clock, and must exceed that of earlier
-        folders.
-        """
+        """Shift a host's wall clock by `offset_ms`."""
         host = self.hosts[node]
         if offset_ms:
             self._wrong_clocks.add(node)
         host.clock_offset_ms += offset_ms
-        if not host.disk.has_file(MEMBER_FILE):
-            host.clock_offset_ms = max(host.clock_offset_ms, host.highest_clock_offset_ms)
-        host.highest_clock_offset_ms = max(host.clock_offset_ms, host.highest_clock_offset_ms)
 
     @property
     def is_awaiting_node_id(self) -> bool:

@@ -78,14 +78,13 @@ def new_disk() -> SimulatedDisk:
     return SimulatedDisk(random.Random(1))
 
 
-async def start(config: NodeConfig, disk: Disk, *, now_ms: int = NOW_MS) -> Membership:
-    rng = random.Random(2)
+async def start(config: NodeConfig, disk: Disk, *, seed: int = 2) -> Membership:
+    rng = random.Random(seed)
     return await load_or_create_membership(
         config,
         disk,
         software="leveret test",
         newest_format=2,
-        now_ms=now_ms,
         random_bytes=rng.randbytes,
     )
 
@@ -108,7 +107,7 @@ async def test_a_node_alone_is_its_own_cluster_and_takes_no_links(tmp_path: Path
             cluster="leveret",
             node=ONE,
             name="node-1",
-            incarnation=NOW_MS,
+            incarnation=member.incarnation,
             is_founder=True,
             listen=None,
             members={ONE: HERE},
@@ -124,11 +123,11 @@ async def test_the_incarnation_is_the_folders_for_life(tmp_path: Path) -> None:
     config, disk = configured(tmp_path), new_disk()
     first = await start(config, disk)
 
-    again = await start(config, disk, now_ms=NOW_MS + 5)
-    other = await start(config, new_disk(), now_ms=NOW_MS + 5)
+    again = await start(config, disk, seed=5)
+    other = await start(config, new_disk(), seed=5)
 
     assert first == again
-    assert NOW_MS + 5 == other.incarnation
+    assert first.incarnation != other.incarnation
 
 
 async def test_it_survives_a_loss_of_power(tmp_path: Path) -> None:
@@ -385,13 +384,13 @@ async def test_a_node_joins_at_its_first_start_and_is_a_member_later(
         config = joining(tmp_path, at)
         member = await start(config, disk)
     (request,) = requests
-    assert ("", "", NOW_MS) == (request.name, request.cluster, request.incarnation)
+    assert ("", "", member.incarnation) == (request.name, request.cluster, request.incarnation)
     assert (
         Membership(
             cluster="hares",
             node=TWO,
             name="node-2",
-            incarnation=NOW_MS,
+            incarnation=member.incarnation,
             is_founder=False,
             listen=request.address,
             members={ONE: at, TWO: request.address},
@@ -399,7 +398,7 @@ async def test_a_node_joins_at_its_first_start_and_is_a_member_later(
         == member
     )
 
-    assert member == await start(config, disk, now_ms=NOW_MS + 1)  # nobody is there to ask
+    assert member == await start(config, disk, seed=1)  # nobody is there to ask
     assert (
         "this node is already a member of the cluster, so it does not join again" in caplog.messages
     )
@@ -426,9 +425,9 @@ async def test_who_asks_again_after_a_crash_is_the_same(tmp_path: Path) -> None:
         disk = disk.power_loss()
         assert read_membership(disk) is None
         with pytest.raises(HandshakeRefused, match="not now"):
-            await start(joining(tmp_path, at), disk, now_ms=NOW_MS + 77)
+            await start(joining(tmp_path, at), disk, seed=77)
 
-    assert [NOW_MS, NOW_MS] == [request.incarnation for request in requests]
+    assert [requests[0].incarnation] * 2 == [request.incarnation for request in requests]
 
 
 async def test_a_folder_with_data_does_not_join(tmp_path: Path) -> None:

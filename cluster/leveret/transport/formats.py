@@ -62,6 +62,7 @@ class Format:
     BALANCES: Final = 8
     CLUSTER_CLOCK: Final = 8
     DELAY_QUEUES: Final = 8  # before it, an exchange's delayed messages wait in their destinations
+    FORK_CHECKS: Final = 8
     INTAKE: Final = 8  # blocked and sealed queues; requests for room
     LEASES: Final = 8
     MQTT_SESSION_END: Final = 8

@@ -226,13 +226,20 @@ class Link:
 
     async def answers(self) -> bool:
         """Return True once the peer acknowledges a new frame, or False once the link fails."""
-        sent_bytes = self._acked_bytes + self._resend_buffer.size
-        if not self.session_id:
-            self.fail("a newer connection to the same node replaces this one")
-        self._send_ack()
-        while self.failure_reason is None and self._acked_bytes <= sent_bytes:  # noqa: ASYNC110 - rare
+        sent_bytes, received_bytes = (
+            self._acked_bytes + self._resend_buffer.size,
+            self._received_bytes,
+        )
+        if self.session_id:
+            self._send_ack()
+        while self.failure_reason is None:
+            # The oldest releases send only keepalives.
+            if self._acked_bytes > sent_bytes or (
+                not self.session_id and self._received_bytes > received_bytes
+            ):
+                return True
             await trio.sleep(self._config.retry_min_s)
-        return self.failure_reason is None
+        return False
 
     def take_activity(self, now_s: float) -> bool:
         """Return whether any byte has arrived since the last call, or the peer is pausing."""

@@ -63,6 +63,8 @@ log = logging.getLogger("leveret.transport")
 
 
 STATE_CHANNEL = "#state"
+STATE_INTERVAL_S = 0.02
+"""The minimum time between two announcements of the journal's end, which keeps them cheap."""
 
 PAUSE_NOTICE_S = 0.01
 """The time that the links get to write the announcement of a pause."""
@@ -74,6 +76,7 @@ class Peers:
     __slots__ = (
         "_accepts_unknown",
         "_agreed_format",
+        "_announce_at_s",
         "_before_link_hook",
         "_client_tls",
         "_dial_count",
@@ -169,6 +172,7 @@ class Peers:
         self._relays = TunnelManager(self._links, self._on_tunnel)
         self._handlers[RELAY_CHANNEL] = self._relays.receive
         self._witness, self._has_probed = witness, trio.Event()
+        self._announce_at_s = 0.0
         self._handlers[STATE_CHANNEL] = self._on_state
         # The incarnation of each member that the cluster has admitted.
         self._incarnations: dict[NodeId, int] = {}
@@ -437,6 +441,7 @@ class Peers:
     async def _tick_forever(self, nursery: trio.Nursery) -> None:
         while True:
             await trio.sleep(tick_interval_s(self.config))
+            self.announce_state()
             has_majority = self.has_responsive_majority
             for link in list(self._links.values()):
                 link.tick(has_majority=has_majority)
@@ -464,8 +469,8 @@ class Peers:
 
     def announce_state(self) -> None:
         """Tell the peers how far the journal goes, together with the next message."""
-        if self._links and self._witness is not None:
-            state = self._witness.own_state()
+        if self._links and self._witness and (now_s := trio.current_time()) >= self._announce_at_s:
+            self._announce_at_s, state = now_s + STATE_INTERVAL_S, self._witness.own_state()
             for link in self._links.values():
                 if link.peer_hello.testimony:
                     link.enqueue(STATE_CHANNEL, state, is_urgent=False)
@@ -474,8 +479,7 @@ class Peers:
         # An empty folder that was started by mistake must not erase what is known of the real one.
         witness = self._witness
         if witness and are_integers(state, 4) and self._incarnations.get(node) in {None, state[0]}:
-            witness.sightings[node] = Sighting(*state)
-            witness.changed.set()
+            witness.record(node, Sighting(*state))
 
     def _testimony(self, node: NodeId | None, *, is_taken: bool = False) -> Testimony | None:
         if (witness := self._witness) is None:
@@ -897,7 +901,7 @@ class Peers:
         self._links[node] = link
         self._dialler.on_link_up(link)
         if self._witness is not None:
-            self._witness.has_linked = True
+            self._witness.has_linked, self._announce_at_s = True, 0.0
             self.announce_state()
         if peer.is_recovering:
             return

@@ -1,6 +1,6 @@
 """Finds out whether a node runs on an older copy of its data folder.
 
-After each sync, a node tells its peers how far its journal goes. They remember this *sighting*, and
+As it syncs, a node tells its peers how far its journal goes. They remember this *sighting*, and
 repeat it in each handshake. The node compares it with the starts that its folder has been through.
 Only durable positions are announced, so no crash or power cut makes a folder look like a copy.
 
@@ -83,6 +83,12 @@ class Witness:
     def own_state(self) -> tuple[int, int, int, int]:
         """Return the fields of the `Sighting` that the peers should remember."""
         return self._incarnation, self.boot, self._starts[-1].nonce, self._position()
+
+    def record(self, node: int, seen: Sighting) -> None:
+        """Remember what a peer has announced."""
+        if self.sightings.get(node) != seen:
+            self.sightings[node] = seen
+            self.changed.set()
 
     def is_outdated(self, testimony: Testimony) -> bool:
         """Return whether the testimony shows a state that this folder has never had."""

@@ -20,6 +20,7 @@ from leveret.consensus import (
     Replicas,
     ReplicasConfig,
 )
+from leveret.consensus.repair.forks import watch_for_forks
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.machine.poison_commands import PoisonCommandStore
 from leveret.node.members.cluster_clock import ClusterClock
@@ -196,6 +197,7 @@ def build_consensus_stack(
         )
     except (CorruptSnapshot, BadSnapshot, DamagedEntry) as error:
         raise DamagedFolder(error) from error
+    watch_for_forks(peers, [group.member.log for group in replicas.groups])
     witness.session_boot = lambda node: max(
         group.member.applier.sessions.last_applied_batch(NodeId(node))[0]
         for group in replicas.groups

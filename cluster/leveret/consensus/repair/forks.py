@@ -1,0 +1,68 @@
+"""Detects a *fork*: two logs with different committed entries at the same index and term.
+
+A node that runs on an older copy of its folder may vote twice in one term. Raft compares only
+terms, so it would mix the two logs. Their entries' timestamps tell them apart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from leveret.consensus.entries import NO_OP, is_configuration_entry, payload_timestamp, view_payload
+from leveret.consensus.errors import SafetyViolation
+from leveret.storage import DamagedEntry, GroupLog
+from leveret.transport import NodeId, Peers
+from leveret.transport.formats import Format
+
+CHANNEL: Final = "forks"
+SEARCHED_ENTRIES_MAX: Final = 16
+
+Mark = tuple[int, int, int]
+"""The index, term and timestamp of a committed entry."""
+
+
+def timestamp_of(command: bytes, group: int, index: int) -> int:
+    """Return the timestamp of a stored entry, or 0 if it has none."""
+    if command == NO_OP or is_configuration_entry(command):
+        return 0
+    return payload_timestamp(view_payload(command, group, index))
+
+
+def _mark_at(log: GroupLog, index: int) -> Mark | None:
+    with suppress(DamagedEntry):
+        if log.first_index <= index <= min(log.commit_index, log.last_index):
+            stamp_ms = timestamp_of(log.command_at(index, skip_cache=True), log.group_id, index)
+            return (index, log.term_at(index), stamp_ms) if stamp_ms else None
+    return None
+
+
+def last_mark(log: GroupLog) -> Mark | None:
+    """Return the mark of the last committed entry that has a timestamp."""
+    marks = (_mark_at(log, log.commit_index - back) for back in range(SEARCHED_ENTRIES_MAX))
+    return next(filter(None, marks), None)
+
+
+def watch_for_forks(peers: Peers, logs: Sequence[GroupLog]) -> None:
+    """Compare the logs with each peer that connects. The node with the original entries stops."""
+
+    def send_marks(node: NodeId) -> None:
+        for log in logs if peers.newest_format(node) >= Format.FORK_CHECKS else ():
+            if mark := last_mark(log):
+                peers.send(node, CHANNEL, (log.group_id, *mark))
+
+    def compare(node: NodeId, payload: object) -> None:
+        match payload:
+            case (int(group), int(index), int(term), int(stamp_ms)) if 0 <= group < len(logs):
+                own = _mark_at(logs[group], index)
+                if own is None or own[1] != term or own[2] == stamp_ms:
+                    return
+                if own[2] < stamp_ms:
+                    raise SafetyViolation(
+                        f"node {node} has replaced the committed entry {index} of group {group}"
+                    )
+                peers.send(node, CHANNEL, (group, *own))
+
+    peers.on_up(send_marks)
+    peers.on_message(CHANNEL, compare)
