@@ -64,7 +64,7 @@ class Hello:
     address: Address | None = None
     """Where the sender can be dialled. Releases before format 8 neither send nor read it."""
     testimony: Testimony | None = None
-    """What the sender knows about the receiver. Releases before format 8 know nothing of it."""
+    """The sender's knowledge of the receiver. Releases before format 8 ignore it."""
 
     def payload(self) -> dict[str, object]:
         """Return the frame's payload."""

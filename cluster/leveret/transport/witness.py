@@ -44,7 +44,7 @@ class Sighting(NamedTuple):
 
 
 class Testimony(NamedTuple):
-    """What the sender of a hello knows about `node`, which it expects to be the receiver.
+    """A peer's knowledge of `node`, which it expects to receive its hello.
 
     incarnation: the one that the cluster has admitted.
     session_boot: the highest boot number under which a command was applied.
