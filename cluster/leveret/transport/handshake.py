@@ -80,7 +80,7 @@ class Hello:
             "boot": me.boot,
             "software": me.software,
             "format": me.newest_format,
-            "restored": me.restored_at_ms,
+            "restored": me.restore_id,
             "recovering": int(me.is_recovering),
             "instance": me.instance_id,
             "dial": self.dial_number,
@@ -103,7 +103,7 @@ class Hello:
             boot=fields.integer("boot"),
             software=fields.text("software"),
             newest_format=fields.format_version(),
-            restored_at_ms=fields.optional_integer("restored"),
+            restore_id=fields.optional_integer("restored"),
             is_recovering=bool(fields.optional_integer("recovering")),
             instance_id=fields.byte_string("instance", low=1, high=64),
         )
@@ -207,7 +207,7 @@ class Handshaker:
             raise HandshakeRefused(
                 f"node {peer.node} belongs to the cluster {peer.cluster!r}, not to {me.cluster!r}"
             )
-        if peer.restored_at_ms != me.restored_at_ms:
+        if peer.restore_id != me.restore_id:
             raise HandshakeRefused(
                 f"nodes {peer.node} and {me.node} are no longer in the same cluster, because one "
                 "of them was restored from a back-up"

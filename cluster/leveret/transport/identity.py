@@ -36,7 +36,7 @@ class Identity:
     """The software's name and version, for the peer's log."""
     newest_format: int = 1
     """The newest version of the cluster's data and message format that the node supports."""
-    restored_at_ms: int = 0
+    restore_id: int = 0
     """A random number if the cluster was restored from a backup, or 0. This distinguishes
     it from the original cluster, which has the same name and secrets."""
     is_recovering: bool = False

@@ -81,7 +81,7 @@ class JoinResult:
     """The addresses of all members, including this node."""
     credentials: ClusterCredentials
     """The credentials, which are also saved in the folder."""
-    restored_at_ms: int = 0
+    restore_id: int = 0
     """When the cluster was restored from a backup, or 0."""
 
 
@@ -359,5 +359,5 @@ class _JoinClient:
             address=request.address,
             members=dict(admission.members),
             credentials=credentials,
-            restored_at_ms=admitted.restored_at_ms,
+            restore_id=admitted.restore_id,
         )

@@ -171,7 +171,7 @@ class AdmittedFrame:
     cluster: str
     admission: JoinAdmission
     certificates: IssuedCertificates | None
-    restored_at_ms: int = 0
+    restore_id: int = 0
     """When the cluster was restored from a backup, or 0."""
 
     def payload(self) -> dict[str, object]:
@@ -188,7 +188,7 @@ class AdmittedFrame:
             "authority": certified.authority if certified else b"",
             "authority_key": certified.authority_key if certified else b"",
             "certificate": certified.certificate if certified else b"",
-            "restored": self.restored_at_ms,
+            "restored": self.restore_id,
         }
 
     @classmethod
@@ -219,7 +219,7 @@ class AdmittedFrame:
             cluster=fields.text("cluster"),
             admission=admission,
             certificates=certified,
-            restored_at_ms=fields.optional_integer("restored"),
+            restore_id=fields.optional_integer("restored"),
         )
 
 

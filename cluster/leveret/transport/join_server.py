@@ -169,7 +169,7 @@ class JoinServer:
                     certificates=self._issue_certificates(authority, request, admission)
                     if authority
                     else None,
-                    restored_at_ms=self._handshaker.identity.restored_at_ms,
+                    restore_id=self._handshaker.identity.restore_id,
                 )
         finally:
             self._active_joins -= 1

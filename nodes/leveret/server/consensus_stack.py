@@ -117,7 +117,7 @@ def build_transport(
         boot=witness.boot,
         software=SOFTWARE,
         newest_format=environment.newest_format,
-        restored_at_ms=membership.restored,
+        restore_id=membership.restored,
         is_recovering=is_recovering,
         instance_id=environment.secure_random_bytes(16),
     )

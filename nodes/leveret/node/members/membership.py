@@ -459,7 +459,7 @@ async def _join_cluster(
         is_founder=False,
         listen=config.peers.listen._replace(port=joined.address.port),
         members=joined.members,
-        restored=joined.restored_at_ms,
+        restored=joined.restore_id,
     )
 
 
