@@ -51,6 +51,7 @@ async def follower_in_another_term_unseats() -> bool:
     """Whether a leader that rests hears of a follower's newer term before that one asks around."""
     async with world() as it:
         await rest(it)
+        await trio.sleep(0.03)  # The answer to a message in flight would tell the new term, too.
         leader, follower = it[ONE].group, it[TWO].group
         term, last = leader.term, follower.status().last_index
         # The third one seems to stand, as if it had been told to.
