@@ -119,6 +119,24 @@ async def test_no_message_overtakes_a_refused_one(sender, limit, nodes, autojump
                     await message.ack()
 
 
+@pytest.mark.parametrize("sender", ["processor", "shovel"])
+async def test_a_sender_keeps_up_with_the_consumer_of_a_short_queue(sender, autojump_clock) -> None:
+    async with lab(queues=("in",)) as here, here.client.channel() as channel:
+        await trio.sleep(5)
+        limit = {"x-max-length": 5, "x-overflow": "reject-publish"}
+        await channel.declare_queue("small", arguments=limit)
+        await channel.bind_queue("small", "amq.fanout", "")
+        await publish(here, *[b"1"] * 100)
+        await start(here, sender)
+        count = 0
+        async with channel.consume("small", prefetch=2) as came:
+            with trio.move_on_after(5):
+                async for message in came:
+                    await message.ack()
+                    count += 1
+    assert count == 100
+
+
 @pytest.mark.parametrize("sender", ["dead letters", "processor", "shovel"])
 async def test_a_node_without_a_replica_waits_without_writing(
     sender: str, autojump_clock, monkeypatch

@@ -44,6 +44,8 @@ STOP_TIMEOUT_S: Final = 3.0
 """How long a stopping processor may take to finish its work in progress."""
 RETRY_DELAY_S: Final = 1.0
 """The delay before a retry, for example after a queue was full or had another consumer."""
+FIRST_PAUSE_S: Final = 0.05
+"""The pause after a refusal. It doubles up to `RETRY_DELAY_S` while nothing gets through."""
 BUFFERED_BYTES_MAX: Final = 16 << 20
 """The maximum total size of a processor's unacknowledged input and unconfirmed output.
 
@@ -111,6 +113,8 @@ class ProcessorActor(InProcessChannel):
         self._last_batch_id = 0
         self._postponed_batches: dict[str, list[OutputBatch]] = {}
         """The output batches waiting for a retry, in order, by destination."""
+        self._pauses_s: dict[str, float] = {}
+        """The next pause for each destination that has taken nothing since its last one."""
         self._unacked_bytes = 0
         """The total size of the messages in `unacked`."""
         self.output_bytes = 0
@@ -136,7 +140,7 @@ class ProcessorActor(InProcessChannel):
                 one.in_flight_count and one.destination == message.destination
                 for one in self._unconfirmed_batches.values()
             ):
-                self._retry_later(message)  # Those may be refused too, and must keep their order.
+                self._pause(message.destination)  # Those may be refused too, and come first.
             case _RetryPublish():
                 for output in self._postponed_batches.pop(message.destination, ()):
                     self._send_batch(output)
@@ -331,8 +335,13 @@ class ProcessorActor(InProcessChannel):
         """
         if output.destination not in self._postponed_batches:
             self._postponed_batches[output.destination] = []
-            self._retry_later(_RetryPublish(output.destination))
+            self._pause(output.destination)
         insort(self._postponed_batches[output.destination], output, key=lambda one: one.batch_id)
+
+    def _pause(self, destination: str) -> None:
+        pause_s = self._pauses_s.get(destination, FIRST_PAUSE_S)
+        self._pauses_s[destination] = min(pause_s * 2, RETRY_DELAY_S)
+        self._retry_later(_RetryPublish(destination), pause_s)
 
     def _send_batch(self, output: OutputBatch) -> None:
         if output.batch_id not in self._unconfirmed_batches:
@@ -369,6 +378,8 @@ class ProcessorActor(InProcessChannel):
             refused += result.unroutable
         elif refused:
             self.stats.waits_for = "the destination refuses messages: a queue is full or down"
+        if len(refused) < len(run.records):
+            self._pauses_s.pop(output.destination, None)
         output.on_complete(run, refused)
         if output.in_flight_count:
             return
@@ -431,5 +442,5 @@ class ProcessorActor(InProcessChannel):
         self._unacked_bytes = self.output_bytes = 0
         self.cancel_as_node()
 
-    def _retry_later(self, message: object) -> None:
-        self.context.timers.send_after(RETRY_DELAY_S, cast("object", self.ref), message)  # type: ignore[arg-type]
+    def _retry_later(self, message: object, delay_s: float = RETRY_DELAY_S) -> None:
+        self.context.timers.send_after(delay_s, cast("object", self.ref), message)  # type: ignore[arg-type]
