@@ -221,6 +221,31 @@ async def test_replies_return_to_the_old_broker_only_while_their_shovel_exists(
         assert await there.bodies("caller", 3) == numbered(3)
 
 
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_replies_return_through_the_exchanges_that_the_old_broker_has(nodes: int) -> None:
+    async with site(1, nodes, queues=(RETURN_QUEUE,)) as here, site(2) as there:
+        await there.declare("caller", "amq.direct", "key")
+        ends = {"src_queue": RETURN_QUEUE, "dest_uri": there.uri}
+        await here.shovel(RETURN_QUEUE, src_prefetch_count=2, **ends)
+        async with here.client.channel() as channel:
+            await channel.declare_exchange("only here", "fanout")
+        for exchange in ("only here", "amq.direct"):
+            await here.publish("key", *numbered(5), exchange=exchange, mandatory=False)
+        assert await there.bodies("caller", 5) == numbered(5)
+        assert (await here.counts(RETURN_QUEUE)).messages == 0
+
+
+async def test_a_shovelled_message_does_not_return_to_the_old_broker(leveret_drops) -> None:
+    leveret_drops.expect("unroutable", "amq.fanout")
+    async with site(1, queues=(RETURN_QUEUE,)) as here, site(2) as there:
+        await there.declare("seen", "amq.fanout", "")
+        await here.shovel(RETURN_QUEUE, src_queue=RETURN_QUEUE, dest_uri=there.uri)
+        await here.shovel(src_uri=there.uri, src_exchange="amq.fanout", dest_drop_unroutable=True)
+        await trio.sleep(5)
+        await there.publish("", b"once", exchange="amq.fanout")
+        assert await there.bodies("seen", 1) == [b"once"]
+
+
 async def test_a_message_that_keeps_its_routing_keeps_counting_its_deaths() -> None:
     death = {"queue": "work", "reason": "rejected", "count": 4}
     async with site(queues=("in", "failed")) as here, here.client.channel() as channel:

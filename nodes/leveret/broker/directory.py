@@ -273,8 +273,8 @@ class ActorDirectory:
         """Return the actor of an exchange, or None if there is no such exchange."""
         ref = self._exchanges.get((vhost, name))
         if ref is None and self.catalog.model.exchange(vhost, name) is not None:
-            divert = None if name else partial(self._return_to_old_broker, vhost)
-            reply = None if divert is None else partial(self.reply_router.publish, vhost, divert)
+            divert = partial(self._return_to_old_broker, vhost)
+            reply = None if name else partial(self.reply_router.publish, vhost, divert)
             state = self.routing_states[vhost, name] = RoutingState(vhost, self.drops, divert)
 
             def create_actor(_: Exception | None = None) -> ExchangeActor:
@@ -297,7 +297,7 @@ class ActorDirectory:
         return ref
 
     def _return_to_old_broker(self, vhost: str, batch: PublishBatch) -> bool:
-        """During a move, take a batch for a queue that doesn't exist here, such as a reply."""
+        """During a move, take a batch that no queue here gets, such as a reply."""
         model, key = self.catalog.model, batch.routing_key
         queue = model.queue(vhost, RETURN_QUEUE)
         if (
@@ -307,6 +307,10 @@ class ActorDirectory:
             # After a return, the sender can declare the queue, unless a broker has named it.
             or (batch.mandatory and (batch.is_forwarded or not key.startswith("amq.")))
         ):
+            return False
+        exchange = model.exchange(vhost, batch.exchange)
+        # A link may have brought the batch from that exchange at the old broker.
+        if batch.exchange and (batch.is_forwarded or exchange is None or exchange.internal):
             return False
         batch.pending_queue_count = batch.queue_count = 1
         if (ref := self.queue(queue.uid)) is None or not tell(ref, batch):

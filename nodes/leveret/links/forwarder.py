@@ -130,6 +130,17 @@ class Forwarder:
         self.unfinished[transfer] = None
         self._waiting.append(transfer)
 
+    def skip(self, exchange: str) -> None:
+        """Acknowledge the unsent messages for an exchange, without sending them."""
+        for line in self._waiting, self._postponed:
+            transfers = list(line)
+            line.clear()
+            for one in transfers:
+                if one.output.exchange == exchange:
+                    self._finish(one)
+                else:
+                    line.append(one)
+
     def attach(self, connection: Connection, channel: ChannelCore) -> None:
         """Publish on this channel from now on. The previous channel must be closed."""
         self._can_renumber = has_capability(connection, "publisher_renumbering")

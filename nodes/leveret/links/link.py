@@ -209,6 +209,9 @@ class Link:
         """Return a message's content header as it was published, and its position if it has one."""
         return take_position(message.header, self._position_header.encode())
 
+    async def before_send(self, destination: Connection, forwarder: Forwarder) -> None:
+        """Check the messages that are about to be sent."""
+
     def next_demand_poll_s(self, forwarder: Forwarder) -> float:
         """Return how soon to ask `wants_messages` again, if it depends on idle consumers."""
         self._demand_poll_s = (
@@ -412,6 +415,7 @@ class Link:
                     self._delays.reset()
                 status.is_blocked = connection.blocked is not None
                 if not (status.is_blocked or self.is_stopping):
+                    await self.before_send(connection, forwarder)
                     due_s = min(due_s, forwarder.send())
                 with trio.move_on_at(due_s):
                     await self._woken.wait()

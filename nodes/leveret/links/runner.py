@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
+from leveret.broker.direct_reply_to import RETURN_QUEUE
 from leveret.broker.holds import HOLD_PREFIX
 from leveret.catalog.commands import ClearParameter, Deleted, Restored
 from leveret.catalog.model import Binding, Exchange, Parameter, Policy, Queue
@@ -14,7 +15,7 @@ from . import LINK_COMPONENTS, SHOVEL, SHOVEL_PROGRESS
 from .definition import ShovelDefinition, UpstreamDefinition
 from .federation import ExchangeLink, QueueLink
 from .plan import LinkKey, plan_all, plan_federation
-from .shovel import Shovel
+from .shovel import ReturnShovel, Shovel
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -134,7 +135,8 @@ class LinkRunner:
     def _make_link(self, link: PlannedLink) -> Link:
         match link.definition, link.resource:
             case ShovelDefinition() as shovel, _:
-                return Shovel(link.key, shovel, self._services)
+                kind = ReturnShovel if link.key.name == RETURN_QUEUE else Shovel
+                return kind(link.key, shovel, self._services)
             case UpstreamDefinition() as upstream, Queue() as queue:
                 return QueueLink(link.key, upstream, queue, self._services)
             case UpstreamDefinition() as upstream, Exchange() as exchange:

@@ -20,7 +20,7 @@ from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.messages import GetCounts
 from leveret.broker.stream_arguments import OFFSET_ARGUMENT
 from leveret.catalog.commands import ClearParameter, SetParameter
-from leveret.client.errors import ClientError, NotFound
+from leveret.client.errors import ChannelClosed, ClientError, NotFound
 
 from . import SHOVEL, SHOVEL_PROGRESS
 from .definition import parse_shovel, uri_list
@@ -439,6 +439,30 @@ class Shovel(Link):
         return Bookmark(
             offset, digest.hexdigest(), is_forwarded, position.label if position else ""
         )
+
+
+class ReturnShovel(Shovel):
+    """Offers the old broker of a move the messages that no queue here gets."""
+
+    def __init__(self, key: LinkKey, definition: ShovelDefinition, services: LinkServices) -> None:
+        super().__init__(key, definition, services)
+        self._exists: dict[str, bool] = {}
+        self._forget_at_s = 0.0
+
+    async def before_send(self, destination: Connection, forwarder: Forwarder) -> None:
+        """Skip messages whose exchange exists only here. They would hold up the replies."""
+        if trio.current_time() >= self._forget_at_s:
+            self._exists, self._forget_at_s = {"": True}, trio.current_time() + POLL_INTERVAL_S
+        for exchange in sorted({one.output.exchange for one in forwarder.unfinished}):
+            if exchange not in self._exists:
+                try:
+                    async with destination.channel(confirms=False) as channel:
+                        await channel.declare_exchange(exchange, passive=True)
+                    self._exists[exchange] = True
+                except ChannelClosed as error:
+                    self._exists[exchange] = not isinstance(error, NotFound)
+            if not self._exists[exchange]:
+                forwarder.skip(exchange)
 
 
 def _offset_of(message: BaseMessage) -> int | None:

@@ -27,8 +27,8 @@ def find_cautions(
     if len(queues) - len(temporary) > 1:
         yield (
             "what a program sends to a permanent queue here waits until that queue's consumers "
-            "switch. If callers get their replies in such a queue, switch them together with "
-            "their service"
+            "switch. If callers get their replies in such a queue, or as mandatory messages, "
+            "switch them together with their service"
         )
     bound: dict[QueueKey, set[QueueKey]] = defaultdict(set)
     for one in bindings:
@@ -46,7 +46,9 @@ def find_cautions(
         if targets & temporary:
             yield (
                 f"exchange {name!r} in {vhost!r} routes to exclusive or auto-delete queues, which "
-                "don't move. Switch its publishers and their consumers together, or federate it"
+                "don't move. They get a message from here only if no queue here does. Unless they "
+                "are for replies, switch its publishers and their consumers together, or "
+                "federate it"
             )
     for one in queues:
         title, arguments = f"{one['name']!r} in {one['vhost']!r}", dict(one.get("arguments") or {})

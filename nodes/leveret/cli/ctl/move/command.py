@@ -102,7 +102,7 @@ class Move:
         self._definitions.copy()
         try:
             queues = self._watch(keeps_waiting=keeps_waiting)
-        except KeyboardInterrupt:
+        except BaseException:  # such as Ctrl-C, or a restart of the node
             self._target.warn(
                 "the move isn't complete. Queues that move go on, but no others start; run the "
                 "command again before you switch more consumers, or with --call-off to give up"
