@@ -74,7 +74,7 @@ _TUNING: Final = (
     r"|cluster_(partition_handling.*|keepalive_interval)|net_ticktime|queue_(master|leader)_locator"
     r"|management\.(rates_mode|http_log_dir|enable_queue_totals|db_cache_multiplier"
     r"|disable_(management_)?stats)|reverse_dns_lookups|definitions\.hashing_algorithm"
-    r"|prometheus\.(return_per_object_metrics|filter_\w+)|track_auth_attempt_source"
+    r"|prometheus\.filter_\w+|track_auth_attempt_source"
     r"|(management|prometheus|web_mqtt|web_stomp)\.(tcp|ssl|listener\.server)"
     r"\.(compress|backlog|\w+_timeout|max_keepalive|cowboy_opts\..*)"
     r"|web_(mqtt|stomp)\.((cowboy|ws|cowboy_ws)_opts\..*|use_file_handle_cache)"
@@ -153,6 +153,7 @@ REASONS: Final = {
     r"web_(mqtt|stomp)\.ws_path": "WebSocket clients connect to /ws",
     r"management\.cors\..*": "pages of other sites can't call the HTTP API",
     r"management\.path_prefix": "the management page is always at /",
+    r"prometheus\.return_per_object_metrics": "for each queue's rows, scrape /metrics/per-object",
     r"distribution\.listener\.interface|kernel\.inet_dist_use_interface": "the address for other"
     " nodes is in peers.listen",
     _TUNING: "Leveret doesn't need this tuning",
