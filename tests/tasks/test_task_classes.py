@@ -1,8 +1,11 @@
 """Task classes of a program's own: what they override is used wherever their tasks are called."""
 
+from contextvars import ContextVar
+from typing import get_type_hints
+
 import pytest
 
-from leveret.tasks import Task, chain, chord, group
+from leveret.tasks import Task, chain, chord, group, signals
 from leveret.tasks.exceptions import ImproperlyConfigured
 
 
@@ -77,6 +80,85 @@ async def test_every_call_goes_through_an_apply_async_of_its_own(app, leveret_wo
 
     assert ["hare", "hare", ["hare"] * 2, ["hare"] * 2, "hare", 7] == values
     assert [(), (1,), ("hare",), (2,), (3,), (4,), (5,), ([6],)] == calls[:8]
+
+
+@pytest.mark.parametrize("changes", [{}, {"args": ()}, {"kwargs": {}}, {"headers": {}}])
+async def test_a_retry_has_what_apply_async_adds(app, leveret_worker, changes):
+    class Marked(Task):
+        def apply_async(self, args=None, kwargs=None, **options):
+            options["headers"] = {"tenant": "hare"}
+            return super().apply_async(args or ["field"], {**kwargs, "user": "ann"}, **options)
+
+    @app.task(base=Marked, bind=True)
+    def marks(self, place=None, user=None):
+        if not self.request.retries:
+            raise self.retry(countdown=0, **changes)
+        return [place, user, self.request.get("tenant")]
+
+    async with leveret_worker(app):
+        assert ["field", "ann", "hare"] == await (await marks.send())
+
+
+@pytest.mark.parametrize("raises", [False, True])
+async def test_a_retry_is_sent_although_apply_async_refuses_it(app, leveret_worker, raises):
+    class Locked(Task):
+        def apply_async(self, args=None, kwargs=None, **options):
+            if not options.get("retries"):
+                return super().apply_async(args, kwargs, **options)
+            if raises:
+                raise RuntimeError("locked")
+            return None
+
+    @app.task(base=Locked, bind=True)
+    def page(self, number):
+        if not self.request.retries:
+            raise self.retry([number + 1], countdown=0)
+        return number
+
+    async with leveret_worker(app):
+        assert 2 == await (await page.send(1))
+
+
+@pytest.mark.parametrize("calls_run", [False, True])
+async def test_an_automatic_retry_has_the_context_of_call(app, leveret_worker, calls_run):
+    tenant, seen, retries = ContextVar("tenant", default=None), [], []
+
+    def publish(headers, **_):
+        headers["tenant"] = tenant.get() if headers["retries"] else "hare"
+
+    class Scoped(Task):
+        def __call__(self):
+            token = tenant.set(self.request.get("tenant"))
+            try:
+                return self.run() if calls_run else super().__call__()
+            finally:
+                tenant.reset(token)
+
+        def retry(self, **options):
+            retries.append(self.request.retries)
+            return super().retry(countdown=0, **options)
+
+    @app.task(base=Scoped, autoretry_for=[KeyError], max_retries=2)
+    def fail():
+        seen.append(tenant.get())
+        raise KeyError
+
+    signals.before_task_publish.connect(publish)
+    try:
+        async with leveret_worker(app):
+            with pytest.raises(KeyError):
+                await (await fail.send())
+    finally:
+        signals.before_task_publish.disconnect(publish)
+
+    assert (["hare"] * 3, [0, 1, 2]) == (seen, retries)
+
+
+def test_run_is_a_method_that_packages_can_inspect(app):
+    @app.task(bind=True)
+    def feed(self, carrots: int): ...
+
+    assert ("feed", {"carrots": int}) == (feed.run.__name__, get_type_hints(feed.run))
 
 
 def test_an_eager_signature_goes_through_it_too(app):

@@ -221,6 +221,8 @@ class Retry(TaskPredicate):
     """Its messages, if the task has built them."""
     is_separate = False
     """Whether it is sent even if the attempt calls `retry` or `replace` again."""
+    has_new_data = False
+    """Whether it replaces the call's arguments or headers."""
 
     def __init__(
         self,

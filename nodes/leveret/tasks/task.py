@@ -496,7 +496,7 @@ def task_from_function(
     task_class = make_task_class(function, base, {n: v for n, v in options.items() if n != "bind"})
     task = task_class.__new__(task_class)
     task.name = options.pop("name")
-    task.run = partial(function, task) if options.pop("bind", False) else function
+    task.run = MethodType(function, task) if options.pop("bind", False) else function
     task.__doc__ = function.__doc__
     task.__module__ = function.__module__
     task.__name__ = task.__qualname__ = function.__name__

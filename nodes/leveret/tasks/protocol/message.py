@@ -218,6 +218,8 @@ class Request:
     """For a task with `ordered_by`: a number that is higher for each later run of its key."""
 
     # These aren't dataclass fields, because copies of a request may be sent to other processes.
+    final_error = cast("Exception | None", None)
+    """The error for which an automatic retry has already been refused."""
     _saved_context = cast("Context | None", None)
     task_context = cast("Any", None)
     """In a worker, what builds the task's follow-ups: see `worker/task_context.py`."""

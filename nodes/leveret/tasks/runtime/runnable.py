@@ -12,7 +12,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from copy import deepcopy
 from datetime import datetime, timedelta
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, lru_cache, partial, wraps
 from random import Random
 from typing import Any, ClassVar, Final, Generic, ParamSpec, Protocol, TypeVar, cast
 
@@ -273,7 +273,30 @@ class RunnableTask(Generic[P, R, T]):
     @property
     def entry(self) -> Any:
         """The callable that a worker invokes: `run`, or the task if it overrides `__call__`."""
-        return self.run if type(self).__call__ is _DEFAULT_CALL else self
+        if type(self).__call__ is _DEFAULT_CALL:
+            return self.run
+        if self.autoretry_for and not (self.is_async or hasattr(self.run, "_autoretries")):
+            self.run = self._with_autoretry(self.run)
+        return self
+
+    def _with_autoretry(self, run: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap `run`, so that a retry is built in the context that `__call__` has set up."""
+
+        @wraps(run)
+        def retrying(*args: Any, **kwargs: Any) -> Any:
+            try:
+                return run(*args, **kwargs)
+            except Exception as error:
+                if self.request.called_directly:
+                    raise
+                if (replacement := self.autoretry(error)) is not error:
+                    raise replacement from error
+                self.request.final_error = error
+                raise
+
+        owner = getattr(run, "__self__", None)
+        vars(retrying).update(_autoretries=True, __self__=owner, __signature__=signature_of(run))
+        return retrying
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the task's function directly, in this process."""
@@ -322,7 +345,7 @@ class RunnableTask(Generic[P, R, T]):
         if errback["immutable"]:
             return False
         signature = signature_of(self.run)
-        if isinstance(self.run, partial) or not hasattr(self, "__wrapped__"):
+        if getattr(self.run, "__self__", None) is self or not hasattr(self, "__wrapped__"):
             try:
                 signature.bind(None, *errback["args"], **errback["kwargs"])
             except TypeError:
@@ -428,6 +451,7 @@ class RunnableTask(Generic[P, R, T]):
         retry_error.options = options
         # An `except Exception` that catches a plain retry, and retries again, means only one.
         retry_error.is_separate = not throw or args is not None or kwargs is not None
+        retry_error.has_new_data = args is not None or kwargs is not None or "headers" in options
         if not (throw and request.is_eager):  # as in Celery, an eager task may catch it for good
             self._set_next_attempt(retry_error)
         if throw:
@@ -455,6 +479,7 @@ class RunnableTask(Generic[P, R, T]):
             isinstance(error, TaskPredicate | TimeLimitExceeded | WorkerLostError | ValidationError)
             or not isinstance(error, tuple(self.autoretry_for))
             or isinstance(error, tuple(self.dont_autoretry_for))
+            or error is self.request.final_error
         ):
             return error
         options = dict(self.retry_kwargs)

@@ -235,21 +235,31 @@ def _add_retry(app: App, batch: OutgoingBatch, request: Request, retry: Retry) -
     options = (
         retry.options if is_rerouted else {**retry.options, "exchange": "", "routing_key": queue}
     )
-    if app.has_own_send_task:
+    # New arguments or headers lack the additions of an overridden `apply_async`.
+    needs_override = retry.has_new_data and task.calls_itself and not app.conf.task_always_eager
+    captured = OutgoingBatch()
+    if needs_override or app.has_own_send_task:
         kept = ("eta", "priority", "argsrepr", "kwargsrepr", "ignore_result")
-        options = {**options, **retry_request.as_execution_options(), "track_called": False}
-        options |= {name: getattr(retry_request, name) for name in kept}
-        given: dict[str, Any] = {name: one for name, one in options.items() if one is not None}
-        token = capturing_batch.set(captured := OutgoingBatch())
+        given = {**options, **retry_request.as_execution_options(), "track_called": False}
+        given |= {name: getattr(retry_request, name) for name in kept}
+        given = {name: one for name, one in given.items() if one is not None}
+        token = capturing_batch.set(captured)
         try:
-            app.send_task(request.task, retry_request.args, retry_request.kwargs, **given)
+            if needs_override:
+                try:
+                    task.apply_async(retry_request.args, retry_request.kwargs, **given)
+                except Exception:
+                    log.exception("apply_async failed, so task %s retries without it", request.id)
+            if app.has_own_send_task and not captured.messages:
+                app.send_task(request.task, retry_request.args, retry_request.kwargs, **given)
         finally:
             capturing_batch.reset(token)
         for one in captured.messages:
             (one.properties.headers or {}).update(order_headers)
             is_direct = not is_rerouted and one.routing_key == queue
             batch.messages.append(one._replace(exchange="", queue=None) if is_direct else one)
-    else:
+    # An override that takes a lock sends nothing, because this very call holds the lock.
+    if not (captured.messages or app.has_own_send_task):
         properties, body = message.encode(
             retry_request,
             serializer=task.serializer or app.conf.task_serializer,
