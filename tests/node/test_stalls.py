@@ -59,7 +59,6 @@ async def test_many_short_steps_in_one_turn_are_reported(
 
     (record,) = caplog.records
     assert vars(record)["duration_ms"] == 300
-    assert vars(record)["steps"] >= 30
 
 
 @pytest.mark.parametrize("is_in_turn", [True, False])

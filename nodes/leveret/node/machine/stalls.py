@@ -40,17 +40,15 @@ class _StallDetector(trio.abc.Instrument):
         self._wake_by_s = math.inf
         self._cpu_read_at_s, self._cpu_s = self._turn_started_s, time.process_time()
         self._is_in_turn = True
-        self._task_name = ""
-        self._step_count = 0
-        self._samples: list[tuple[float, str, str]] = []
-        """For each sample, the start of its turn, the running task, and its stack."""
+        self._samples: list[tuple[float, str]] = []
+        """For each sample, the start of its turn and the stack."""
         self._is_sampler_sleeping = False
         self._wake_sampler = threading.Event()
         self._stopped = threading.Event()
 
     def after_io_wait(self, timeout: float) -> None:
         now_s = time.monotonic()
-        self._turn_started_s, self._is_in_turn, self._step_count = now_s, True, 0
+        self._turn_started_s, self._is_in_turn = now_s, True
         if now_s - self._cpu_read_at_s > POLL_INTERVAL_S:  # a system call, so not in each turn
             self._cpu_read_at_s, self._cpu_s = now_s, time.process_time()
             if now_s - self._wake_by_s > FREEZE_THRESHOLD_S:
@@ -58,10 +56,6 @@ class _StallDetector(trio.abc.Instrument):
         if self._is_sampler_sleeping:
             self._is_sampler_sleeping = False
             self._wake_sampler.set()
-
-    def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        self._task_name = task.name
-        self._step_count += 1
 
     def before_io_wait(self, timeout: float) -> None:
         self._is_in_turn = False
@@ -81,22 +75,17 @@ class _StallDetector(trio.abc.Instrument):
         )
 
     def _report(self, took_s: float) -> None:
-        places = Counter(one[1:] for one in self._samples if one[0] == self._turn_started_s)
+        places = Counter(one[1] for one in self._samples if one[0] == self._turn_started_s)
         # Slow code uses the CPU, and a blocking call lets the sampler run. A freeze does neither.
         if max(time.process_time() - self._cpu_s, places.total() * POLL_INTERVAL_S) < took_s / 4:
             self._report_freeze(took_s)
             return
         self._on_stall()
-        task, place = max(places, key=places.__getitem__, default=(self._task_name, "unknown"))
+        place = max(places, key=places.__getitem__, default="unknown")
         log.warning(
             "one turn held up the node's event loop, so all clients had to wait. If the "
             "machine is not overloaded, please report this line",
-            extra={
-                "duration_ms": round(took_s * 1000),
-                "steps": self._step_count,
-                "task": task,
-                "place": place,
-            },
+            extra={"duration_ms": round(took_s * 1000), "place": place},
         )
 
     def run_sampler(self) -> None:
@@ -107,10 +96,9 @@ class _StallDetector(trio.abc.Instrument):
             if started_s != self._turn_started_s:
                 continue
             if self._is_in_turn:
-                task = self._task_name
                 place = _describe_stack(sys._current_frames().get(self._thread_id))  # noqa: SLF001 - documented
                 if self._is_in_turn:
-                    self._samples.append((started_s, task, place))
+                    self._samples.append((started_s, place))
             else:
                 self._wake_sampler.clear()
                 self._is_sampler_sleeping = True
