@@ -87,8 +87,6 @@ Flow control and prefetch limits keep mailboxes far smaller than this."""
 
 LOOP_QUEUES_MAX: Final = 32
 """How many queues the search for a loop of dead letters visits."""
-DIRECTLY_ROUTED_QUEUES_MAX: Final = 16
-"""A batch for more queues goes through its exchange's actor, which yields to other clients."""
 
 M = TypeVar("M")
 
@@ -275,16 +273,21 @@ class ActorDirectory:
         if ref is None and self.catalog.model.exchange(vhost, name) is not None:
             divert = partial(self._return_to_old_broker, vhost)
             reply = None if name else partial(self.reply_router.publish, vhost, divert)
-            state = self.routing_states[vhost, name] = RoutingState(vhost, self.drops, divert)
+            state = self.routing_states[vhost, name] = RoutingState(
+                vhost,
+                name,
+                running_queues=self.queue_actors,
+                find_queue=self.queue,
+                lease=self._catalog_lease,
+                verifier=self.verifier,
+                drops=self.drops,
+                divert=divert,
+            )
 
             def create_actor(_: Exception | None = None) -> ExchangeActor:
                 return ExchangeActor(
-                    partial(self._routers.router, vhost, name),
-                    self.queue,
-                    lease=self._catalog_lease,
-                    verifier=self.verifier,
+                    state,
                     on_deleted=partial(self.remove_exchange, vhost, name),
-                    state=state,
                     publish_reply=reply,
                     trace=self.firehose.trace_publish,
                 )
@@ -315,37 +318,6 @@ class ActorDirectory:
         batch.pending_queue_count = batch.queue_count = 1
         if (ref := self.queue(queue.uid)) is None or not tell(ref, batch):
             batch.on_queue_done(accepted=0)
-        return True
-
-    def route_directly(self, vhost: str, batch: PublishBatch) -> bool:
-        """Send `batch` straight to its queues. Return False if the exchange must route it.
-
-        This is a shortcut for routing keys whose few queues are cached. To preserve order, the
-        exchange must already have handled all earlier publishes of the channel.
-        """
-        router = self._routers.router(vhost, batch.exchange)
-        if router is None or batch.cc_keys or batch.firehose_origin is not None:
-            return False
-        queues = router.cached_queues(batch.routing_key)
-        if not 0 < len(queues) <= DIRECTLY_ROUTED_QUEUES_MAX or self._catalog_lease.is_expired():
-            return False
-        verifier = self.verifier
-        if verifier.unverified and verifier.is_behind:
-            return False
-        refs = []
-        for queue in queues:
-            ref = self.queue_actors.get(queue.uid) or self.queue(queue.uid)
-            if ref is None:
-                return False
-            refs.append(ref)
-        batch.is_sent = batch.is_routed = True
-        state = self.routing_states[vhost, batch.exchange]
-        state.count_routed(batch, len(refs))
-        if batch.needs_verification and verifier.reads.is_needed:
-            verifier.add(batch, queues, state, self._routers.version)
-        for ref in refs:
-            if not tell(ref, batch):
-                batch.on_queue_done(accepted=0)
         return True
 
     def _routing_reasons(self, vhost: str, batch: PublishBatch) -> Mapping[str, str]:

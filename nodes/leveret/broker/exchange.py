@@ -1,4 +1,4 @@
-"""The actor of an exchange, which routes batches of publishes to queues."""
+"""An exchange hands batches of publishes to queues, at once if it can, or else in its actor."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from leveret.actors import Actor, EndBatch, EndSlice, Latch, Pacer, tell
+from leveret.actors import Actor, ActorStopped, EndBatch, EndSlice, Latch, Pacer, tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX, STEP_WORK_MAX
 from leveret.catalog.delay_queues import delaying_exchange
 
@@ -20,7 +20,7 @@ from .routing.message_views import headers_of, properties_of
 from .routing.router import RoutingPaused
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Mapping
 
     from leveret.actors import Ref
     from leveret.catalog.model import Queue
@@ -34,6 +34,9 @@ if TYPE_CHECKING:
 
 WORK_PER_QUEUE: Final = 20
 """The fixed cost, in microseconds, of sending a batch to one queue. Each message adds one."""
+AT_ONCE_QUEUES_MAX: Final = 16
+"""A batch for more queues goes through the exchange's actor, which yields to other clients."""
+UNSLICED_QUEUES_MAX: Final = STEP_MESSAGES_MAX // WORK_PER_QUEUE
 LARGE_MESSAGE_BYTES: Final = 8 * 1024
 """The batch size above which parsing headers counts as work, even for a single message."""
 CLOSE_POLL_INTERVAL_S: Final = 0.5
@@ -58,34 +61,32 @@ class ExchangeBalance(msgspec.Struct, frozen=True):
 
 
 class RoutingState:
-    """An exchange's routing in progress, and its message counters.
+    """The part of an exchange that counts batches and hands them to their queues.
 
     This object survives a crash of the actor, so that the restarted actor can reject the batch that
     was being routed.
     """
 
-    __slots__ = (
-        "_divert",
-        "_drops",
-        "backlog",
-        "batch",
-        "is_held",
-        "publish_in",
-        "publish_out",
-        "returned",
-        "sub_batches",
-        "targets",
-        "unroutable",
-        "vhost",
-    )
-
     def __init__(
         self,
-        vhost: str = "/",
-        drops: RecentDrops | None = None,
-        divert: Callable[[PublishBatch], bool] | None = None,
+        vhost: str,
+        name: str,
+        *,
+        running_queues: Mapping[int, Ref[PublishBatch]],
+        find_queue: Callable[[int], Ref[PublishBatch] | None],
+        lease: CatalogLease,
+        verifier: RouteVerifier,
+        drops: RecentDrops,
+        divert: Callable[[PublishBatch], bool],
     ) -> None:
         """`divert` is offered each unroutable batch of a client, and says whether it took it."""
+        self._running_queues = running_queues
+        self._find_queue = find_queue
+        self.lease = lease
+        self.verifier = verifier
+        self.get_router = partial(verifier.routers.router, vhost, name)
+        self._router: Router | None = None
+        self._router_version = -1
         self._divert = divert
         self._drops = drops
         self.vhost = vhost
@@ -93,8 +94,7 @@ class RoutingState:
         self.sub_batches: deque[PublishBatch] = deque()
         """The sub-batches of `batch` that haven't been sent to all of their queues yet."""
         self.targets: deque[Queue] = deque()
-        """The queues that still have to receive the first sub-batch. Used only for large
-        fan-outs."""
+        """The queues that still have to receive the first sub-batch."""
         self.backlog: deque[PublishBatch] = deque()
         """The batches that arrived while the routing of `batch` was paused."""
         self.is_held = False
@@ -110,17 +110,62 @@ class RoutingState:
         """Where the messages went that the exchange has received on this node."""
         return ExchangeBalance.of(self.publish_in, self.unroutable, self.returned)
 
-    def count_routed(self, batch: PublishBatch, queue_count: int) -> None:
-        """Record that `batch` is about to be sent to `queue_count` queues."""
+    def route_at_once(self, batch: PublishBatch) -> bool:
+        """Route a batch whose few queues are cached. Return False if the actor must route it.
+
+        To preserve order, all earlier publishes of the channel must be routed already.
+        """
+        verifier, version = self.verifier, self.verifier.routers.version
+        if version != self._router_version:
+            self._router, self._router_version = self.get_router(), version
+        if self._router is None or batch.cc_keys or batch.firehose_origin is not None:
+            return False
+        queues = self._router.cached_queues(batch.routing_key)
+        is_outdated = self.lease.is_expired() or (verifier.unverified and verifier.is_behind)
+        if is_outdated or not 0 < len(queues) <= AT_ONCE_QUEUES_MAX:
+            return False
+        batch.is_sent = batch.is_routed = True
+        targets = self.admit(batch, queues, version)
+        self.hand_out(batch, targets, len(targets))
+        return True
+
+    def admit(self, batch: PublishBatch, queues: tuple[Queue, ...], version: int) -> deque[Queue]:
+        """Count and verify a route that this version of the routers found. Return its targets."""
+        targets = deque(queues)
+        for queue in queues if len(queues) <= UNSLICED_QUEUES_MAX else ():
+            if queue.uid not in self._running_queues and self._find_queue(queue.uid) is None:
+                targets.remove(queue)
+        count = batch.pending_queue_count = batch.queue_count = len(targets)
         self.publish_in += len(batch.records)
-        self.publish_out += len(batch.records) * queue_count
-        batch.pending_queue_count = batch.queue_count = queue_count
-        if queue_count > 1:
-            batch.charge_fan_out(queue_count)
+        if count > 1:
+            batch.charge_fan_out(count)
+        if batch.needs_verification and self.verifier.reads.is_needed:
+            self.verifier.add(batch, queues, self, version)
+        elif not count:
+            self.complete_unroutable(batch)
+        return targets
+
+    def hand_out(self, batch: PublishBatch, targets: deque[Queue], count: int) -> None:
+        """Send a batch to the first `count` of its targets, and remove them."""
+        self.publish_out += len(batch.records) * count
+        for _ in range(count):
+            queue = targets[0]
+            ref = self._running_queues.get(queue.uid) or self._find_queue(queue.uid)
+            copy = batch.copy_for_queue(queue.name)
+            try:
+                if ref is not None:
+                    ref.tell(copy)
+                elif delaying_exchange(queue):
+                    copy.on_queue_done(accepted=0)
+                else:
+                    copy.on_queue_deleted()
+            except ActorStopped:  # The queue exists, so the node is stopping.
+                copy.on_queue_done(accepted=0)
+            targets.popleft()  # only now, so that the next actor finds it after a crash
 
     def complete_unroutable(self, batch: PublishBatch) -> None:
         """Return or drop a batch that no queue gets."""
-        if self._divert is not None and type(batch) is PublishBatch and self._divert(batch):
+        if type(batch) is PublishBatch and self._divert(batch):
             self.publish_out += len(batch.records)
             return
         self.unroutable += len(batch.records)
@@ -128,7 +173,7 @@ class RoutingState:
         # The source queue decides what becomes of a dead letter, and counts it.
         if batch.mandatory or isinstance(batch, DeadLetter):
             self.returned += len(batch.records)
-        elif self._drops is not None:
+        else:
             self._drops.on_unroutable(self.vhost, batch)
         if batch.mandatory:
             tell(batch.connection, BatchReturned(batch))
@@ -138,66 +183,49 @@ class RoutingState:
 
 
 class ExchangeActor(Actor[PublishBatch]):
-    """Routes batches of publishes to queue actors.
+    """Routes the batches that may take long, or must wait for the catalog.
 
     The routers are updated directly from the catalog, so a publish that follows a bind-ok always
     sees the new binding.
     """
 
     __slots__ = (
-        "_find_queue",
-        "_get_router",
         "_held_count",
         "_is_rejecting",
-        "_lease",
         "_on_deleted",
         "_paused_routing",
         "_publish_reply",
         "_state",
         "_trace",
-        "_verifier",
         "_version",
         "_work_done",
     )
 
     def __init__(
         self,
-        get_router: Callable[[], Router | None],
-        find_queue: Callable[[int], Ref[PublishBatch] | None],
+        state: RoutingState,
         *,
-        lease: CatalogLease | None = None,
-        verifier: RouteVerifier | None = None,
         on_deleted: Callable[[], None] = lambda: None,
-        state: RoutingState | None = None,
         publish_reply: Callable[[PublishBatch], None] | None = None,
         trace: Callable[[ChannelIdentity, PublishBatch, Iterable[str]], None] | None = None,
     ) -> None:
         """Create the actor.
 
-        get_router: returns the exchange's router, or None if the exchange was deleted.
-        find_queue: looks up a queue's actor by uid.
-        lease: says when the routers may be outdated.
-        verifier: holds confirms until the routers are known to be current.
         on_deleted: stops the actor if the exchange was deleted while it was held.
-        state: the state left by the previous actor, after a crash.
         publish_reply: handles direct reply-to batches. Only the default exchange has this callback.
         trace: called for each traced batch, with the names of its destination queues.
         """
-        self._get_router = get_router
-        self._find_queue = find_queue
-        self._lease = lease
-        self._verifier = verifier
         self._version = 0
         """The routers' version when the routing of the current sub-batch began."""
         self._on_deleted = on_deleted
         self._held_count = 0
         """How many batches in the mailbox arrived before the last renewal of the lease began."""
         self._is_rejecting = False
-        self._state = state or RoutingState()
+        self._state = state
         self._publish_reply = publish_reply
         self._trace = trace
         self._work_done = 0
-        """Work units spent since this actor last yielded. Ordinary routing isn't counted."""
+        """Work units spent since this actor last yielded."""
         self._paused_routing: RoutingIterator | None = None
         """The iterator that resumes routing the current sub-batch, or None if routing isn't
         paused."""
@@ -233,15 +261,15 @@ class ExchangeActor(Actor[PublishBatch]):
         If the work budget runs out, the actor sends itself the batch to resume later. Newer batches
         wait until it is finished.
         """
-        state, verifier = self._state, self._verifier
-        if verifier and verifier.unverified and verifier.is_behind and not self._is_rejecting:
+        state, verifier = self._state, self._state.verifier
+        if verifier.unverified and verifier.is_behind and not self._is_rejecting:
             verifier.call_when_current((is_current := Latch()).open)
             raise self._hold(batch, is_current)
         if self._held_count:
             self._held_count -= 1
-        elif self._lease is not None and self._lease.is_expired() and not self._is_rejecting:
+        elif state.lease.is_expired() and not self._is_rejecting:
             self._held_count = self.ref.queued + 1
-            raise self._hold(batch, self._lease.renew())
+            raise self._hold(batch, state.lease.renew())
         if self._is_rejecting and batch is not state.batch:
             batch.reject()
             return
@@ -275,7 +303,7 @@ class ExchangeActor(Actor[PublishBatch]):
         while not (self.ref.is_closed or await is_current.wait(CLOSE_POLL_INTERVAL_S)):
             pass
         self._state.is_held = False
-        if not self.ref.is_closed and self._get_router() is None:
+        if not self.ref.is_closed and self._state.get_router() is None:
             self._on_deleted()
         self._is_rejecting = self.ref.is_closed
 
@@ -283,22 +311,15 @@ class ExchangeActor(Actor[PublishBatch]):
         """Start or resume routing a batch. Return whether all of its queues have received it."""
         state = self._state
         state.batch = batch
-        router = self._get_router()
+        router = state.get_router()
         if not state.sub_batches:
-            if router is None:
-                if self._verify(batch, ()):
-                    state.publish_in += len(batch.records)
-                    batch.finish_routing()
-                else:
-                    batch.complete_unrouted()
-                return True
             if self._publish_reply is not None and batch.routing_key.startswith(REPLY_PREFIX):
                 self._publish_reply(batch)
                 batch.finish_routing()
                 return True
             state.sub_batches.append(batch)
             is_large = batch.size_bytes > LARGE_MESSAGE_BYTES
-            if (is_large or len(batch.records) > 1) and router.routes_per_message:
+            if (is_large or len(batch.records) > 1) and router and router.routes_per_message:
                 # This is the cost of parsing the headers.
                 self._work_done += batch.size_bytes // 64
                 if len(batch.records) > 1:
@@ -306,45 +327,31 @@ class ExchangeActor(Actor[PublishBatch]):
         while state.sub_batches:
             part = state.sub_batches[0]
             if not state.targets:
-                if router is None:
-                    self._paused_routing = None
-                    if self._verify(part, ()):
-                        state.publish_in += len(part.records)
-                    else:
-                        part.complete()
-                else:
-                    self._route_batch(router, part)
-                    if self._paused_routing is not None:
-                        self._work_done = STEP_WORK_MAX
-                        return False
-            while state.targets:
-                if self._work_done >= STEP_WORK_MAX:
+                if (queues := self._find_queues(router, part)) is None:
+                    self._work_done = STEP_WORK_MAX
                     return False
-                target = state.targets[0]
-                ref, queue_batch = self._find_queue(target.uid), part.copy_for_queue(target.name)
-                state.targets.popleft()  # only now, so that `start` finds it after a crash
-                if ref is None and not delaying_exchange(target):
-                    queue_batch.on_queue_deleted()
-                elif ref is None or not tell(ref, queue_batch):
-                    queue_batch.on_queue_done(accepted=0)
-                self._work_done += WORK_PER_QUEUE + len(part.records)
+                state.targets = state.admit(part, queues, self._version)
+            count, cost = len(state.targets), 1
+            if part.queue_count > UNSLICED_QUEUES_MAX:
+                cost = WORK_PER_QUEUE + len(part.records)
+                count = min(count, max(STEP_WORK_MAX - self._work_done, 0) // cost + 1)
+            state.hand_out(part, state.targets, count)
+            self._work_done += count * cost + len(part.cc_keys)
+            if state.targets:
+                return False
             state.sub_batches.popleft()
             if self._work_done >= STEP_WORK_MAX and state.sub_batches:
                 return False
         batch.finish_routing()
         return True
 
-    def _verify(self, batch: PublishBatch, queues: tuple[Queue, ...]) -> bool:
-        """Give the batch to the verifier. Return False if that isn't needed."""
-        if batch.needs_verification and self._verifier and self._verifier.reads.is_needed:
-            self._verifier.add(batch, queues, self._state, self._version)
-            return True
-        return False
-
-    def _route_batch(self, router: Router, batch: PublishBatch) -> None:
-        """Send a batch to its queues. If routing pauses, set `_paused_routing` and return early."""
+    def _find_queues(self, router: Router | None, batch: PublishBatch) -> tuple[Queue, ...] | None:
+        """Return the queues of a batch, or None if the search has paused."""
+        if router is None:  # The exchange was deleted.
+            self._paused_routing = None
+            return ()
         if self._paused_routing is None:
-            self._version = self._verifier.routers.version if self._verifier else 0
+            self._version = self._state.verifier.routers.version
             record = batch.records[0]
             headers, properties = partial(headers_of, record), partial(properties_of, record)
             try:
@@ -358,9 +365,9 @@ class ExchangeActor(Actor[PublishBatch]):
                 )
             except RoutingPaused as paused:
                 self._paused_routing = paused.walk
-                return
+                return None
         elif (found := next(self._paused_routing)) is None:
-            return
+            return None
         else:
             destinations, self._paused_routing = found, None
             self._work_done = STEP_WORK_MAX  # The next batch may have to wait for the verifier.
@@ -370,26 +377,6 @@ class ExchangeActor(Actor[PublishBatch]):
                 queue for queue in destinations if queue.name not in batch.excluded_queues
             )
             batch.on_queues_excluded(routed - len(destinations))
-        if len(destinations) > STEP_MESSAGES_MAX // WORK_PER_QUEUE:
-            self._state.targets.extend(destinations)
-            queues: list[tuple[str, Ref[PublishBatch]]] = []
-            target_count = len(destinations)
-        else:
-            queues = [
-                (queue.name, ref)
-                for queue in destinations
-                if (ref := self._find_queue(queue.uid)) is not None
-            ]
-            target_count = len(queues)
         if batch.firehose_origin is not None and self._trace is not None:
             self._trace(batch.firehose_origin, batch, [queue.name for queue in destinations])
-        self._state.count_routed(batch, target_count)
-        if not self._verify(batch, destinations) and not target_count:
-            self._state.complete_unroutable(batch)
-        if target_count > 1:
-            self._work_done += target_count + len(batch.cc_keys)
-        for name, ref in queues:
-            queue_batch = batch.copy_for_queue(name)
-            if not tell(ref, queue_batch):
-                # The queue exists but its actor doesn't, so the node is stopping. Reject the batch.
-                queue_batch.on_queue_done(accepted=0)
+        return destinations

@@ -13,7 +13,7 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
-from leveret.actors import Pacer, tell
+from leveret.actors import Pacer
 from leveret.actors.pacing import SLICE_S, STEP_WORK_MAX, Deadline, Steps
 
 from .publishing.batch import PublishBatch
@@ -30,11 +30,13 @@ if TYPE_CHECKING:
     from .routing.router import Router, RouterRegistry
 
 
-class ExchangeCounts(Protocol):
-    """The part of an exchange's `RoutingState` that learns where a batch has gone."""
+class RoutingExchange(Protocol):
+    """What the verifier needs of an exchange's `RoutingState`."""
 
     vhost: str
-    publish_out: int
+
+    def hand_out(self, batch: PublishBatch, targets: deque[Queue], count: int) -> None:
+        """Send a batch to the first `count` of its targets."""
 
     def complete_unroutable(self, batch: PublishBatch) -> None:
         """Return or drop a batch that no queue gets."""
@@ -54,7 +56,7 @@ class RouteVerifier:
         self.routers = routers
         self._shards = shards
         self._find_queue = find_queue
-        self.unverified: deque[tuple[int, PublishBatch, tuple[Queue, ...], ExchangeCounts]] = (
+        self.unverified: deque[tuple[int, PublishBatch, tuple[Queue, ...], RoutingExchange]] = (
             deque()
         )
         """Each batch with its round, and the queues to which it was routed."""
@@ -71,7 +73,7 @@ class RouteVerifier:
         return self._version != self.routers.version and bool(self.unverified)
 
     def add(
-        self, batch: PublishBatch, queues: tuple[Queue, ...], counts: ExchangeCounts, version: int
+        self, batch: PublishBatch, queues: tuple[Queue, ...], source: RoutingExchange, version: int
     ) -> None:
         """Keep a batch from completing. Call this before it is sent to `queues`."""
         leader = None
@@ -82,7 +84,7 @@ class RouteVerifier:
         if version < self._version or not self.unverified:
             self._version = version
         batch.hurry_verification = self.reads.hurry
-        self.unverified.append((self.reads.ask(leader), batch, queues, counts))
+        self.unverified.append((self.reads.ask(leader), batch, queues, source))
 
     def call_when_current(self, callback: Callable[[], object]) -> None:
         """Call back, in order, once the catalog and all routes so far are known to be current."""
@@ -100,8 +102,8 @@ class RouteVerifier:
                 self._rerouting = self._reroute_all()
                 self._continue_rerouting()
                 return
-            _, batch, _, counts = unverified.popleft()
-            _finish(batch, counts)
+            _, batch, _, source = unverified.popleft()
+            _finish(batch, source)
         while self._callbacks and self._callbacks[0][0] <= confirmed:
             self._callbacks.popleft()[1]()
 
@@ -116,21 +118,21 @@ class RouteVerifier:
 
     def _reroute_all(self) -> Steps[None]:
         while self.unverified and self.unverified[0][0] <= self.reads.confirmed_round:
-            _, batch, queues, counts = self.unverified[0]
+            _, batch, queues, source = self.unverified[0]
             parts = [batch]
-            router = self.routers.router(counts.vhost, batch.exchange)
+            router = self.routers.router(source.vhost, batch.exchange)
             if router is not None and len(batch.records) > 1 and router.routes_per_message:
                 parts = _Part.all_of(batch) if batch.queue_count else batch.split()
             for part in parts:
                 part.hurry_verification = self.reads.hurry
                 if router is not None:
-                    yield from self._reroute(router, part, queues, counts)
-                _finish(part, counts)
+                    yield from self._reroute(router, part, queues, source)
+                _finish(part, source)
                 yield
             self.unverified.popleft()
 
     def _reroute(
-        self, router: Router, batch: PublishBatch, known: tuple[Queue, ...], counts: ExchangeCounts
+        self, router: Router, batch: PublishBatch, known: tuple[Queue, ...], source: RoutingExchange
     ) -> Steps[None]:
         record, uids = batch.records[0], {queue.uid for queue in known}
         for queues in self.routers.iter_routing(
@@ -145,19 +147,17 @@ class RouteVerifier:
             for queue in queues or ():
                 if queue.uid in uids or queue.name in batch.excluded_queues:
                     continue
-                if (ref := self._find_queue(queue.uid)) is not None:
-                    counts.publish_out += len(batch.records)
+                if self._find_queue(queue.uid) is not None:
                     batch.queue_count += 1
                     batch.pending_queue_count += 1
-                    if not tell(ref, copy := batch.copy_for_queue(queue.name)):
-                        copy.on_queue_done(accepted=0)
+                    source.hand_out(batch, deque([queue]), 1)
                     yield
 
 
-def _finish(batch: PublishBatch, counts: ExchangeCounts) -> None:
+def _finish(batch: PublishBatch, source: RoutingExchange) -> None:
     batch.hurry_verification = None
     if not batch.queue_count:
-        counts.complete_unroutable(batch)
+        source.complete_unroutable(batch)
     elif batch.pending_queue_count <= 0:
         batch.complete()
 

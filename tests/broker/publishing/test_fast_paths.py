@@ -9,7 +9,7 @@ import pytest
 
 from leveret.amqp import Ack, ContentReceived, Properties, spec
 from leveret.broker.channels.publish_handler import PublishHandler
-from leveret.broker.directory import ActorDirectory
+from leveret.broker.exchange import RoutingState
 from tests.broker.node_lab import Client, lab
 
 EXCHANGES = ("", "amq.direct", "amq.topic", "amq.fanout")
@@ -101,11 +101,11 @@ async def outcome(seed: int, *, one_per_packet: bool = False) -> dict[object, ob
 
 @pytest.mark.parametrize("seed", range(10))
 async def test_skipping_the_exchange_changes_no_result(seed, monkeypatch):
-    skipped = count_successes(monkeypatch, ActorDirectory, "route_directly")
+    skipped = count_successes(monkeypatch, RoutingState, "route_at_once")
     fast = await outcome(seed)
     assert skipped
 
-    monkeypatch.setattr(ActorDirectory, "route_directly", lambda *_: False)
+    monkeypatch.setattr(RoutingState, "route_at_once", lambda *_: False)
     assert await outcome(seed) == fast
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import cast
+from unittest.mock import Mock
 
 import trio
 from trio.testing import wait_all_tasks_blocked
@@ -78,10 +79,23 @@ def router(exchange_type: str, bound: list[int]) -> Router:
     return found
 
 
-def exchange(found: Router | None, queues: dict[int, Mailbox]) -> ExchangeActor:
-    return ExchangeActor(
-        lambda: found, lambda uid: cast("Ref[QueueMessage] | None", queues.get(uid))
+def routing_state(found: Router | None, find_queue) -> RoutingState:
+    """Return the state of an exchange on a single node, whose catalog is always current."""
+    routers = Mock(version=0, router=lambda *_: found)
+    return RoutingState(
+        "/",
+        "x",
+        running_queues={},
+        find_queue=find_queue,
+        lease=Mock(is_expired=lambda: False),
+        verifier=Mock(routers=routers, reads=Mock(is_needed=False), unverified=()),
+        drops=Mock(),
+        divert=lambda _: False,
     )
+
+
+def exchange(found: Router | None, queues: dict[int, Mailbox]) -> ExchangeActor:
+    return ExchangeActor(routing_state(found, queues.get))
 
 
 def test_a_run_comes_home_when_the_last_of_its_queues_has_it() -> None:
@@ -183,7 +197,7 @@ async def test_a_crash_in_a_large_run_loses_nothing_that_came_behind_it() -> Non
     home, uids = Mailbox(), range(1, 1_001)
     queues = {uid: Mailbox() for uid in uids}
     runs = [run_for(home) for _ in range(3)]
-    hand, crashes = RoutingState(), []
+    crashes = []
 
     def queue_of(uid: int) -> Ref[QueueMessage]:
         if uid == 400 and not crashes:
@@ -191,11 +205,9 @@ async def test_a_crash_in_a_large_run_loses_nothing_that_came_behind_it() -> Non
             raise RuntimeError
         return cast("Ref[QueueMessage]", queues[uid])
 
-    found = router("fanout", list(uids))
+    state = routing_state(router("fanout", list(uids)), queue_of)
     async with supervise() as supervisor:
-        to_exchange = supervisor.spawn(
-            lambda: ExchangeActor(lambda: found, queue_of, state=hand), "exchange"
-        )
+        to_exchange = supervisor.spawn(lambda: ExchangeActor(state), "exchange")
         for run in runs:
             to_exchange.tell(run)
         await wait_all_tasks_blocked()
@@ -214,6 +226,7 @@ def test_what_is_under_way_to_a_deleted_exchange_comes_home() -> None:
     exchange(None, {}).receive(run)
 
     assert home.got == [run]
+    assert run.is_dropped
 
 
 async def test_others_are_served_while_messages_pass_a_long_chain_of_exchanges() -> None:
@@ -225,7 +238,7 @@ async def test_others_are_served_while_messages_pass_a_long_chain_of_exchanges()
     runs, passes = [run_for(home) for _ in range(4)], 0
     async with supervise() as supervisor:
         to_exchange = supervisor.spawn(
-            lambda: ExchangeActor(lambda: world.router("x"), lambda _: ref(last)), "exchange"
+            lambda: ExchangeActor(routing_state(world.router("x"), lambda _: ref(last))), "exchange"
         )
         for number, run in enumerate(runs):
             run.routing_key = str(number)

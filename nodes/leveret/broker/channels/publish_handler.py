@@ -332,9 +332,10 @@ class PublishHandler:
         if self.confirms is not None:
             counters.published_to_confirm += count
         previous_batch, self._last_batch = self._last_batch, batch
+        exchange = self._directory.routing_states.get((self._vhost, batch.exchange))
         if previous_batch is not None and not previous_batch.is_routed:
             previous_batch.send_after(batch, actor)
-        elif not self._directory.route_directly(self._vhost, batch):
+        elif exchange is None or not exchange.route_at_once(batch):
             batch.is_sent = True
             if not tell(actor, batch):
                 batch.reject()
