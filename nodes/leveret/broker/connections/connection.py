@@ -62,11 +62,10 @@ from .messages import (
     Shutdown,
     TaskCrashed,
 )
-from .output import PendingOutput, SocketWriter
+from .output import ConnectionOutput
 from .outside_login import wait_for_expiry
 from .slow_readers import SlowReaderMonitor
 from .sockets import DISCONNECT_ERRORS
-from .unsent_deliveries import UnsentDeliveries
 
 log = logging.getLogger(__name__)
 
@@ -116,18 +115,13 @@ class ConnectionActor(Actor[object], Generic[C]):
         "_is_closed",
         "_is_closing",
         "_is_monitoring_slow_reader",
-        "_is_sending",
         "_last_channel_epoch",
         "_long_work",
-        "_needs_sync",
-        "_output_channels",
-        "_pending_output",
+        "_output",
         "_protocol",
         "_sent_blocked_reason",
         "_stream",
         "_timers",
-        "_unsent_deliveries",
-        "_writer",
         "_written_bytes",
         "_written_deliveries",
         "exclusive_queues",
@@ -171,18 +165,11 @@ class ConnectionActor(Actor[object], Generic[C]):
         """Work that must finish before the next output is sent, and before the next batch."""
         self._written_deliveries: list[tuple[Deliver, int, int]] = []
         self._written_bytes = 0
-        self._unsent_deliveries = UnsentDeliveries(session, services.directory)
-        self.unsent_leases = self._unsent_deliveries.leases
-        self._writer = SocketWriter(context.stream)
+        self._output = ConnectionOutput(context, self._on_synced)
+        self.unsent_leases = self._output.deliveries.leases
         self._event_pacer = Pacer()
         self._is_monitoring_slow_reader = False
         self._timers: tuple[RepeatingTimer, ...] = ()
-        self._pending_output = PendingOutput(services.sync_barrier, self._on_synced)
-        self._needs_sync = False
-        """Whether something in `out` must not be sent before the disk is synced."""
-        self._output_channels: set[int] = set()
-        """The channels that have output in `out`. 0 stands for the whole connection."""
-        self._is_sending = False
         self._channels_with_confirms: dict[int, Channel] = {}
         self._channels_to_flush: dict[int, Channel] = {}
         self._channels_with_buffered_deliveries: dict[int, Channel] = {}
@@ -261,7 +248,7 @@ class ConnectionActor(Actor[object], Generic[C]):
                 if message.queued_bytes:
                     self.flow.release_queued_input(message.queued_bytes)
             case PublishBatch():
-                self._needs_sync |= message.durability.waits_for_sync
+                self._output.needs_sync |= message.durability.waits_for_sync
                 self.flow.on_batch_complete(message)
                 channel = self._channel_of(message)
                 if channel is not None:
@@ -279,13 +266,13 @@ class ConnectionActor(Actor[object], Generic[C]):
                 ):
                     raise EndBatch
             case OperationDone():
-                self._needs_sync = True
+                self._output.needs_sync = True
                 number = message.channel.number
                 if self._channels.get(number) is message.channel and not self._is_closed:
                     self._channels_to_flush[number] = message.channel
                     message.channel.on_operation_done(message.outcome)
             case ReplyDelivery():
-                self._output_channels.add(message.consumer.channel)
+                self._output.channels.add(message.consumer.channel)
                 message.consumer.waiting_bytes -= message.size_bytes
                 channel = self._channels.get(message.consumer.channel)
                 if channel is not None:
@@ -339,34 +326,20 @@ class ConnectionActor(Actor[object], Generic[C]):
         for channel in self._channels_with_confirms.values():
             channel.publish_handler.write_confirms()
         self._channels_with_confirms.clear()
-        if self.out or self._pending_output.held_chunks:
-            data, self.out = self.out, []
-            if self._pending_output.held_chunks or (
-                self._needs_sync and self._pending_output.sync_barrier.is_closed
-            ):
-                # Release deliveries first: consumers still have work to do, while publishers are
-                # done.
-                is_first, needs_sync = bool(self._written_deliveries), self._needs_sync
-                data = self._pending_output.submit(
-                    data, self._output_channels, needs_sync=needs_sync, has_priority=is_first
-                )
-            self._needs_sync = False
-            self._output_channels.clear()
-            if not data and self._pending_output.held_chunks:
-                return None
-            size_bytes = sum(map(len, data))
-            self.session.sent_bytes += size_bytes
-            unsent = self._unsent_deliveries
-            is_in_doubt = unsent.leases and unsent.are_in_doubt()
-            if rest := b"".join(data) if is_in_doubt else self._writer.send_now(data, size_bytes):
-                self._is_sending = True
+        output = self._output
+        if self.out or output.held or output.rest:
+            frames, self.out = self.out, []
+            # Release deliveries first: consumers still have work to do, while publishers are done.
+            has_sent = output.send(frames, is_urgent=bool(self._written_deliveries))
+            if output.rest:
                 self._start_slow_reader_monitor()
-                may_send = unsent.renew if unsent.leases else None
-                return self._finish_send(self._writer.send_rest(rest, may_send))
+                return self._finish_send(output.send_rest())
+            if not has_sent:
+                return None
         if (
             self._written_deliveries
             or self.unsent_leases
-            or self._writer.is_broken
+            or self._output.is_broken
             or self._hangs_up_after_send
         ):
             self._after_send()
@@ -396,28 +369,19 @@ class ConnectionActor(Actor[object], Generic[C]):
 
     def _on_synced(self) -> None:
         """Send the output that waited for a disk sync. Any remainder goes with the next flush."""
-        self._pending_output.is_waiting_for_sync = False
-        if self._is_sending or (self.unsent_leases and self._unsent_deliveries.are_in_doubt()):
+        has_sent = self._output.send([])
+        if self._output.rest:
             tell(self.ref, OutputReleased())
-            return
-        data = self._pending_output.take_ready()
-        size_bytes = sum(map(len, data))
-        rest = self._writer.send_now(data, size_bytes)
-        self.session.sent_bytes += size_bytes - len(rest)
-        if rest:
-            self._pending_output.put_back(rest)
-            tell(self.ref, OutputReleased())
-        elif (
+        elif has_sent and (
             self._written_deliveries
             or self.unsent_leases
-            or self._writer.is_broken
+            or self._output.is_broken
             or self._hangs_up_after_send
         ):
             self._after_send()
 
     async def _finish_send(self, rest: Awaitable[None]) -> None:
         await rest
-        self._is_sending = False
         self._after_send()
 
     def _after_send(self) -> None:
@@ -425,9 +389,10 @@ class ConnectionActor(Actor[object], Generic[C]):
         written, self._written_deliveries, self._written_bytes = self._written_deliveries, [], 0
         for message, count, size_bytes in written:
             self._report_written(message, count, size_bytes)
-        if self.unsent_leases and not (self.out or self._pending_output.held_chunks):
+        is_all_sent = not (self._output.held or self._output.rest)
+        if self.unsent_leases and is_all_sent and not self.out:
             self._forget_sent_leases()
-        if self._writer.is_broken or self._hangs_up_after_send:
+        if self._output.is_broken or (self._hangs_up_after_send and is_all_sent):
             self._terminate()
 
     def _forget_sent_leases(self) -> None:
@@ -451,8 +416,8 @@ class ConnectionActor(Actor[object], Generic[C]):
 
     def record_deliveries(self, message: Deliver, count: int, size_bytes: int) -> None:
         """Count deliveries as handled, so that the next flush returns their credit to the queue."""
-        self._needs_sync |= message.durability.waits_for_sync
-        self._output_channels.add(message.consumer.channel)
+        self._output.needs_sync |= message.durability.waits_for_sync
+        self._output.channels.add(message.consumer.channel)
         self._written_deliveries.append((message, count, size_bytes))
         self._written_bytes += size_bytes
         if message.consumer.stream is None:
@@ -689,7 +654,7 @@ class ConnectionActor(Actor[object], Generic[C]):
         for timer in self._timers:
             timer.cancel()
         self._timers = ()
-        self._pending_output.close()
+        self._output.close()
         self.permissions.on_renewed = lambda: None
 
     def _channel_of(self, batch: PublishBatch) -> Channel | None:
@@ -718,22 +683,14 @@ class ConnectionActor(Actor[object], Generic[C]):
 
     def _send_heartbeat(self) -> None:
         """Send a heartbeat. If no other output is waiting, the actor needn't run for that."""
-        if (
-            self._is_sending
-            or self._is_closed
-            or self._hangs_up_after_send
-            or self.flow.has_input_ended
-        ):
+        output, is_ending = self._output, self._is_closed or self._hangs_up_after_send
+        if output.is_sending or is_ending or self.flow.has_input_ended:
             return
-        if self.out or self._pending_output.held_chunks:
+        if self.out or output.held or output.rest:
             tell(self.ref, SendHeartbeat())
             return
-        frame = self.heartbeat_frame
-        rest = self._writer.send_now([frame], len(frame))
-        self.session.sent_bytes += len(frame) - len(rest)
-        if rest:
-            self._pending_output.put_back(rest)
-        if rest or self._writer.is_broken:
+        output.send([self.heartbeat_frame], is_heartbeat=True)
+        if output.rest or output.is_broken:
             tell(self.ref, OutputReleased())
 
     def _monitor_heartbeats(self, interval_s: float, *, sends_heartbeats: bool = False) -> None:
@@ -762,7 +719,7 @@ class ConnectionActor(Actor[object], Generic[C]):
 
     def _abort(self) -> None:
         """End the connection, even while a send is waiting for the client."""
-        self._writer.abort()
+        self._output.abort()
         tell(self.ref, ClientDisconnected())
 
     def _start_slow_reader_monitor(self) -> None:
@@ -776,7 +733,7 @@ class ConnectionActor(Actor[object], Generic[C]):
 
     def _unsent_bytes(self) -> int:
         """Return the size of the deliveries that wait because the client isn't reading."""
-        if not self._is_sending:
+        if not self._output.is_sending:
             return 0
         queued = (one.records for one in self.ref.peek() if isinstance(one, Deliver))
         return max(self._written_bytes + sum(sum(map(len, one)) for one in queued), 1)

@@ -157,7 +157,7 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
         """Handle one message."""
         match message:
             case WorkDone():
-                self._needs_sync = True
+                self._output.needs_sync = True
                 self._on_work_done(message.outcome)
             case _ResumeBacklog():
                 self._process_backlog()

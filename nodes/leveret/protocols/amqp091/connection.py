@@ -197,7 +197,7 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
 
     def write(self, channel: int, method: Method) -> None:
         """Add a method to the output."""
-        self._output_channels.add(channel)
+        self._output.channels.add(channel)
         self.out.append(self._protocol.send_method(channel, method))
 
     def make_delivery_encoder(self, channel: int, tag: str) -> DeliverEncoder:
@@ -211,12 +211,12 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
         if confirm.refused:
             self.write(channel, spec.BasicNack(delivery_tag=confirm.tag, multiple=confirm.multiple))
         else:
-            self._output_channels.add(channel)
+            self._output.channels.add(channel)
             self.out.append(encode_ack(channel, confirm.tag, confirm.multiple))
 
     def on_return(self, channel: int, record: bytes) -> None:
         """Write basic.return."""
-        self._output_channels.add(channel)
+        self._output.channels.add(channel)
         self.out.append(encode_return(channel, 312, "NO_ROUTE", record, frame_max=self.frame_max))
 
     def on_cancel(self, channel: int, tag: str) -> None:
@@ -261,7 +261,7 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
     def _write_failure(self, channel: int, error: Exception, close_frame: bytes) -> None:
         """Close a channel because of `error`. Channel 0 stands for the connection."""
         self._log_failure(error, channel)
-        self._output_channels.add(channel)
+        self._output.channels.add(channel)
         self.out.append(close_frame)
         if channel:
             self._end_channel(self._channels[channel])

@@ -243,7 +243,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         """Register this connection, which closes the client's other connections."""
         if is_clean:
             self._clients.end_session(*self._client_key)
-        self._clients.register(*self._client_key, self.ref, self._writer.abort)
+        self._clients.register(*self._client_key, self.ref, self._output.abort)
 
     async def _open_session(self, packet: Connect) -> WorkCallback:
         is_session_present = await self._mqtt_session.open(

@@ -439,7 +439,7 @@ class StreamConnection(OneChannelConnection[None]):
             self.services.timers.send_after(REPAIR_RETRY_DELAY_S, self.ref, PollSubscriptions())
 
     def _deliver(self) -> None:
-        budget_bytes = 0 if self._pending_output.held_chunks else DELIVERY_BUDGET_BYTES
+        budget_bytes = 0 if self._output.held else DELIVERY_BUDGET_BYTES
         for subscription in list(self.subscriptions.values()):
             if subscription.subscription_id not in self.subscriptions:
                 continue
@@ -503,7 +503,9 @@ class StreamConnection(OneChannelConnection[None]):
         self.out.append(frame)
 
     def send_when_durable(self, queue: Queue, *parts: bytes | memoryview) -> None:
-        self._needs_sync |= self._durabilities.get(queue.uid, Durability.SYNCED).waits_for_sync
+        self._output.needs_sync |= self._durabilities.get(
+            queue.uid, Durability.SYNCED
+        ).waits_for_sync
         self.out += parts
 
     def submit(
