@@ -100,6 +100,23 @@ def test_a_node_stops_to_keep_entries_that_were_replaced_in_the_same_term(
         assert run_simulated_cluster(1, main)[0] == [False, False, False]
 
 
+def test_a_node_that_keeps_replaced_entries_stays_out_when_it_is_restarted() -> None:
+    async def main(world: SimulatedCluster) -> list[str]:
+        await roll_back_two(world)
+        world.allow_start(TWO)
+        world.allow_start(THREE)
+        assert await serving(world, TWO, THREE)
+        await declare(world, THREE, 1)
+        world.allow_start(ONE)
+        assert await wait_until(lambda: len(world.failures) == 3, within_s=60)
+        await declare(world, TWO, 2)
+        return world.failures
+
+    exits = run_simulated_cluster(1, main)[0]
+
+    assert ["an earlier start" in text for text in exits] == [False, True, True]
+
+
 def test_new_folders_are_admitted_while_the_clock_goes_back() -> None:
     async def main(world: SimulatedCluster) -> list[str]:
         world.start()

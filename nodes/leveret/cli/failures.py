@@ -21,7 +21,7 @@ from leveret.consensus import SafetyViolation
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.definitions.schema import DefinitionsError
 from leveret.node.members.membership import MembershipError
-from leveret.node.repair.folder import DataLost
+from leveret.node.repair.folder import FORKED_FILE, DataLost
 from leveret.storage.errors import (
     CorruptJournal,
     CorruptSnapshot,
@@ -84,7 +84,8 @@ def _explain_known_error(error: BaseException, config: NodeConfig) -> CommandErr
             "happens if another node starts from an older copy of its data folder. This node has "
             f"stopped to keep them in {folder}. To get them back, run `leveret ctl restore_queue "
             f"{folder} QUEUE` against a running node for each queue. Then start this node with an "
-            "empty folder. If nobody has used a copy, please report this"
+            "empty folder. To try this folder again, which may overwrite them, delete its file "
+            f"`{FORKED_FILE}`. If nobody has used a copy, please report this"
         )
     if isinstance(error, DataLost):
         return DataUnusable(

@@ -83,6 +83,8 @@ from leveret.node.repair.folder import (
     DamagedFolder,
     RecoveryFolder,
     answer_repairs,
+    check_not_forked,
+    mark_forked,
     open_for_recovery,
     quarantine_damaged_files,
     recover_in_cluster,
@@ -165,11 +167,13 @@ async def serve_until(
         while not stop.is_set():
             was_empty = not has_held_data(disk)
             try:
+                check_not_forked(disk)
                 await _repair_and_run(
                     stop, config, membership, disk, on_ready, environment, stop_app
                 )
             except Exception as error:
                 if _find(error, SafetyViolation):
+                    await mark_forked(disk)
                     # The node with the copy can't catch up unless all voters answer.
                     async with _recovering(config, membership, disk, environment) as opened:
                         await answer_repairs(*opened)
@@ -206,7 +210,7 @@ async def _supersede(
             await mark_incomplete(disk)  # The other process goes on voting.
         raise MembershipError(
             f"another process is already running as node {member.node}, so the cluster refused "
-            "this one. Its machine or data folder is probably a clone. To add a node, start it "
+            "this one. One of the two is probably a clone. To add a node, start it "
             "with an empty data folder and --join. To move the node, stop the other process first"
         )
     boot, incarnation = outdated.boot, outdated.incarnation

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 import trio
 
+from leveret.consensus import SafetyViolation
 from leveret.consensus.repair.protocol import RepairRpc
 from leveret.consensus.repair.recovery import GroupRecovery, RecoveryBlocker
 from leveret.node.members.membership import Membership
@@ -24,6 +25,7 @@ _QUARANTINED_FOLDERS: Final = ("segments", "snapshots")
 RECOVERY_BLOCKED_FILE: Final = "segments/stuck"
 """The marker file that exists while the other nodes can't repair this node. An operator may discard
 data only while it exists."""
+FORKED_FILE: Final = "forked"
 LAST_ANSWERS_S: Final = 5.0
 REPORT_INTERVAL_S: Final = 10.0
 """How often a node that can't recover logs the reason."""
@@ -111,7 +113,7 @@ async def recover_in_cluster(folder: RecoveryFolder, disk: Disk, peers: Peers) -
     rpc = RepairRpc(peers, {group.log.group_id: group for group in folder.groups})
     unrecovered = [one for one in folder.groups if one.needs_catch_up or not one.is_consistent]
     if unrecovered:
-        log.warning("the data folder is damaged; the node is repairing it from the other nodes")
+        log.warning("the data folder is damaged or outdated; repairing it from the other nodes")
         async with trio.open_nursery() as nursery:
             await nursery.start(peers.run)
             nursery.start_soon(_report_blockers, unrecovered, disk, rpc, nursery.cancel_scope)
@@ -125,6 +127,19 @@ async def recover_in_cluster(folder: RecoveryFolder, disk: Disk, peers: Peers) -
     with suppress(FileNotFoundError):
         disk.remove(RECOVERY_BLOCKED_FILE)
     return True
+
+
+async def mark_forked(disk: Disk) -> None:
+    """Keep later starts out of the cluster, whose leaders would overwrite this folder's entries."""
+    with suppress(OSError):
+        await disk.write_atomically(FORKED_FILE, [b"\n"])
+
+
+def check_not_forked(disk: Disk) -> None:
+    """Raise `SafetyViolation` if an earlier start has called `mark_forked`."""
+    with suppress(FileNotFoundError):
+        disk.open_for_read(FORKED_FILE).close()
+        raise SafetyViolation("an earlier start found that their logs differ")
 
 
 async def answer_repairs(folder: RecoveryFolder, peers: Peers) -> None:
