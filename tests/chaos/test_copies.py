@@ -40,19 +40,20 @@ async def declare(
         await client.call(request, spec.ExchangeDeclareOk, within_s=20)
 
 
-async def roll_back_two(world: SimulatedCluster) -> None:
+async def roll_back_two(world: SimulatedCluster, *, elections: int = 1) -> None:
     """Stop all nodes. Only node 1 has the last changes, and knows that node 2 had them."""
     world.start()
     assert await serving(world)
     await trio.sleep(1)
     stop(world, ONE, TWO, THREE)
     disk = world.hosts[TWO].disk.copy()
-    world.allow_start(ONE)
-    world.allow_start(TWO)
-    assert await serving(world, ONE, TWO)
-    await declare(world, ONE, 10)
-    await trio.sleep(1)
-    stop(world, ONE, TWO)
+    for _ in range(elections):
+        world.allow_start(ONE)
+        world.allow_start(TWO)
+        assert await serving(world, ONE, TWO)
+        await declare(world, ONE, 10)
+        await trio.sleep(1)
+        stop(world, ONE, TWO)
     world.hosts[TWO].disk = disk
 
 
@@ -98,6 +99,28 @@ def test_a_node_stops_to_keep_entries_that_were_replaced_in_the_same_term(
     assert run_simulated_cluster(1, main)[0] == [True, False, False]
     with mutated("fork-unnoticed"):
         assert run_simulated_cluster(1, main)[0] == [False, False, False]
+
+
+@pytest.mark.parametrize("later_changes", [1, 10, 30])
+def test_a_copy_keeps_its_own_commits_if_the_witness_has_later_terms(later_changes: int) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        await roll_back_two(world, elections=4)
+        for _ in range(2):
+            world.allow_start(TWO)
+            world.allow_start(THREE)
+            assert await serving(world, TWO, THREE)
+            stop(world, TWO, THREE)
+        world.allow_start(TWO)
+        world.allow_start(THREE)
+        assert await serving(world, TWO, THREE)
+        await declare(world, THREE, later_changes)
+        world.allow_start(ONE)
+        await trio.sleep(11)
+        exits = ["SafetyViolation" in host.exit_text for host in world.hosts.values()]
+        assert exits == [True, False, False]
+        await declare(world, TWO, later_changes, passive=True)
+
+    run_simulated_cluster(1, main)
 
 
 def test_a_node_that_keeps_replaced_entries_stays_out_when_it_is_restarted() -> None:

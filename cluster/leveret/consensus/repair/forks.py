@@ -1,4 +1,4 @@
-"""Detects a *fork*: two logs with different committed entries at the same index and term.
+"""Detects a *fork*: two logs with different committed entries at the same index.
 
 A node that runs on an older copy of its folder may vote twice in one term. Raft compares only
 terms, so it would mix the two logs. Their entries' timestamps tell them apart.
@@ -12,6 +12,7 @@ from typing import Final
 
 from leveret.consensus.entries import NO_OP, is_configuration_entry, payload_timestamp, view_payload
 from leveret.consensus.errors import SafetyViolation
+from leveret.consensus.repair.protocol import RepairResponse
 from leveret.storage import DamagedEntry, GroupLog
 from leveret.transport import NodeId, Peers
 from leveret.transport.formats import Format
@@ -34,14 +35,28 @@ def _mark_at(log: GroupLog, index: int) -> Mark | None:
     with suppress(DamagedEntry):
         if log.first_index <= index <= min(log.commit_index, log.last_index):
             stamp_ms = timestamp_of(log.command_at(index, skip_cache=True), log.group_id, index)
-            return (index, log.term_at(index), stamp_ms) if stamp_ms else None
+            return index, log.term_at(index), stamp_ms
     return None
 
 
 def last_mark(log: GroupLog) -> Mark | None:
     """Return the mark of the last committed entry that has a timestamp."""
     marks = (_mark_at(log, log.commit_index - back) for back in range(SEARCHED_ENTRIES_MAX))
-    return next(filter(None, marks), None)
+    return next((mark for mark in marks if mark and mark[2]), None)
+
+
+def end_marks(log: GroupLog) -> list[Mark]:
+    """Return the marks that another log must share to be a continuation of this one."""
+    return list(dict.fromkeys(filter(None, (_mark_at(log, log.commit_index), last_mark(log)))))
+
+
+def lacks_mark(response: RepairResponse, group: int, mark: Mark) -> bool:
+    """Return whether the answer to a request for a marked entry shows a log without it."""
+    index, _, stamp_ms = mark
+    for at, _, command in response.entries:
+        if at == index:
+            return timestamp_of(command, group, index) != stamp_ms
+    return index >= response.first_index and index not in response.damaged_indexes
 
 
 def watch_for_forks(peers: Peers, logs: Sequence[GroupLog]) -> None:
@@ -54,9 +69,9 @@ def watch_for_forks(peers: Peers, logs: Sequence[GroupLog]) -> None:
 
     def compare(node: NodeId, payload: object) -> None:
         match payload:
-            case (int(group), int(index), int(term), int(stamp_ms)) if 0 <= group < len(logs):
+            case (int(group), int(index), int(), int(stamp_ms)) if 0 <= group < len(logs):
                 own = _mark_at(logs[group], index)
-                if own is None or own[1] != term or own[2] == stamp_ms:
+                if own is None or own[2] in {0, stamp_ms}:
                     return
                 if own[2] < stamp_ms:
                     raise SafetyViolation(

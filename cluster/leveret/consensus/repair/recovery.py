@@ -25,7 +25,7 @@ import trio
 from leveret.consensus.entries import is_configuration_entry, parse_configuration_entry
 from leveret.consensus.membership import Configuration
 from leveret.consensus.messages import FETCH_ENTRIES_MAX, FetchSnapshot, SnapshotChunk
-from leveret.consensus.repair.forks import last_mark, timestamp_of
+from leveret.consensus.repair.forks import end_marks, lacks_mark
 from leveret.consensus.repair.protocol import (
     RepairRequest,
     RepairResponse,
@@ -310,16 +310,14 @@ class GroupRecovery:
 
     async def _catch_up_with_voters(self, rpc: RepairRpc) -> bool:
         group_log, request = self.log, RepairRequest(self.log.group_id)
-        index, term, stamp_ms = last_mark(group_log) or (0, 0, 0)
-        asked = RepairRequest(
-            group_log.group_id, ((index, term),) if index else (), snapshot_index=index + 1
-        )
+        marks = end_marks(group_log)
+        wanted = tuple(mark[:2] for mark in marks)
+        asked = RepairRequest(group_log.group_id, wanted, snapshot_index=group_log.commit_index + 1)
         responses = {n: one for n, one in (await rpc.query(asked)).items() if one.is_consistent}
         forked = {
             node
             for node, response in responses.items()
-            for _, _, command in response.entries
-            if timestamp_of(command, group_log.group_id, index) != stamp_ms
+            if any(lacks_mark(response, group_log.group_id, mark) for mark in marks)
         }
         ranked = [(self._node, build_response(self, request)), *sorted(responses.items())]
         source, best = max(
