@@ -85,12 +85,12 @@ async def _run(world: SimulatedCluster) -> list[str]:
 def _is_emptied(context: NodeContext, name: str) -> bool:
     if (queue := context.catalog.model.queue("/", name)) is None:
         return True
-    state = context.directory.queue_state(queue.uid)
+    state = context.services.queue_state(queue.uid)
     return state is None or not state.live_count
 
 
 async def _check(context: NodeContext) -> list[str]:
-    entries, problems = await context.directory.audit.entries(), []
+    entries, problems = await context.services.audit.entries(), []
     for name in QUEUES:
         actions = [one.action for one in entries if one.details == f"queue={name}"]
         if _is_emptied(context, name):

@@ -396,8 +396,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "own-policy-trusted": Mutation(
         "a node drops messages by a policy without asking whether it still exists",
         SourceEdit(
-            "leveret.broker.directory:ActorDirectory.may_be_outdated",
-            "self.verifier.reads.is_needed",
+            "leveret.broker.queue_context:NodeQueueContext.may_be_outdated",
+            "self._services.verifier.reads.is_needed",
             "False",
         ),
         kinds=("long-lag",),

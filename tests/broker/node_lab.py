@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any, TypeVar, cast
 
 import trio
@@ -26,8 +27,8 @@ from leveret.broker.clients.session import Session
 from leveret.broker.connections.context import ConnectionContext
 from leveret.broker.connections.messages import EventsReceived
 from leveret.broker.connections.reader import CONNECTION_MAILBOX_MAX
-from leveret.broker.directory import ActorDirectory
 from leveret.broker.policies.resolver import PolicyResolver
+from leveret.broker.queue_context import NodeQueueContext
 from leveret.broker.queues.messages import Settle
 from leveret.broker.queues.queue import QueueActor
 from leveret.broker.queues.replicated.machine import ShardMachine
@@ -240,9 +241,8 @@ class Lab:
         self.spawner = Spawner(supervisor)
         self.timers = TimerWheel()
         policies = PolicyResolver(self.catalog.model)
-        self.directory = ActorDirectory(
-            compile_selector=compile_selector,
-            record_of=to_stored_record,
+        self.services = BrokerServices(
+            create_queue_context=partial(NodeQueueContext, compile_selector, to_stored_record),
             node=1,
             boot=1,
             catalog=self.catalog,
@@ -254,18 +254,14 @@ class Lab:
             supervisor=cast("Supervisor", self.spawner),
             timers=self.timers,
             wall_clock_ms=wall_clock_ms,
-        )
-        CatalogFollower(self.directory)
-        self.directory.logs.add_shard(1, self.shard_group, shard_machine)
-        self.services = BrokerServices(
-            catalog=self.catalog,
-            directory=self.directory,
             access=AccessControl(
                 self.catalog.model, cache_key=b"k", in_thread=SYSTEM_ENVIRONMENT.in_thread
             ),
-            timers=self.timers,
             random_bytes=bytes,
         )
+        self.directory = self.services.directory
+        CatalogFollower(self.services)
+        self.services.logs.add_shard(1, self.shard_group, shard_machine)
         self.connections: dict[Client, Amqp091Connection] = {}
         self._number = 0
 
@@ -309,7 +305,7 @@ class Lab:
             can_block=True,
             protocol="AMQP 0-9-1",
         )
-        self.directory.connection_counts.add_connection(session.number, session.user, session.vhost)
+        self.services.connection_counts.add_connection(session.number, session.user, session.vhost)
         holder: list[Client] = []
 
         def make() -> Amqp091Connection:

@@ -183,7 +183,7 @@ async def test_the_actor_of_a_sleeping_run_is_freed_without_the_garbage_collecto
         run = await shop.order.start_async("7", 7)
         node = here.parts[1]
         uid = node.catalog.model.queue("/", "workflow.order/7").uid
-        parts = node.directory.queue_actors[uid]._actor, node.directory._actor_states[uid].leader
+        parts = node.directory.queue_actors[uid]._actor, node.directory.actor_states[uid].leader
         weak = list(map(weakref.ref, parts))
         del parts
         gc.disable()

@@ -247,12 +247,12 @@ async def test_a_message_that_races_with_the_deletion_is_kept_or_refused(
 
     async with later() as (here, channel):
         await trio.sleep(5)
-        directory = here.parts[1].directory
-        shard = directory.logs.log_for(directory.catalog.model.queue("/", "amq.delayed.later"))
+        services = here.parts[1].services
+        shard = services.logs.log_for(services.catalog.model.queue("/", "amq.delayed.later"))
         with monkeypatch.context() as patch, trio.fail_after(60):
             publishes = hold_back(patch, shard, lambda command: bytes(command).endswith(b"late"))
             deletions = hold_back(
-                patch, directory.catalog, lambda command: isinstance(command, DeleteQueue)
+                patch, services.catalog, lambda command: isinstance(command, DeleteQueue)
             )
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(send_late, channel)

@@ -118,7 +118,7 @@ async def test_the_default_delivery_limit_is_for_quorum_queues(autojump_clock, a
     async with managed(**{"limits.default_delivery_limit": 20}) as here:
         await here.api.call("PUT", "/api/queues/%2F/q", {"durable": True, "arguments": arguments})
         node = here.parts[1]
-        features = node.directory.queue_features(node.catalog.model.queue("/", "q"))
+        features = node.services.queue_features(node.catalog.model.queue("/", "q"))
 
     assert expected == features.delivery_limit
 

@@ -11,7 +11,7 @@ import trio
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
 from leveret.amqp import Ack, Properties, spec
 from leveret.broker.catalog_lease import CatalogLease
-from leveret.broker.directory import ActorDirectory
+from leveret.broker.clients.services import BrokerServices
 from leveret.catalog.commands import ClearPolicy, SetPolicy
 from leveret.consensus.replicas.replicas import LOG_CHANNEL_PREFIX
 from tests.support.node.freezing import client_of, play
@@ -81,7 +81,7 @@ MISTAKES = {
     ),
     "one of two": SourceEdit(f"{VERIFIER}._reroute", "stored_in=uids", "stored_in=()"),
     "retention": SourceEdit(
-        "leveret.broker.directory:ActorDirectory.may_be_outdated",
+        "leveret.broker.queue_context:NodeQueueContext.may_be_outdated",
         "features.has_lossy_policy",
         "False",
     ),
@@ -91,13 +91,13 @@ MISTAKES = {
 @pytest.fixture
 def catalogs(monkeypatch):
     """The nodes' catalogs. No lease for routing ever expires."""
-    found, create = {}, ActorDirectory.__init__
+    found, create = {}, BrokerServices.__init__
 
     def record(self, **arguments):
         found[arguments["node"]] = arguments["catalog"]
         create(self, **arguments)
 
-    monkeypatch.setattr(ActorDirectory, "__init__", record)
+    monkeypatch.setattr(BrokerServices, "__init__", record)
     monkeypatch.setattr(CatalogLease, "is_expired", lambda _: False)
     return found
 

@@ -27,7 +27,7 @@ from .queues.replicated.balance import outcome_of
 if TYPE_CHECKING:
     from leveret.catalog.commands import Event
 
-    from .directory import ActorDirectory
+    from .clients.services import BrokerServices
     from .queues.logs.shard import Shard
     from .queues.replicated.state import QueueState
 
@@ -35,72 +35,74 @@ if TYPE_CHECKING:
 class CatalogFollower:
     """Stops the actors of deleted resources, and wakes queues that have background work."""
 
-    def __init__(self, directory: ActorDirectory) -> None:
+    def __init__(self, services: BrokerServices) -> None:
         """Subscribe to changes of the catalog and of shard leadership."""
-        self._directory = directory
-        self._catalog = directory.catalog
-        self._policies = directory.policies
-        self._applied_policy_version = directory.catalog.model.policy_version
-        self._logs = directory.logs
+        self._services = services
+        self._catalog = services.catalog
+        self._policies = services.policies
+        self._applied_policy_version = services.catalog.model.policy_version
+        self._logs = services.logs
         # Each of these holds the uids of queues that haven't been looked at since a change.
         self._maybe_deleted = PacedQueue(self._remove_if_deleted)
         self._maybe_led = PacedQueue(self._start_if_needed)
         self._policy_changes = PacedQueue(self._apply_policy)
         upgraded = PacedQueue(self._wake_if_leading)
-        directory.catalog.on_upgrade(lambda: upgraded.extend(directory.queue_actors))
-        directory.catalog.on_change(self._on_catalog_changed, include_bindings=True)
-        directory.catalog.index_builders.append(self._policies.system_queues.prepare_rebuild)
-        directory.logs.on_role_change(self._on_role_changed)
+        services.catalog.on_upgrade(lambda: upgraded.extend(services.directory.queue_actors))
+        services.catalog.on_change(self._on_catalog_changed, include_bindings=True)
+        services.catalog.index_builders.append(self._policies.system_queues.prepare_rebuild)
+        services.logs.on_role_change(self._on_role_changed)
 
     def _on_role_changed(self, shard_number: int, shard: Shard) -> None:
         """Notify the queues in a shard that the shard's leader has changed."""
         uids = self._catalog.model.queue_uids(shard_number)
-        self._directory.role_changes.extend(filter(self._directory.queue_actors.__contains__, uids))
+        self._services.directory.role_changes.extend(
+            filter(self._services.directory.queue_actors.__contains__, uids)
+        )
         if shard.is_leader:
             self._maybe_led.extend(uids)
             shard.drop_deleted_queues(self._catalog.model)
 
     def _start_if_needed(self, uid: int) -> None:
         queue = self._catalog.model.queue_by_uid(uid)
-        is_stopped = uid not in self._directory.queue_actors
+        is_stopped = uid not in self._services.directory.queue_actors
         if queue is not None and is_stopped and self._has_background_work(queue):
-            self._directory.queue(uid)
-            self._directory.role_changes.extend((uid,))
+            self._services.directory.queue(uid)
+            self._services.directory.role_changes.extend((uid,))
 
     def _wake_if_leading(self, uid: int) -> None:
         queue = self._catalog.model.queue_by_uid(uid)
-        if queue is not None and self._directory.running_leader(uid) is not None:
+        if queue is not None and self._services.directory.running_leader(uid) is not None:
             self._wake_queue(queue)
 
     def _remove_if_deleted(self, uid: int) -> None:
         if self._catalog.model.queue_by_uid(uid) is None:
-            self._directory.remove_queue(uid)
+            self._services.directory.remove_queue(uid)
 
     def _on_catalog_changed(self, event: Event) -> None:
         if isinstance(event, Created):
             for changed in self._policies.system_queues.on_created(event.entity):
-                self._directory.refresh_features(changed.uid)
+                self._services.queue_context.refresh_features(changed.uid)
         match event:
             case Created(Binding() as binding) | Deleted(Binding() as binding) if is_expiry_binding(
                 binding
             ):
                 session = self._catalog.model.queue(binding.vhost, binding.destination)
                 if session is not None:
-                    self._directory.refresh_features(session.uid)
+                    self._services.queue_context.refresh_features(session.uid)
             case Deleted(Exchange() as exchange):
-                self._directory.publish_cache_version += 1
-                self._directory.remove_exchange(exchange.vhost, exchange.name)
+                self._services.publish_cache_version += 1
+                self._services.directory.remove_exchange(exchange.vhost, exchange.name)
             case Deleted(Queue() as queue):
                 if self._policies.system_queues.kinds.pop(queue.uid, None) is None:
                     self._report_deleted_messages(queue)
-                self._directory.remove_queue(queue.uid)
+                self._services.directory.remove_queue(queue.uid)
                 if queue.shard:
                     vhost = queue.vhost if self._catalog.model.format >= Format.BALANCES else ""
                     self._logs.shards[queue.shard].drop_queue(queue.uid, vhost)
             case Deleted(VirtualHost(name=vhost)):
-                self._directory.drops.forget_vhost(vhost)
+                self._services.drops.forget_vhost(vhost)
                 self._logs.deleted.pop(vhost, None)
-                self._directory.deleted_exchanges.pop(vhost, None)
+                self._services.directory.deleted_exchanges.pop(vhost, None)
                 if self._catalog.model.format >= Format.BALANCES:
                     for shard in self._logs.shards.values():
                         shard.forget_vhost(vhost)
@@ -112,14 +114,14 @@ class CatalogFollower:
                 | Changed(Permission() | TopicPermission())
                 | Deleted(Permission() | TopicPermission())
             ):
-                self._directory.publish_cache_version += 1
+                self._services.publish_cache_version += 1
             case Created(Policy()) | Changed(Policy()) | Deleted(Policy()):
                 self._apply_policy_changes()
             case Restored():
-                self._directory.publish_cache_version += 1
+                self._services.publish_cache_version += 1
                 self._apply_policy_changes()
-                self._directory.remove_deleted_exchanges()
-                self._maybe_deleted.extend(self._directory.queue_actors)
+                self._services.directory.remove_deleted_exchanges()
+                self._maybe_deleted.extend(self._services.directory.queue_actors)
                 for number, shard in self._logs.shards.items():
                     # This node may have become a shard's leader before it learned about the shard's
                     # queues.
@@ -128,7 +130,7 @@ class CatalogFollower:
     def _report_deleted_messages(self, queue: Queue) -> None:
         state = self._logs.state(queue)
         if state is not None and state.live_count and self._logs.is_leader_of(queue):
-            self._directory.drops.on_dropping(
+            self._services.drops.on_dropping(
                 queue.uid,
                 QueueFeatures(queue.vhost, queue.name),
                 self._logs.log_for(queue),
@@ -145,16 +147,18 @@ class CatalogFollower:
             return
         self._applied_policy_version = model.policy_version
         # A queue that gets work before its slice refreshes its features itself.
-        self._directory.outdated_features.update(self._directory.queue_actors)
-        self._policy_changes.extend(chain(self._directory.queue_actors, model.queue_uids()))
+        self._services.queue_context.outdated_features.update(self._services.directory.queue_actors)
+        self._policy_changes.extend(
+            chain(self._services.directory.queue_actors, model.queue_uids())
+        )
 
     def _apply_policy(self, uid: int) -> None:
         queue = self._catalog.model.queue_by_uid(uid)
-        if uid in self._directory.outdated_features:
-            self._directory.refresh_features(uid)
+        if uid in self._services.queue_context.outdated_features:
+            self._services.queue_context.refresh_features(uid)
         if (
             queue is not None
-            and uid not in self._directory.queue_actors
+            and uid not in self._services.directory.queue_actors
             and self._policies.queue_definition(queue)
             and self._has_background_work(queue)
         ):
@@ -162,7 +166,7 @@ class CatalogFollower:
 
     def _wake_queue(self, queue: Queue) -> None:
         """Wake the queue's actor, so that its leader checks for pending work."""
-        ref = self._directory.queue(queue.uid)
+        ref = self._services.directory.queue(queue.uid)
         if ref is not None:
             tell(ref, LeaderTimerFired())
 
@@ -176,9 +180,9 @@ class CatalogFollower:
         state = self._logs.state(queue) if queue.shard else None
         if state is not None and (state.has_attributes or state.fencing_token):
             return True
-        if self._directory.system_queues.get(queue.uid) == "history":
+        if self._services.system_queues.get(queue.uid) == "history":
             return False  # it has no expiry or limit, and there may be very many
-        features = self._directory.queue_features(queue)
+        features = self._services.queue_features(queue)
         return features.has_idle_expiry or (state is not None and _is_over_limit(features, state))
 
 

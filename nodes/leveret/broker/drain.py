@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 if TYPE_CHECKING:
-    from .directory import ActorDirectory
+    from .clients.services import BrokerServices
 
 POLL_INTERVAL_S: Final = 0.02
 ACK_IDLE_TIMEOUT_S: Final = 0.2
@@ -16,29 +16,29 @@ STEP_TIMEOUT_S: Final = 1.0
 """The timeout for each of the two waiting phases of `drain_node`."""
 
 
-async def drain_node(directory: ActorDirectory) -> None:
+async def drain_node(services: BrokerServices) -> None:
     """Stop delivering, and wait briefly for pending acknowledgements and dead letters."""
-    directory.is_draining = True
+    services.queue_context.is_draining = True
     with trio.move_on_after(STEP_TIMEOUT_S):
         before = 0
-        while (unacked := _count_unacked(directory)) not in {0, before}:
+        while (unacked := _count_unacked(services)) not in {0, before}:
             before = unacked
             await trio.sleep(ACK_IDLE_TIMEOUT_S)
     # Refuse new acknowledgements that need a confirmation. If the node stopped before confirming
     # one, the client couldn't know whether it took effect.
-    directory.accepts_confirmed_acks = False
+    services.accepts_confirmed_acks = False
     with trio.move_on_after(STEP_TIMEOUT_S):
-        while directory.pending_confirmed_acks or any(  # noqa: ASYNC110 - there is no event for it
+        while services.pending_confirmed_acks or any(  # noqa: ASYNC110 - there is no event for it
             actor_state.orphaned_dead_letters or actor_state.pending_removals
-            for actor_state in directory.actor_states()
+            for actor_state in services.directory.actor_states.values()
         ):
             await trio.sleep(POLL_INTERVAL_S)
 
 
-def _count_unacked(directory: ActorDirectory) -> int:
+def _count_unacked(services: BrokerServices) -> int:
     return sum(
         len(consumer.unacked_sequences())
-        for actor_state in directory.actor_states()
+        for actor_state in services.directory.actor_states.values()
         for consumer in actor_state.consumers.values()
         if consumer.stream is None
     )

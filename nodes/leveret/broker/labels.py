@@ -13,18 +13,15 @@ from .queues.replicated.labels import FORGOTTEN, LabelMaker, Span, add_span, spa
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from .directory import ActorDirectory
+    from .clients.services import BrokerServices
 
 
 class MessageLabels:
     """One consumer's cache of its queue's labels. See `queues.replicated.labels`."""
 
-    def __init__(
-        self, directory: ActorDirectory, uid: int, random_bytes: Callable[[int], bytes]
-    ) -> None:
-        self._directory = directory
+    def __init__(self, services: BrokerServices, uid: int) -> None:
+        self._services = services
         self._uid = uid
-        self._random_bytes = random_bytes
         self._spans: list[Span] = []
         self._maker = LabelMaker()
         self._is_fetching = False
@@ -37,15 +34,15 @@ class MessageLabels:
         """Return whether these messages have labels. If not, call again after `on_fetched`."""
         stop = max(sequences, default=-1) + 1
         if stop > self._known_stop and not self._is_fetching:
-            directory = self._directory
-            queue = directory.catalog.model.queue_by_uid(self._uid)
-            if queue is None or directory.cluster_format() < Format.LABELS:
+            services = self._services
+            queue = services.catalog.model.queue_by_uid(self._uid)
+            if queue is None or services.cluster_format() < Format.LABELS:
                 add_span(self._spans, stop, FORGOTTEN)
             else:
                 self._is_fetching = True
                 command = machine.label(self._uid, self._current_label(), self._known_stop)
                 on_reply = partial(self._on_reply, stop, on_fetched)
-                directory.logs.log_for(queue).submit(command, on_reply)
+                services.logs.log_for(queue).submit(command, on_reply)
         return stop <= self._known_stop
 
     @property
@@ -53,7 +50,7 @@ class MessageLabels:
         return self._spans[-1][0] if self._spans else 0
 
     def _current_label(self) -> str:
-        return self._maker.current(self._directory.now_ms(), self._random_bytes)
+        return self._maker.current(self._services.now_ms(), self._services.random_bytes)
 
     def _on_reply(self, stop: int, on_fetched: Callable[[], object], reply: object) -> None:
         self._is_fetching = False

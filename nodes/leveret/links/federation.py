@@ -89,7 +89,7 @@ class QueueLink(FederationLink):
         return Source(name, {"x-priority": -1}, self._upstream.prefetch_count, tag)
 
     def wants_messages(self) -> bool:
-        return self.services.directory.wants_messages(self._queue.uid)
+        return self.services.broker.directory.wants_messages(self._queue.uid)
 
     async def maintain(self, source: Connection, forwarder: Forwarder) -> float:
         return self.next_demand_poll_s(forwarder)
@@ -216,9 +216,7 @@ class ExchangeLink(FederationLink):
 
     async def _update_bindings(self, connection: Connection, *, repeat_all: bool) -> None:
         self._have_bindings_changed = False
-        bindings = self.services.directory.catalog.model.bindings_from(
-            self.key.vhost, self.key.name
-        )
+        bindings = self.services.broker.catalog.model.bindings_from(self.key.vhost, self.key.name)
         wanted = {(one.routing_key, one.arguments) for one in bindings}
         ends = f"{self._queue} {self._suffix}", self.key.upstream_name
         async with connection.channel(confirms=False) as channel:

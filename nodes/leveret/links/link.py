@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
 
     from leveret.amqp.fields import Value
-    from leveret.broker.directory import ActorDirectory
+    from leveret.broker.clients.services import BrokerServices
     from leveret.client.address import Address
     from leveret.client.core.channel import ChannelCore
     from leveret.client.core.consumer import ConsumerCore
@@ -71,7 +71,7 @@ QUEUE_NAME_BYTES_MAX: Final = 253
 class LinkServices(NamedTuple):
     """The node's services that links use."""
 
-    directory: ActorDirectory
+    broker: BrokerServices
     dialler: LocalDialler
     shared: SharedConnections
     cluster_name: Callable[[], str]
@@ -117,7 +117,7 @@ class Link:
     def __init__(self, key: LinkKey, definition: LinkDefinition, services: LinkServices) -> None:
         self.key = key
         self.services = services
-        self.status = LinkStatus(since_ms=services.directory.now_ms())
+        self.status = LinkStatus(since_ms=services.broker.now_ms())
         self.source_uri = self.destination_uri = ""
         """The URIs of the current connections, without credentials."""
         self.is_stopping = False
@@ -259,7 +259,7 @@ class Link:
         if reason != self.status.reason:
             log.warning("a link doesn't run", extra={**self.key.log_fields, "reason": reason})
         self.status.reason = reason
-        ran_ms = self.services.directory.now_ms() - self.status.since_ms
+        ran_ms = self.services.broker.now_ms() - self.status.since_ms
         has_run = self.status.state == "running" and ran_ms >= SHORT_SESSION_S * 1000
         can_fail_over, self._can_fail_over = self._can_fail_over, False
         self._set_state("terminated")
@@ -270,7 +270,7 @@ class Link:
 
     def _set_state(self, state: LinkState) -> None:
         if state != self.status.state:
-            self.status.state, self.status.since_ms = state, self.services.directory.now_ms()
+            self.status.state, self.status.since_ms = state, self.services.broker.now_ms()
 
     def connect(self, end: End, *, replaces: bool = False) -> AbstractAsyncContextManager[OpenEnd]:
         """Connect to one of an end's addresses, which are tried in random order.
@@ -344,7 +344,7 @@ class Link:
 
     async def _run_source(self) -> None:
         with _blame("source", SourceFailed):
-            catalog, vhost = self.services.directory.catalog, self.key.vhost
+            catalog, vhost = self.services.broker.catalog, self.key.vhost
             if find_vhost_id(catalog.model, vhost) is None:
                 command = add_vhost_id_command(vhost, self.services.random_bytes)
                 await catalog.change(command, CATALOG_TIMEOUT_S)

@@ -53,7 +53,7 @@ class LinkManager(ParameterManager["LinkRunner"]):
 
         dialler = LocalDialler(self._listener, nursery, self._node_name)
         services = LinkServices(
-            self._services.directory,
+            self._services,
             dialler,
             SharedConnections(nursery),
             self._cluster_name,

@@ -29,7 +29,7 @@ from .uris import local_vhost
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from leveret.broker.directory import ActorDirectory
+    from leveret.broker.clients.services import BrokerServices
     from leveret.catalog.model import Parameter
 
 LinkKind = Literal["shovel", "exchange", "queue"]
@@ -80,18 +80,18 @@ class PlannedLink(NamedTuple):
     """Whether the link waits for an operator, after a restore."""
 
 
-def plan_all(directory: ActorDirectory) -> Iterator[PlannedLink]:
+def plan_all(broker: BrokerServices) -> Iterator[PlannedLink]:
     """Yield all shovels and federation links."""
-    model = directory.catalog.model
+    model = broker.catalog.model
     for parameter in model.parameters():
         if parameter.component == SHOVEL:
             yield _plan_shovel(parameter)._replace(is_held=is_held(model, parameter))
     for vhost in model.vhosts():
         if any(b'"federation-upstream' in one.definition for one in model.policies(vhost.name)):
             for exchange in model.exchanges(vhost.name):
-                yield from plan_federation(directory, exchange)
+                yield from plan_federation(broker, exchange)
             for queue in model.queues(vhost.name):
-                yield from plan_federation(directory, queue)
+                yield from plan_federation(broker, queue)
 
 
 def _plan_shovel(parameter: Parameter) -> PlannedLink:
@@ -109,23 +109,23 @@ def _plan_shovel(parameter: Parameter) -> PlannedLink:
     return PlannedLink(key, shovel)
 
 
-def plan_federation(directory: ActorDirectory, resource: Exchange | Queue) -> Iterator[PlannedLink]:
+def plan_federation(broker: BrokerServices, resource: Exchange | Queue) -> Iterator[PlannedLink]:
     """Yield a link for each upstream that the policy of an exchange or queue names."""
     kind: LinkKind
     if isinstance(resource, Exchange):
-        kind, policy = "exchange", directory.policies.exchange_definition(resource)
+        kind, policy = "exchange", broker.policies.exchange_definition(resource)
         is_excluded = resource.internal or not resource.name
     else:
-        kind, policy = "queue", directory.policies.queue_definition(resource)
+        kind, policy = "queue", broker.policies.queue_definition(resource)
         is_excluded = (
-            resource.exclusive or is_stream(resource) or resource.uid in directory.system_queues
+            resource.exclusive or is_stream(resource) or resource.uid in broker.system_queues
         )
     if not policy or is_excluded or PURPOSE_ARGUMENT in decode_arguments(resource.arguments):
         return
-    model, vhost = directory.catalog.model, resource.vhost
+    model, vhost = broker.catalog.model, resource.vhost
     key = LinkKey(vhost, kind, resource.name)
     try:
-        members = _upstreams_of(directory, vhost, policy)
+        members = _upstreams_of(broker, vhost, policy)
     except ValueError as error:
         yield PlannedLink(key, None, str(error))
         return
@@ -152,10 +152,10 @@ def plan_federation(directory: ActorDirectory, resource: Exchange | Queue) -> It
 
 
 def _upstreams_of(
-    directory: ActorDirectory, vhost: str, policy: Mapping[str, object]
+    broker: BrokerServices, vhost: str, policy: Mapping[str, object]
 ) -> list[tuple[str, dict[str, object]]]:
     """Return the name and the overriding settings of each upstream that a policy names."""
-    model = directory.catalog.model
+    model = broker.catalog.model
     if (name := policy.get(UPSTREAM)) is not None:
         return [(str(name), {})]
     set_name, text = policy.get(UPSTREAM_SET), policy.get("federation-upstream-pattern")

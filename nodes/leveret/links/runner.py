@@ -43,8 +43,8 @@ class LinkRunner:
         self._services = services
         self._nursery = nursery
         self._on_change = on_change
-        self._directory = services.directory
-        self._model = services.directory.catalog.model
+        self._broker = services.broker
+        self._model = services.broker.catalog.model
         self._plan: dict[Owner, list[PlannedLink]] | None = None
         """All links of the cluster, or None if they must be worked out again."""
         self._changed_owners: set[Owner] = set()
@@ -79,7 +79,7 @@ class LinkRunner:
     def reconcile(self) -> bool:
         """Start the links that belong on this node, and stop the rest. Return whether any exist."""
         planned = {one.key: one for links in self._update_plan().values() for one in links}
-        is_supported = self._directory.supports_format(Format.FEDERATION)
+        is_supported = self._broker.supports_format(Format.FEDERATION)
         wanted = {
             key: one
             for key, one in planned.items()
@@ -101,7 +101,7 @@ class LinkRunner:
         changed, self._changed_owners = self._changed_owners, set()
         if self._plan is None:
             plan = self._plan = defaultdict(list)
-            for one in plan_all(self._directory):
+            for one in plan_all(self._broker):
                 plan[one.key[:3]].append(one)
             self._delete_unused_progress()
             return plan
@@ -109,7 +109,7 @@ class LinkRunner:
             find = self._model.queue if kind == "queue" else self._model.exchange
             resource = find(vhost, name)
             self._plan.pop((vhost, kind, name), None)
-            if resource is not None and (links := list(plan_federation(self._directory, resource))):
+            if resource is not None and (links := list(plan_federation(self._broker, resource))):
                 self._plan[vhost, kind, name] = links
         return self._plan
 
@@ -119,17 +119,17 @@ class LinkRunner:
         for one in [one for one in self._model.parameters() if one.component == SHOVEL_PROGRESS]:
             if self._model.parameter(one.vhost, SHOVEL, one.name) is None:
                 command = ClearParameter(one.vhost, one.component, one.name)
-                self._directory.catalog.submit(command, lambda _: None)
+                self._broker.catalog.submit(command, lambda _: None)
 
     def _belongs_here(self, link: PlannedLink) -> bool:
         queue = None if link.local_queue is None else self._model.queue(*link.local_queue)
         if queue is not None:
-            return self._directory.logs.is_leader_of(queue)
+            return self._broker.logs.is_leader_of(queue)
         return self._leads_shard(int(link.key.id, 16))
 
     def _leads_shard(self, choice: int) -> bool:
         count = 1 if self._model.cluster is None else self._model.cluster.shards
-        shard = self._directory.logs.shards.get(1 + choice % count)
+        shard = self._broker.logs.shards.get(1 + choice % count)
         return shard is not None and shard.is_leader
 
     def _make_link(self, link: PlannedLink) -> Link:

@@ -98,7 +98,7 @@ class Shovel(Link):
     def __init__(self, key: LinkKey, definition: ShovelDefinition, services: LinkServices) -> None:
         super().__init__(key, definition, services)
         self._definition = definition
-        self._catalog = services.directory.catalog
+        self._catalog = services.broker.catalog
         self.source = End(uri_list(definition.src_uri), is_shared=definition.src_share_connection)
         target_queue = definition.dest_queue if definition.dest_keep_routing else None
         self.destination = End(uri_list(definition.dest_uri), target_queue=target_queue)
@@ -202,11 +202,11 @@ class Shovel(Link):
 
     def _demand(self) -> Literal["none", "consumer", "busy consumer"]:
         """Return who consumes from `dest-demand-queue`. Only `dest-queue`'s consumers are busy."""
-        shovel, directory = self._definition, self.services.directory
+        shovel, broker = self._definition, self.services.broker
         vhost = local_vhost(self.destination.uris[0]) or ""
         queue = self._catalog.model.queue(vhost, shovel.dest_demand_queue or "")
         if queue is None or not isinstance(
-            leader := directory.running_leader(queue.uid), QueueLeader
+            leader := broker.directory.running_leader(queue.uid), QueueLeader
         ):
             return "none"
         is_own = queue.name == shovel.dest_queue
@@ -214,7 +214,7 @@ class Shovel(Link):
             return "busy consumer" if is_own and not leader.wants_messages else "consumer"
         # Nobody can count the clients that poll at the source, so leave the backlog there.
         ready = leader.messages.ready.count if is_own else 0
-        is_polled = directory.now_ms() - leader.polled_ms < POLLER_LINGER_MS
+        is_polled = broker.now_ms() - leader.polled_ms < POLLER_LINGER_MS
         if not is_polled or ready > shovel.src_prefetch_count:
             return "none"
         return "busy consumer" if ready else "consumer"
@@ -298,7 +298,7 @@ class Shovel(Link):
         if shovel.dest_add_forward_headers:
             prepend_header_entry(editor, "x-shovelled", self._forward_entry())
         if shovel.dest_add_timestamp_header:
-            editor["x-shovelled-timestamp"] = Long(self.services.directory.now_ms() // 1000)
+            editor["x-shovelled-timestamp"] = Long(self.services.broker.now_ms() // 1000)
         return editor.encode()
 
     def _forward_entry(self) -> dict[str, Value]:
@@ -348,14 +348,14 @@ class Shovel(Link):
 
         The clients whose declarations would renew it may still be at the source.
         """
-        shovel, directory = self._definition, self.services.directory
+        shovel, broker = self._definition, self.services.broker
         vhost = local_vhost(self.destination.uris[0]) or ""
         while True:
             wait_s = POLL_INTERVAL_S
             queue = self._catalog.model.queue(vhost, shovel.dest_queue or "")
-            if queue and (expires_ms := directory.queue_features(queue).expires_ms):
+            if queue and (expires_ms := broker.queue_features(queue).expires_ms):
                 wait_s = min(wait_s, expires_ms / 4_000)
-                if (ref := directory.queue(queue.uid)) is not None:
+                if (ref := broker.directory.queue(queue.uid)) is not None:
                     tell(ref, GetCounts(is_use=True))
             await trio.sleep(wait_s)
 

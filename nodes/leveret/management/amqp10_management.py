@@ -211,7 +211,7 @@ class _RequestHandler:
             arguments = _decode_arguments_table(
                 queue.arguments
             )  # operations don't keep the types of numbers
-            replica = self._channel.services.directory.queue_state(queue.uid)
+            replica = self._channel.services.queue_state(queue.uid)
             if count is None and replica is not None:  # no leader has answered
                 count = replica.live_count
         same = ("name", "vhost", "type", "durable", "auto_delete", "exclusive", "leader")

@@ -178,12 +178,12 @@ class AggregateActor(ProcessorActor):
     async def prepare(self) -> None:
         """Load the plan (the saved grouping of parts) that a previous leader may have stored."""
         context = self.context
-        model = context.directory.catalog.model
+        model = context.broker.catalog.model
         while (queue := model.queue(context.vhost, context.plan_queue)) is None:
             # Wait for the catalog's leader to declare the plan queue.
             self.stats.waits_for = f"there is no queue {context.plan_queue!r}"
             await trio.sleep(RETRY_DELAY_S)
-        data = (await context.directory.last_messages.read([queue])).get(queue.uid)
+        data = (await context.broker.last_messages.read([queue])).get(queue.uid)
         self._inherited_groups, self._missing_inherited_parts = {}, {}
         if data is not None:
             try:
@@ -237,7 +237,7 @@ class AggregateActor(ProcessorActor):
     def process(self, input_message: InputMessage) -> None:
         """Add a part to its group, and close the group if it is complete."""
         if (planned := self._inherited_groups.get(input_message.sequence)) is not None:
-            state = self.context.directory.queue_state(self.context.source_uid)
+            state = self.context.broker.queue_state(self.context.source_uid)
             is_ahead = state is not None and planned.sequences[-1] >= state.next_sequence
             if planned.has_part(input_message) and not is_ahead:
                 self._resume_inherited_group(planned)
@@ -302,11 +302,11 @@ class AggregateActor(ProcessorActor):
         self._waiting_count -= len(group.messages)
         self._waiting_bytes -= sum(one.size_bytes for one in group.messages)
         self._closed_groups.append(group)
-        directory = self.context.directory
-        if directory.cluster_format() >= Format.LABELS:
+        broker = self.context.broker
+        if broker.cluster_format() >= Format.LABELS:
             for part in sorted(group.messages, key=lambda one: one.sequence):
                 add_span(group.part_labels, part.sequence + 1, part.label)
-            own_label = self._group_labels.current(directory.now_ms(), self.context.random_bytes)
+            own_label = self._group_labels.current(broker.now_ms(), self.context.random_bytes)
             group.label = group.part_labels[0][1] + own_label
 
     def _dissolve_inherited_group(self, planned: PlannedGroup) -> None:
@@ -320,7 +320,7 @@ class AggregateActor(ProcessorActor):
 
     def _resume_inherited_group(self, planned: PlannedGroup) -> None:
         """Publish a group from a previous leader's plan, once all its parts have been delivered."""
-        state = self.context.directory.queue_state(self.context.source_uid)
+        state = self.context.broker.queue_state(self.context.source_uid)
         awaited = self._missing_inherited_parts.get(planned.sequences[0])
         if awaited is None:
             awaited = self._missing_inherited_parts[planned.sequences[0]] = planned.sequences[::-1]
@@ -387,7 +387,7 @@ class AggregateActor(ProcessorActor):
 
     def _any_in_queue(self, sequences: Sequence[int]) -> bool:
         """Return whether the source queue still has any of these messages."""
-        state = self.context.directory.queue_state(self.context.source_uid)
+        state = self.context.broker.queue_state(self.context.source_uid)
         return state is not None and any(state.locate(one) is not None for one in sequences)
 
     def _on_plan_written(self, *, is_stored: bool) -> None:
@@ -399,8 +399,8 @@ class AggregateActor(ProcessorActor):
             self._is_storing_plan = bool(self._closed_groups)
             self.context.timers.send_after(RETRY_DELAY_S, self.ref, _RetryStoringGroups())
             return
-        queue = self.context.directory.catalog.model.queue_by_uid(self.context.source_uid)
-        if queue is None or not self.context.directory.logs.is_leader_of(queue):
+        queue = self.context.broker.catalog.model.queue_by_uid(self.context.source_uid)
+        if queue is None or not self.context.broker.logs.is_leader_of(queue):
             # This node no longer leads the queue, so another node may have the parts now. If not,
             # restarting the consumer redelivers them here.
             self.restart_consumer()

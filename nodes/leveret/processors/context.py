@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from leveret.amqp.fields import Value
     from leveret.broker.access import ThreadRunner
     from leveret.broker.clients.services import BrokerServices
-    from leveret.broker.directory import ActorDirectory
     from leveret.catalog.model import Parameter
 
     from .allowed_hosts import AllowedHost
@@ -65,7 +64,6 @@ class ProcessorContext:
         self.name = parameter.name
         self.source_uid = source_uid
         self.broker = broker = services.broker
-        self.directory = broker.directory
         self.timers = broker.timers
         self.random_bytes = broker.random_bytes
         self.is_blocked = services.is_blocked
@@ -82,17 +80,17 @@ class ProcessorContext:
 
     def routes_per_message(self, exchange: str) -> bool:
         """Return whether an exchange may route messages with the same key to different queues."""
-        return self.directory.routes_per_message(self.vhost, exchange)
+        return self.broker.routes_per_message(self.vhost, exchange)
 
     def declare_if_failed_queue(self, queue: str) -> None:
         """Declare a missing queue, but only if it is this processor's queue for failed messages."""
         if queue == self.failed_queue:
-            command = declare_queue_command(self.directory, self.vhost, queue, {})
-            self.directory.catalog.submit(command, lambda _: None)
+            command = declare_queue_command(self.broker, self.vhost, queue, {})
+            self.broker.catalog.submit(command, lambda _: None)
 
 
 def declare_queue_command(
-    directory: ActorDirectory, vhost: str, name: str, arguments: Mapping[str, Value]
+    broker: BrokerServices, vhost: str, name: str, arguments: Mapping[str, Value]
 ) -> DeclareQueue:
     """Return the catalog command that declares a durable queue."""
     return DeclareQueue(
@@ -102,7 +100,7 @@ def declare_queue_command(
         False,
         False,
         encode_table(arguments),
-        directory.node,
-        directory.boot,
+        broker.node,
+        broker.boot,
         0,
     )

@@ -82,7 +82,7 @@ class ProcessorManager(ParameterManager["ProcessorRunner"]):
     components = (PARAMETER_COMPONENT,)
 
     def __init__(self, services: NodeServices) -> None:
-        super().__init__(services.broker.directory.catalog)
+        super().__init__(services.broker.catalog)
         self._services = services
 
     @property

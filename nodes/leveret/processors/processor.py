@@ -95,7 +95,7 @@ class ProcessorActor(InProcessChannel):
         super().__init__(context.broker, context.vhost, f'processor "{context.name}"')
         self.context = context
         self.stats = stats
-        self._trace_recorder = context.directory.recorder
+        self._trace_recorder = context.broker.recorder
         self._nursery = nursery
         self.prefetch = prefetch
         """The consumer's prefetch limit, which `prepare` may still change."""
@@ -105,7 +105,7 @@ class ProcessorActor(InProcessChannel):
         """Identifies the leader of the latest delivery. Another leader may reuse positions."""
         self.unacked: dict[int, InputMessage] = {}
         """The unacknowledged messages, by sequence number."""
-        self._labels = MessageLabels(context.directory, context.source_uid, context.random_bytes)
+        self._labels = MessageLabels(context.broker, context.source_uid)
         self._own_label = ""
         self._unlabelled: list[Deliver] = []
         """The deliveries that wait for their labels."""
@@ -128,7 +128,7 @@ class ProcessorActor(InProcessChannel):
     def start(self) -> None:
         """Become the queue's consumer."""
         # If this actor is restarting after a crash, detach the consumer that it left behind.
-        self.context.directory.forget_connection(self.ref)
+        self.context.broker.directory.forget_connection(self.ref)
         self._attach_consumer()
 
     def receive(self, message: object) -> None:
@@ -237,16 +237,15 @@ class ProcessorActor(InProcessChannel):
 
     def _are_positions_final(self) -> bool:
         """Return whether the queue delivers only messages that a new leader has, too."""
-        directory = self.context.directory
-        queue = directory.catalog.model.queue_by_uid(self.context.source_uid)
+        broker = self.context.broker
+        queue = broker.catalog.model.queue_by_uid(self.context.source_uid)
         return (
-            queue is not None
-            and directory.queue_features(queue).durability is not Durability.WRITTEN
+            queue is not None and broker.queue_features(queue).durability is not Durability.WRITTEN
         )
 
     def _fallback_label(self) -> str:
         """Return a label for a message that has none. After a failure, its output may repeat."""
-        if self.context.directory.cluster_format() < Format.LABELS:
+        if self.context.broker.cluster_format() < Format.LABELS:
             return ""  # nodes of the previous release must get the same numbers
         self._own_label = self._own_label or self.context.random_bytes(8).hex()
         return self._own_label

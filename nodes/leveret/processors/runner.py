@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 
     from leveret.actors import Ref
     from leveret.amqp.fields import Value
-    from leveret.broker.directory import ActorDirectory
+    from leveret.broker.clients.services import BrokerServices
     from leveret.catalog.commands import Command, Event
     from leveret.catalog.model import Entity, Queue
 
@@ -109,8 +109,8 @@ class ProcessorRunner:
         self._on_change = on_change
         self._services = services
         self._nursery = nursery
-        self._directory = services.broker.directory
-        self._model = services.broker.directory.catalog.model
+        self._broker = services.broker
+        self._model = services.broker.catalog.model
         self._pending_changes: Counter[tuple[str, str]] = Counter()
         """For each queue, the number of submitted catalog changes that await a reply."""
         self._retry_at_s: dict[tuple[str, str], float] = {}
@@ -180,7 +180,7 @@ class ProcessorRunner:
             if (
                 queue is not None
                 and is_valid_source
-                and self._directory.logs.is_leader_of(queue)
+                and self._broker.logs.is_leader_of(queue)
                 and not is_held(self._model, parameter)
             ):
                 wanted[parameter.vhost, parameter.name] = (parameter, definition, queue)
@@ -235,7 +235,7 @@ class ProcessorRunner:
                 running.ref = self._services.supervisor.spawn(
                     partial(make, nursery),
                     name,
-                    fallback=partial(_HaltedProcessor, running, self._directory),
+                    fallback=partial(_HaltedProcessor, running, self._broker),
                 )
                 log.info("a message processor now runs on this node", extra=context.log_fields)
                 if running.stop_requested.is_set():
@@ -270,7 +270,7 @@ class ProcessorRunner:
                     definition,
                     self._services.web_hosts,
                     cluster_id=self._model.cluster_id,
-                    now_ms=self._directory.now_ms,
+                    now_ms=self._broker.now_ms,
                     in_thread=self._in_thread,
                     on_blocked=partial(setattr, stats, "waits_for"),
                     sync_barrier=self._services.broker.sync_barrier,
@@ -298,7 +298,7 @@ class ProcessorRunner:
             return
         if self._model.queue(vhost, name) is None:
             self._submit_catalog_change(
-                key, declare_queue_command(self._directory, vhost, name, spec.arguments)
+                key, declare_queue_command(self._broker, vhost, name, spec.arguments)
             )
             return
         if exchange is None:
@@ -336,21 +336,19 @@ class ProcessorRunner:
             self._on_change()
 
         self._pending_changes[key] += 1
-        self._directory.catalog.submit(command, on_reply)
+        self._broker.catalog.submit(command, on_reply)
 
 
 class _HaltedProcessor(Actor[object]):
     """An idle actor that replaces a repeatedly crashing processor until its definition changes."""
 
-    def __init__(
-        self, running: RunningProcessor, directory: ActorDirectory, error: Exception
-    ) -> None:
-        self._directory = directory
+    def __init__(self, running: RunningProcessor, broker: BrokerServices, error: Exception) -> None:
+        self._broker = broker
         running.stats.waits_for = f"the processor keeps crashing: {error!r}"
 
     def start(self) -> None:
         """Detach from the queue, so that another consumer can remove the bad message."""
-        self._directory.forget_connection(self.ref)
+        self._broker.directory.forget_connection(self.ref)
 
     def receive(self, message: object) -> None:
         """Ignore all messages except `StopProcessor`."""

@@ -29,9 +29,9 @@ from leveret.broker.access import AccessControl
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.catalog_follower import CatalogFollower
 from leveret.broker.clients.services import BrokerServices
-from leveret.broker.directory import ActorDirectory
 from leveret.broker.passwords import hash_as_rabbitmq, hash_without_quick_digest
 from leveret.broker.policies.resolver import PolicyResolver
+from leveret.broker.queue_context import NodeQueueContext
 from leveret.broker.queues.logs.spill import SpillStore
 from leveret.broker.routing.router import RouterRegistry
 from leveret.broker.tracing.spans import SpanCollector
@@ -407,7 +407,7 @@ async def _run_broker(
             operations.auditor = OperationAuditor(context).run
             is_managed = stack.environment.has_control_socket or bool(stack.environment.management)
             if is_managed:
-                services.directory.audit.open(stack.disk)
+                services.audit.open(stack.disk)
             if stop_app is not None:
                 add_app_operations(operations, context, stop_app)
             if stack.environment.shut_down is not None:
@@ -417,14 +417,11 @@ async def _run_broker(
             nursery.start_soon(context.alarms.run)
             if context.certificate_watcher.files:
                 nursery.start_soon(context.certificate_watcher.run, stack.clock.now_ms)
-            directory = services.directory
-            nursery.start_soon(
-                context.rates.run, directory.now_ms, partial(local_depths, directory)
-            )
+            nursery.start_soon(context.rates.run, services.now_ms, partial(local_depths, services))
             nursery.start_soon(context.queue_history.run)
-            nursery.start_soon(directory.recorder.run)
-            if directory.recorder.spans is not None:
-                nursery.start_soon(export_spans, directory.recorder.spans, config)
+            nursery.start_soon(services.recorder.run)
+            if services.recorder.spans is not None:
+                nursery.start_soon(export_spans, services.recorder.spans, config)
             nursery.start_soon(rpc.run)
             await nursery.start(replicas.run)
             if membership.listen is not None:  # a standalone node has no peers to track
@@ -458,13 +455,13 @@ async def _run_broker(
                     nursery.start_soon(
                         stack.environment.collect_garbage, stack.peers, services.count_things
                     )
-                directory.events.start(stack.leads_catalog)
+                services.events.start(stack.leads_catalog)
                 await listeners.serve(nursery)
                 nursery.start_soon(context.processors.run)
                 nursery.start_soon(context.links.run)
                 nursery.start_soon(RunWatchdog(context).run)
                 if is_managed:
-                    directory.audit.flush_when_supported()
+                    services.audit.flush_when_supported()
                 if stack.environment.has_control_socket or context.endpoints.management:
                     nursery.start_soon(watch_problems, context)
                 context.phase = "serving"
@@ -480,7 +477,7 @@ async def _run_broker(
             await replicas.transfer_all_leadership(LEADER_TRANSFER_TIMEOUT_S)
             listeners.close()
             await listeners.listener.close_all(SHUTDOWN_REASON)
-            directory.recorder.flush()
+            services.recorder.flush()
         stack.peers.routing_leases.release()
         stack.peers.delivery_leases.release()
         await _flush_logs(replicas)
@@ -542,7 +539,7 @@ def _build_services(
     """Create the broker's exchanges and queues, and the services that connections use."""
     config, catalog, environment = stack.config, stack.catalog, stack.environment
     policies = PolicyResolver(catalog.model)
-    directory = ActorDirectory(
+    services = BrokerServices(
         node=stack.node,
         boot=stack.identity.boot,
         catalog=catalog,
@@ -554,26 +551,21 @@ def _build_services(
         supervisor=supervisor,
         timers=timers,
         wall_clock_ms=stack.clock.now_ms,
-        compile_selector=compile_selector,
-        record_of=to_stored_record,
+        create_queue_context=partial(
+            NodeQueueContext,
+            compile_selector,
+            to_stored_record,
+            parks_dead_letters=config.node.park_dead_letters,
+        ),
         spill_store=SpillStore(
             stack.disk,
             cache_bytes=config.storage.cache_bytes,
             free_bytes_min=config.storage.disk_free_limit_bytes,
         ),
-        parks_dead_letters=config.node.park_dead_letters,
         durability=config.storage.durability,
         default_delivery_limit=config.limits.default_delivery_limit,
         trace_bytes=config.tracing.memory_bytes,
         spans=SpanCollector(environment.secure_random_bytes) if config.tracing.otlp_url else None,
-    )
-    environment.watch_broker(directory)
-    CatalogFollower(directory)
-    for number, machine in enumerate(stack.shards, 1):
-        directory.logs.add_shard(number, stack.replicas.groups[number], machine)
-    return BrokerServices(
-        catalog=catalog,
-        directory=directory,
         access=AccessControl(
             catalog.model,
             cache_key=cache_key,
@@ -586,11 +578,15 @@ def _build_services(
             has_strict_pairs=config.auth.strict_pairs,
             answer_lifetime_s=config.auth.cache_ttl_s,
         ),
-        timers=timers,
         random_bytes=environment.secure_random_bytes,
         consumer_timeout_ms=int(config.limits.consumer_timeout_s * 1000),
         sync_barrier=stack.journal.sync_barrier,
     )
+    environment.watch_broker(services)
+    CatalogFollower(services)
+    for number, machine in enumerate(stack.shards, 1):
+        services.logs.add_shard(number, stack.replicas.groups[number], machine)
+    return services
 
 
 def _build_context(
@@ -666,8 +662,8 @@ def _build_context(
         ),
         exchange_rates=RateTracker(),
         client_rates=RateTracker(),
-        queue_history=QueueStatsHistory(services.directory, services.counters),
-        step_tasks=StepTaskIndex(services.directory),
+        queue_history=QueueStatsHistory(services),
+        step_tasks=StepTaskIndex(services),
         endpoints=endpoints,
     )
     return context
@@ -696,7 +692,7 @@ def _build_alarms(
         ),
         in_thread=stack.environment.in_thread,
         on_change=listeners.listener.set_blocked,
-        on_event=services.directory.events.publish_with_node,
+        on_event=services.events.publish_with_node,
     )
 
 
@@ -722,7 +718,7 @@ def _build_lost_node_detector(stack: ConsensusStack, services: BrokerServices) -
         catalog=stack.catalog,
         is_leader=stack.leads_catalog,
         lost_after_s=stack.config.node.lost_after_s,
-        on_queue_lost=services.directory.report_lost_queue,
+        on_queue_lost=services.report_lost_queue,
     )
 
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from leveret.actors.pacing import SliceScheduler
     from leveret.broker.access import ThreadRunner
-    from leveret.broker.directory import ActorDirectory
+    from leveret.broker.clients.services import BrokerServices
     from leveret.catalog.model import PasswordHash
     from leveret.management.operations.context import NodeContext
     from leveret.management.operations.table import OperationTable
@@ -109,7 +109,7 @@ class Environment:
     management: ManagementServer | None = None
     watch_stalls: Callable[[Callable[[], None]], Awaitable[None]] | None = None
     newest_format: int = NEWEST_FORMAT
-    watch_broker: Callable[[ActorDirectory], None] = lambda _: None
+    watch_broker: Callable[[BrokerServices], None] = lambda _: None
 
 
 def open_real_disk(config: NodeConfig) -> RealDisk:

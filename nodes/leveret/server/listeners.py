@@ -73,7 +73,7 @@ class ClientListeners:
         self._counters = services.counters
         # Every node needs the stream hub, because it may lead streams whose clients are connected
         # to other nodes.
-        self._stream_hub = StreamHub(services.directory, stack.peers)
+        self._stream_hub = StreamHub(services, stack.peers)
         nursery.start_soon(self._stream_hub.run)
         self._handlers = {
             "amqp": AMQP._replace(
@@ -90,7 +90,7 @@ class ClientListeners:
         retained = RetainedStore(services, stack.peers, nursery)
         if config.mqtt.listen or config.mqtt.tls_listen or self._has_websocket("mqtt"):
             self._handlers["mqtt"] = make_mqtt_handler(
-                services.directory,
+                services,
                 stack.peers,
                 retained,
                 keeps_dots=config.mqtt.keeps_dots,
@@ -101,9 +101,7 @@ class ClientListeners:
             )
         self.listener = Listener(
             services,
-            _server_info(
-                config, stack.catalog.model, stack.node, services.directory.supports_format
-            ),
+            _server_info(config, stack.catalog.model, stack.node, services.supports_format),
             _listener_config(config, connections_max=_connection_limit(config, stack.environment)),
             sockets=stack.environment.client_sockets,
             poller=SocketPoller(stack.environment.open_selector),

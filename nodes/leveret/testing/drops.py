@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from functools import partial
 from typing import Final
 
-from leveret.broker.directory import ActorDirectory
+from leveret.broker.clients.services import BrokerServices
 from leveret.broker.policies.system_queues import declared_kind
 from leveret.broker.queues.replicated.balance import DROP_REASONS
 from leveret.broker.queues.replicated.state import QueueState
@@ -40,13 +40,13 @@ def check_drops() -> Iterator[DropCheck]:
     check._verify()
 
 
-def watch_broker(directory: ActorDirectory, *, cluster: object) -> None:
+def watch_broker(services: BrokerServices, *, cluster: object) -> None:
     """Let the innermost check read a node's balances. `cluster` is any object its peers share."""
     for check in _checks[-1:]:
         queues = check._clusters[cluster]
-        queues.directories.append(directory)
-        directory.catalog.on_change(partial(queues.on_event, directory))
-        directory.drops.unroutable = check._drops
+        queues.brokers.append(services)
+        services.catalog.on_change(partial(queues.on_event, services))
+        services.drops.unroutable = check._drops
 
 
 class DropCheck:
@@ -91,27 +91,27 @@ class _ClusterQueues:
     """The queues that one cluster has had, on every node and across restarts."""
 
     def __init__(self) -> None:
-        self.directories: list[ActorDirectory] = []
+        self.brokers: list[BrokerServices] = []
         self._replicas: dict[int, tuple[Queue, list[QueueState]]] = {}
         self._deleted: set[int] = set()
 
-    def on_event(self, directory: ActorDirectory, event: Event) -> None:
+    def on_event(self, services: BrokerServices, event: Event) -> None:
         match event:
             case Deleted(Queue() as queue):
                 self._deleted.add(queue.uid)
-                self._keep_replica(directory, queue)
+                self._keep_replica(services, queue)
 
-    def _keep_replica(self, directory: ActorDirectory, queue: Queue) -> None:
-        state = directory.logs.state(queue)
+    def _keep_replica(self, services: BrokerServices, queue: Queue) -> None:
+        state = services.logs.state(queue)
         if state is not None and declared_kind(queue) in {None, "failed", "delayed"}:
             self._replicas.setdefault(queue.uid, (queue, []))[1].append(state)
 
     def count_drops(self) -> Counter[tuple[str, str]]:
         """Return the number of dropped messages, by reason and queue."""
-        for directory in self.directories:
-            model = directory.catalog.model
+        for services in self.brokers:
+            model = services.catalog.model
             for queue in filter(None, map(model.queue_by_uid, model.queue_uids())):
-                self._keep_replica(directory, queue)
+                self._keep_replica(services, queue)
         drops = Counter[tuple[str, str]]()
         for uid, (queue, states) in self._replicas.items():
             newest = max(states, key=lambda one: (one.next_sequence, -one.live_count)).totals()

@@ -66,7 +66,7 @@ def make_environment(
         hash_password=_hash_password,
         management=management,
         keeps_guest=True,  # the URLs that tests get log in as guest
-        watch_broker=lambda directory: watch_broker(directory, cluster=clock),
+        watch_broker=lambda services: watch_broker(services, cluster=clock),
     )
 
 

@@ -50,7 +50,7 @@ def _losing_first_acks() -> AbstractContextManager[object]:
             key = message.uid, message.sequence
             if (
                 message.consumer.stream is None
-                and message.uid not in connection.services.directory.system_queues
+                and message.uid not in connection.services.system_queues
             ):
                 repeated.symmetric_difference_update([key])
             (first if key in repeated else rest).append(message)

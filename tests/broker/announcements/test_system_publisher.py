@@ -31,11 +31,11 @@ def exchange() -> Exchange:
 
 async def test_it_is_heard_where_something_is_bound() -> None:
     async with lab() as node:
-        assert not node.directory.system_publisher.has_bindings("/", "amq.topic")
+        assert not node.services.system_publisher.has_bindings("/", "amq.topic")
 
         await node.change(Bind("/", "amq.topic", "exchange", "amq.fanout", "#", EMPTY_TABLE))
 
-        assert node.directory.system_publisher.has_bindings("/", "amq.topic")
+        assert node.services.system_publisher.has_bindings("/", "amq.topic")
 
 
 async def test_announcements_beyond_the_limit_are_lost_until_queues_catch_up(

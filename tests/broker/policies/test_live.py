@@ -170,13 +170,13 @@ async def test_of_ten_thousand_queues_each_is_looked_at_once_a_change() -> None:
             node.catalog_group.submit(c.encode(declare(f"q{number}")), lambda _: None)
         await wait_all_tasks_blocked()
         looked: list[int] = []
-        definition = node.directory.policies.queue_definition
+        definition = node.services.policies.queue_definition
 
         def count(queue: object) -> object:
             looked.append(1)
             return definition(queue)  # type: ignore[arg-type]  # a queue
 
-        node.directory.policies.queue_definition = count  # type: ignore[method-assign,assignment]
+        node.services.policies.queue_definition = count  # type: ignore[method-assign,assignment]
         await node.change(set_policy("^q1", '{"max-length":5}'))
         await wait_all_tasks_blocked()
 
@@ -246,4 +246,4 @@ async def test_a_queue_does_not_wait_for_its_slice_to_obey_a_change(monkeypatch)
         fill(node, "q", 20)
         await wait_all_tasks_blocked()
 
-        assert node.directory.queue_state(node.queue("q").uid).live_count == 20
+        assert node.services.queue_state(node.queue("q").uid).live_count == 20

@@ -246,7 +246,7 @@ async def test_a_reply_of_another_virtual_host_finds_nobody() -> None:
         _, name = await requester_and_name(node)
         answers: list[bool] = []
         for vhost in ("other", "/"):
-            node.directory.reply_router.check_requester_exists(vhost, name, answers.append)
+            node.services.reply_router.check_requester_exists(vhost, name, answers.append)
 
         assert answers == [False, True]
 
@@ -262,7 +262,7 @@ async def test_consuming_ends_with_a_channel_that_closed_before_it_began() -> No
 
         key = f"{REPLY_QUEUE}.1.1.{SECRET}"
         answers: list[bool] = []
-        node.directory.reply_router.check_requester_exists("/", key, answers.append)
+        node.services.reply_router.check_requester_exists("/", key, answers.append)
         assert answers == [False]
 
 

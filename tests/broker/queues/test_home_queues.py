@@ -72,7 +72,7 @@ async def test_a_node_that_has_started_again_serves_no_queue_of_its_earlier_star
         declared = DeclareQueue("/", "q", False, False, False, EMPTY_TABLE, 1, 1, 0)
         await node.change(declared)
         old = node.queue("q").uid
-        node.directory.boot = node.directory.logs.boot = 2
+        node.services.boot = node.services.logs.boot = 2
         client = await node.connect()
 
         client.says(1, spec.QueueDeclare(queue="q"), spec.BasicConsume(queue="q"))

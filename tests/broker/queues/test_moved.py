@@ -36,7 +36,7 @@ HEADER = Properties().encode(1)
 
 
 def state(node: Lab, name: str) -> QueueState:
-    found = node.directory.queue_state(node.queue(name).uid)
+    found = node.services.queue_state(node.queue(name).uid)
     assert found is not None
     return found
 
@@ -96,7 +96,7 @@ async def test_what_a_crash_leaves_on_its_way_arrives_once(
     lost: bool, is_labelled: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with lab() as node:
-        node.directory.cluster_format = lambda: Format.LABELS - (not is_labelled)
+        node.services.queue_context.cluster_format = lambda: Format.LABELS - (not is_labelled)
         await with_messages(node, 3)
         stop_after(node, machine.FENCE, monkeypatch)
         begin(node, "elsewhere")

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from leveret.amqp import Properties
-from leveret.broker.directory import ActorDirectory
+from leveret.broker.clients.services import BrokerServices
 from leveret.broker.queues.replicated.machine import ShardMachine
 from tests.links.harness import Site, site
 
@@ -22,32 +22,32 @@ JOIN = {"type": "aggregate", "src_queue": "in", "dest_queue": "out", "by": "head
 async def rolled_back(here: Site, monkeypatch: pytest.MonkeyPatch, *, keep: list[str]):
     """Undo what happens in the block, except in the shards of the queues in `keep`."""
     await trio.sleep(3)
-    image, apply, create = here.copy_disk(), ShardMachine.apply, ActorDirectory.__init__
+    image, apply, create = here.copy_disk(), ShardMachine.apply, BrokerServices.__init__
     commands: list[tuple[ShardMachine, bytes]] = []
-    directories: list[ActorDirectory] = []
+    brokers: list[BrokerServices] = []
 
     def record(shard, index, stamp_ms, command, offset):
         commands.append((shard, bytes(command)))
         return apply(shard, index, stamp_ms, command, offset)
 
-    def remember(directory, *arguments, **options):
-        create(directory, *arguments, **options)
-        directories.append(directory)
+    def remember(services, *arguments, **options):
+        create(services, *arguments, **options)
+        brokers.append(services)
 
     with monkeypatch.context() as patch:
         patch.setattr(ShardMachine, "apply", record)
         yield
         await trio.sleep(3)
     with monkeypatch.context() as patch:
-        patch.setattr(ActorDirectory, "__init__", remember)
+        patch.setattr(BrokerServices, "__init__", remember)
         await here.start_from(image, "survive")
-    [directory] = directories
+    [services] = brokers
     for name in keep:
-        queue = directory.catalog.model.queue("/", name)
-        assert queue.shard != directory.catalog.model.queue("/", "in").shard
+        queue = services.catalog.model.queue("/", name)
+        assert queue.shard != services.catalog.model.queue("/", "in").shard
         for shard, command in commands:
             if queue.uid in shard.queues:
-                directory.logs.log_for(queue).submit(command, lambda _: None)
+                services.logs.log_for(queue).submit(command, lambda _: None)
     await trio.sleep(3)
     await here.brokers.restart(1)
 

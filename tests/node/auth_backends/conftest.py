@@ -35,7 +35,7 @@ async def with_tokens(provider):
     @asynccontextmanager
     async def start(nodes=1, **settings):
         async with managed(nodes, **OAUTH2 | settings) as here:
-            provider.now_s = lambda: here.parts[1].directory.now_ms() // 1000
+            provider.now_s = lambda: here.parts[1].services.now_ms() // 1000
             yield here
 
     return start

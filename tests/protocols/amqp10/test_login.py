@@ -49,7 +49,7 @@ async def test_a_client_that_is_gone_before_the_reply_to_open_does_not_count_for
             Amqp10Codec(1024),
             server_info=greeting([]),
             access=node.services.access,
-            connection_counts=node.directory.connection_counts,
+            connection_counts=node.services.connection_counts,
             is_loopback=True,
             address="",
             name="client",
@@ -58,4 +58,4 @@ async def test_a_client_that_is_gone_before_the_reply_to_open_does_not_count_for
         with pytest.raises(trio.BrokenResourceError):
             await login.run(1)
 
-        assert node.directory.connection_counts._connections == {}
+        assert node.services.connection_counts._connections == {}

@@ -43,7 +43,7 @@ def stores(monkeypatch: pytest.MonkeyPatch) -> list[RetainedStore]:
 
 def stored(store: RetainedStore) -> dict[str, int]:
     queues = [one for one in store._catalog.model.queues("/") if "retained" in one.name]
-    return {one.name: store._directory.queue_state(one.uid).live_count for one in queues}
+    return {one.name: store._services.queue_state(one.uid).live_count for one in queues}
 
 
 async def retain(

@@ -57,7 +57,7 @@ class AckHandler:
         self._transaction = transaction
         self._counters = connection.services.counters
         self._counts = counts
-        self._recorder = connection.services.directory.recorder
+        self._recorder = connection.services.recorder
         session = connection.session
         self.client_identity = ChannelIdentity(session.vhost, session.name, channel, session.user)
         """The client's identity, for message traces."""

@@ -54,7 +54,7 @@ class DeliveryHandler:
         self._ack_handler = ack_handler
         self._counters = connection.services.counters
         self._counts = counts
-        self._recorder = connection.services.directory.recorder
+        self._recorder = connection.services.recorder
         self.basic_get_consumers: dict[int, ConsumerEntry] = {}
         """Pseudo-consumers that hold the messages fetched by basic.get, by queue uid."""
         self.reply_consumer: ReplyConsumer | None = None
@@ -147,7 +147,7 @@ class DeliveryHandler:
     def remove_reply_consumer(self) -> None:
         """Remove the direct reply-to consumer, if there is one."""
         if self.reply_consumer is not None:
-            self._connection.services.directory.reply_router.remove_consumer(self.reply_consumer)
+            self._connection.services.reply_router.remove_consumer(self.reply_consumer)
             self.reply_consumer = None
 
     def on_cancelled(self, uid: int, consumer: LocalConsumer) -> bool:
@@ -288,7 +288,7 @@ class DeliveryHandler:
         )
         connection.record_deliveries(message, len(sequences), size_bytes)
         if (
-            connection.services.directory.firehose.traced_vhosts
+            connection.services.firehose.traced_vhosts
             or message.uid not in self._recorder.untraced_queues
         ):
             self._trace_deliveries(entry, sequences, records, redelivered)
@@ -304,7 +304,7 @@ class DeliveryHandler:
     ) -> None:
         """Report deliveries to the firehose and to the message trace recorder."""
         uid, consumer = entry.uid, entry.consumer
-        if self._connection.services.directory.firehose.traced_vhosts:
+        if self._connection.services.firehose.traced_vhosts:
             trace_deliveries(self._connection, self._channel, uid, records, redelivered)
         if uid not in self._recorder.untraced_queues:
             to, tag = self._ack_handler.client_identity, consumer.tag or ""
@@ -382,7 +382,7 @@ class DeliveryHandler:
         entry = self.basic_get_consumers.get(uid)
         if entry is None:
             consumer = LocalConsumer(
-                number=self._connection.services.directory.next_consumer_number(),
+                number=self._connection.services.next_consumer_number(),
                 connection=self._connection.ref,
                 channel=self._channel,
                 tag=None,

@@ -284,11 +284,11 @@ class InProcessChannel(Actor[object]):
         Raises:
             ExclusiveUseConflict, QueueGone, QueueFailed, ActorStopped: the queue has refused.
         """
-        directory = self.services.directory
-        if (queue := directory.queue(uid)) is None:
+        services = self.services
+        if (queue := services.directory.queue(uid)) is None:
             raise QueueGone
         consumer = self._node_consumer = LocalConsumer(
-            number=directory.next_consumer_number(),
+            number=services.next_consumer_number(),
             connection=self.ref,
             channel=_CHANNEL,
             tag=tag,

@@ -59,7 +59,7 @@ def report_consumer_event(
     """Count a created or deleted consumer, and publish the event."""
     services = connection.services
     services.counters.consumers += 1 if key == "consumer.created" else -1
-    events = services.directory.events
+    events = services.events
     if not events.has_subscribers:
         return
     consumer = entry.consumer
@@ -80,7 +80,7 @@ def report_consumer_event(
 
 def firehose_origin(connection: Connection, channel: int) -> ChannelIdentity | None:
     """Return a channel's identity for the firehose, or None if it isn't being traced."""
-    session, firehose = connection.session, connection.services.directory.firehose
+    session, firehose = connection.session, connection.services.firehose
     if not firehose.traced_vhosts or not firehose.is_active(session.vhost):
         return None
     return ChannelIdentity(session.vhost, session.endpoints, channel, session.user)
@@ -99,4 +99,4 @@ def trace_deliveries(
         services = connection.services
         queue = services.catalog.model.queue_by_uid(uid)
         name = "" if queue is None else queue.name
-        services.directory.firehose.trace_delivery(origin, name, records, redelivered)
+        services.firehose.trace_delivery(origin, name, records, redelivered)

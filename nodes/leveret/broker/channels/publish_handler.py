@@ -81,7 +81,6 @@ class PublishHandler:
         "_counters",
         "_counts",
         "_delivery_handler",
-        "_directory",
         "_epoch",
         "_flow",
         "_has_published",
@@ -97,6 +96,7 @@ class PublishHandler:
         "_recorder",
         "_route_cache",
         "_route_cache_version",
+        "_services",
         "_target_queue",
         "_transaction",
         "_vhost",
@@ -122,9 +122,9 @@ class PublishHandler:
         self._epoch = epoch
         self._counters = connection.services.counters
         self._counts = counts
-        self._directory = connection.services.directory
+        self._services = connection.services
         self._vhost = connection.session.vhost
-        self._recorder = self._directory.recorder
+        self._recorder = self._services.recorder
         self._client_identity = ChannelIdentity(
             self._vhost, connection.session.name, channel, connection.session.user
         )
@@ -155,7 +155,7 @@ class PublishHandler:
         self._markers = CHECKED_MARKERS + self._recorder.always_traced_header_bytes
         self._route_cache: dict[bytes, _AuthorizedRoute] = {}
         self._route_cache_version = 0
-        """The directory's `publish_cache_version` for which the route cache is valid."""
+        """The node's `publish_cache_version` for which the route cache is valid."""
         self._all_stored: Latch | None = None
         self._is_closed = False
         self._has_published = False
@@ -170,8 +170,8 @@ class PublishHandler:
             AmqpError: a message is refused. After any error, `records` has only the messages that
                 weren't published, so that a second call doesn't repeat the others.
         """
-        if self._route_cache_version != self._directory.publish_cache_version:
-            self._route_cache_version = self._directory.publish_cache_version
+        if self._route_cache_version != self._services.publish_cache_version:
+            self._route_cache_version = self._services.publish_cache_version
             self._route_cache.clear()
         authorized = self._route_cache.get(route) or self._authorize(route)
         if authorized is None:
@@ -264,7 +264,7 @@ class PublishHandler:
                 first_confirm=0 if confirms is None else confirms.last_issued_tag + 1,
                 publisher_sequence=None if confirms is None else self._publisher_sequence,
             )
-            if self._directory.firehose.traced_vhosts:
+            if self._services.firehose.traced_vhosts:
                 batch.firehose_origin = firehose_origin(self._connection, self._channel)
         if confirms is not None:
             confirms.last_issued_tag += len(records)
@@ -279,7 +279,7 @@ class PublishHandler:
     def publish_to_queue(self, queue: str, record: bytes) -> None:
         """Publish a message straight to a queue, without permission checks."""
         self.flush_batch()
-        actor = self._directory.exchange(self._vhost, "")
+        actor = self._services.directory.exchange(self._vhost, "")
         assert actor is not None, "each virtual host has the default exchange"
         route, records = _AuthorizedRoute("", queue, actor), [record]
         has_attributes = any_has_attributes(records)
@@ -332,7 +332,7 @@ class PublishHandler:
         if self.confirms is not None:
             counters.published_to_confirm += count
         previous_batch, self._last_batch = self._last_batch, batch
-        exchange = self._directory.routing_states.get((self._vhost, batch.exchange))
+        exchange = self._services.directory.routing_states.get((self._vhost, batch.exchange))
         if previous_batch is not None and not previous_batch.is_routed:
             previous_batch.send_after(batch, actor)
         elif exchange is None or not exchange.route_at_once(batch):
@@ -389,9 +389,9 @@ class PublishHandler:
             last.on_routed = (routed := Latch()).open
             if not await routed.wait(within_s):
                 return False
-        if self._pending_response_count and self._directory.verifier.unverified:
+        if self._pending_response_count and self._services.verifier.unverified:
             # Until then, they could also be routed by the channel's next change.
-            self._directory.call_when_current((verified := Latch()).open)
+            self._services.verifier.call_when_current((verified := Latch()).open)
             return await verified.wait(within_s)
         return True
 

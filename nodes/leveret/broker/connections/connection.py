@@ -462,7 +462,7 @@ class ConnectionActor(Actor[object], Generic[C]):
             AmqpError: 530, the node or the user has too many channels.
         """
         try:
-            self.services.directory.connection_counts.open_channel(self.session.number)
+            self.services.connection_counts.open_channel(self.session.number)
         except TooManyChannels as error:
             raise errors.not_allowed(str(error)) from None
         self._last_channel_epoch += 1
@@ -470,9 +470,7 @@ class ConnectionActor(Actor[object], Generic[C]):
             number, self._last_channel_epoch, self, publisher_sequence=publisher_sequence
         )
         self.services.counters.channels_opened += 1
-        self.services.directory.events.publish(
-            "channel.created", self.session.channel_event_headers(number)
-        )
+        self.services.events.publish("channel.created", self.session.channel_event_headers(number))
         return channel
 
     def start_background(self, task: Awaitable[None]) -> None:
@@ -601,8 +599,8 @@ class ConnectionActor(Actor[object], Generic[C]):
         if channel is not None:
             self._run_in_slices(channel.close(has_crashed=self._has_crashed))
             self.services.counters.channels_closed += 1
-            self.services.directory.connection_counts.close_channel(self.session.number)
-            self.services.directory.events.publish(
+            self.services.connection_counts.close_channel(self.session.number)
+            self.services.events.publish(
                 "channel.closed", self.session.channel_event_headers(number)
             )
 

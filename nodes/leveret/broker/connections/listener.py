@@ -225,7 +225,7 @@ class Listener:
             protocol,
             server_info=self._server_info,
             access=self._services.access,
-            connection_counts=self._services.directory.connection_counts,
+            connection_counts=self._services.connection_counts,
             is_loopback=is_loopback,
             address=address,
             name=name,
@@ -254,7 +254,7 @@ class Listener:
         Clients that are still logging in are disconnected when their login finishes.
         """
         self._is_closing = True
-        await drain_node(self._services.directory)
+        await drain_node(self._services)
         clients = self.clients()
         for client in clients:
             client.close(reason)
@@ -399,13 +399,9 @@ class Listener:
                     address=peer_info.peer[0],
                     name=name,
                     certificate_user=certificate_user,
-                    on_attempt=partial(
-                        peer_info.publish_login_event, self._services.directory.events
-                    ),
+                    on_attempt=partial(peer_info.publish_login_event, self._services.events),
                 )
-                handshake.on_refused = partial(
-                    peer_info.record_refusal, self._services.directory.audit
-                )
+                handshake.on_refused = partial(peer_info.record_refusal, self._services.audit)
                 handshake.initial_data, handshake.bytes_max = initial_data, handler.login_bytes_max
                 handshake.local_port = peer_info.local[1]
                 session, early_events = await self._log_in(handshake)
@@ -427,17 +423,17 @@ class Listener:
             )
             return None
         if self._is_closing:
-            self._services.directory.connection_counts.remove_connection(session.number)
+            self._services.connection_counts.remove_connection(session.number)
             return None
         return _LoggedIn(peer_info, session, early_events, protocol, stream)
 
     async def _serve_session(self, login: _LoggedIn) -> None:
         """Serve a client that has logged in, until it disconnects."""
         peer_info, session, early_events, protocol, stream = login
-        directory = self._services.directory
+        services = self._services
         flow = FlowControl(self._config.in_flight_bytes_max, budget=self.budget)
         try:
-            peer_info.publish_created_event(directory.events, session, frame_max=protocol.frame_max)
+            peer_info.publish_created_event(services.events, session, frame_max=protocol.frame_max)
             with self.connection_limiter.authenticated_slot():
                 try:
                     await serve_connection(
@@ -456,8 +452,8 @@ class Listener:
                 await stream.close()
                 log.info("client disconnected", extra={"connection": session.name})
         finally:
-            directory.connection_counts.remove_connection(session.number)
-            publish_closed_event(directory.events, session)
+            services.connection_counts.remove_connection(session.number)
+            publish_closed_event(services.events, session)
 
     def _add_client(
         self,

@@ -48,7 +48,7 @@ class ConnectionOutput:
         """Whether the next frames must not leave before the disk is synced."""
         self.channels: set[int] = set()
         """The channels of the next frames. 0, or none, stands for the whole connection."""
-        self.deliveries = UnsentDeliveries(context.session, context.services.directory)
+        self.deliveries = UnsentDeliveries(context.session, context.services)
         self.held: list[tuple[int, Output]] = []
         """The output that waits for the disk, each with the number of its journal record."""
         self.rest: Output = []

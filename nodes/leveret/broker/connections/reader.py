@@ -90,7 +90,7 @@ async def serve_connection(
         "client connected",
         extra={"connection": session.name, "user": session.user, "vhost": session.vhost},
     )
-    session.connected_at_ms = services.directory.now_ms()
+    session.connected_at_ms = services.now_ms()
     services.counters.connections_opened += 1
     ref: Mailbox[object] = Mailbox(f"connection {session.name}", limit=CONNECTION_MAILBOX_MAX)
     actor = None

@@ -13,8 +13,8 @@ from leveret.broker.queues.messages import GetCounts, QueueFailed, QueueGone
 
 if TYPE_CHECKING:
     from leveret.actors import Ref
+    from leveret.broker.clients.services import BrokerServices
     from leveret.broker.clients.session import Session
-    from leveret.broker.directory import ActorDirectory
     from leveret.broker.queues.leases import DeliveryLease
 
 log = logging.getLogger(__name__)
@@ -25,14 +25,14 @@ RENEWAL_TIMEOUT_S: Final = 10.0
 class UnsentDeliveries:
     """The leases of the deliveries that a connection has encoded, but not yet sent."""
 
-    def __init__(self, session: Session, directory: ActorDirectory) -> None:
+    def __init__(self, session: Session, services: BrokerServices) -> None:
         self._session = session
-        self._directory = directory
+        self._services = services
         self.leases: dict[DeliveryLease, None] = {}
 
     def are_in_doubt(self) -> bool:
         """Return whether the output must wait for `renew`."""
-        lapses = self._directory.lapses.count()
+        lapses = self._services.lapses.count()
         for lease in self.leases:  # noqa: SIM110 - `any` would add calls to each delivery
             if lease.lapses != lapses:
                 return True
@@ -56,7 +56,7 @@ class UnsentDeliveries:
 
     async def _renew(self, lease: DeliveryLease) -> bool:
         """Ask the queue's leader anything. Whatever ends the lease arrives before the reply."""
-        counter = self._directory.lapses
+        counter = self._services.lapses
         if lease.lapses == counter.count():
             return True
         if lease.needs_majority and not lease.is_ended:
@@ -64,7 +64,7 @@ class UnsentDeliveries:
             counter.when_held(is_held.set)
             await is_held.wait()
         lapses = counter.held_count() if lease.needs_majority else counter.count()
-        queue = cast("Ref[GetCounts] | None", self._directory.queue(lease.uid))
+        queue = cast("Ref[GetCounts] | None", self._services.directory.queue(lease.uid))
         request = GetCounts()
         try:
             with suppress(QueueGone):  # Nobody else gets the messages of a deleted queue.

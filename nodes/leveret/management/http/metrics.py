@@ -600,7 +600,7 @@ async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) ->
         found.append(_build_family(CounterMetricFamily, name, description, rows, labels))
     if "queue_metrics" in families:
         await local_problems(call.context)
-        now_ms = call.context.directory.now_ms()
+        now_ms = call.context.services.now_ms()
         since_ms = {uid: one.ready_since_ms for uid, one in call.context.problems.oldest.items()}
         rows = [(at, max(now_ms - since_ms.get(one.uid, now_ms), 0) / 1000) for at, one in reports]
         name = "leveret_queue_oldest_message_age_seconds"

@@ -257,7 +257,7 @@ class Authenticator:
             raise
 
     def _record_refusal(self, request: Request, name: str, details: str = "") -> None:
-        audit, origin = self._context.directory.audit, origin_of(request, name)
+        audit, origin = self._context.services.audit, origin_of(request, name)
         audit.record("refusals", audit.new_entry(origin, "refused_login", details=details))
 
     def open_session(self, principal: Principal) -> Session:
@@ -363,7 +363,7 @@ class Authenticator:
         return hmac.digest(self._signing_key, f"{purpose}:{text}".encode(), "sha256").hex()
 
     def now_s(self) -> int:
-        return self._context.directory.now_ms() // 1000
+        return self._context.services.now_ms() // 1000
 
 
 class _Credentials(msgspec.Struct):
@@ -464,7 +464,7 @@ async def _end_session(context: NodeContext, cookie: str, *, expires_at_s: int) 
     Raises:
         OperationError: no majority replied, or some node doesn't support parameters yet.
     """
-    model, now_s = context.catalog.model, context.directory.now_ms() // 1000
+    model, now_s = context.catalog.model, context.services.now_ms() // 1000
     expired = [
         ClearParameter(one.vhost, one.component, one.name)
         for one in model.parameters()

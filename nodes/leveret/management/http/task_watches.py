@@ -174,7 +174,7 @@ class TaskWatch:
             listed = await call.invoke(list_queues, vhost=vhost, names=[RESULT_STREAM])
             [stream] = listed.rows
             arrived, stored = stream.arrived or 0, stream.messages or 0
-            if call.context.directory.supports_format(Format.STREAM_KEYS):
+            if call.context.services.supports_format(Format.STREAM_KEYS):
                 self._stream_counts = arrived - stored, stored
             since = (
                 RESULTS_PER_REQUEST_MAX if self._results_seen < 0 else arrived - self._results_seen

@@ -113,7 +113,7 @@ async def _run_recorded(
     given: Mapping[str, Any],
     run: Callable[[], Awaitable[object]],
 ) -> object:
-    audit, vhost = context.directory.audit, given.get("vhost") or ""
+    audit, vhost = context.services.audit, given.get("vhost") or ""
     queue = context.catalog.model.queue(vhost, given.get("queue") or given.get("source") or "")
     entry = audit.new_entry(origin, action, vhost, details)
     with trio.move_on_after(WAIT_S), suppress(OperationError):
@@ -185,7 +185,7 @@ async def list_audit(
       leveret ctl list_audit --text queue=orders
       leveret ctl list_audit --text refused_login --json
     """
-    trail, wanted = context.directory.audit, text.strip().lower()
+    trail, wanted = context.services.audit, text.strip().lower()
     if await trail.wait_committed():
         with trio.move_on_after(WAIT_S), suppress(OperationError):
             await read_catalog(context)

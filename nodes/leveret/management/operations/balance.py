@@ -51,7 +51,7 @@ class LocalTotals(msgspec.Struct, frozen=True):
 @operation(name="node balance")
 async def local_totals(context: NodeContext, vhost: str) -> LocalTotals:
     """Return the totals of this node's exchanges, and of the queues that it leads."""
-    directory, logs = context.directory, context.directory.logs
+    services, logs = context.services, context.services.logs
     model = await read_catalog_requiring(context, vhost=vhost)
 
     async def add_up(states: list[QueueState], deleted: Totals) -> tuple[Totals, Totals]:
@@ -68,8 +68,8 @@ async def local_totals(context: NodeContext, vhost: str) -> LocalTotals:
     for number, shard in list(logs.shards.items()):
         if shard.is_leader:
             shards += [(number, *await add_up(shard.queue_states(), shard.deleted_totals(vhost)))]
-    exchanges = directory.deleted_exchanges.get(vhost, ExchangeBalance())
-    async for routing in paced(list(directory.routing_states.values())):
+    exchanges = services.directory.deleted_exchanges.get(vhost, ExchangeBalance())
+    async for routing in paced(list(services.directory.routing_states.values())):
         if routing.vhost == vhost:
             exchanges += routing.balance
     return LocalTotals(shards, exchanges)
@@ -93,7 +93,7 @@ async def vhost_balance(context: NodeContext, vhost: str) -> VirtualHostBalance:
         queues=reduce(Totals.plus, (totals[0] for totals in by_log.values()), deleted).to_balance(),
         deleted_queues=deleted.to_balance(),
         exchanges=sum((reply.exchanges for reply in replies.values()), ExchangeBalance()),
-        is_complete=not silent and by_log.keys() >= context.directory.logs.shards.keys(),
+        is_complete=not silent and by_log.keys() >= context.services.logs.shards.keys(),
     )
 
 
@@ -104,7 +104,7 @@ async def list_local_drops(
     """Return this node's examples of dropped messages."""
     return [
         drop
-        for drop in context.directory.drops.examples(vhost)
+        for drop in context.services.drops.examples(vhost)
         if queue in {None, drop.queue} and exchange in {None, drop.exchange}
     ]
 

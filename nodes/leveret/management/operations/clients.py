@@ -427,7 +427,7 @@ async def _client_info(
                 priority=entry.consumer.priority,
                 exclusive=entry.consumer.exclusive,
                 vhost=session.vhost,
-                **_consumer_state(entry.consumer, context.directory.queue_features(queue)),
+                **_consumer_state(entry.consumer, context.services.queue_features(queue)),
             )
             for channel in channels
             async for entry in paced(channel.consumers)

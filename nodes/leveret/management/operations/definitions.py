@@ -66,7 +66,7 @@ async def export_definitions(context: NodeContext, vhost: str | None = None) -> 
     """
     model = await read_catalog(context)
     versions = {"rabbitmq_version": context.config.amqp.server_version, "version": version()}
-    system_queues = context.directory.system_queues
+    system_queues = context.services.system_queues
     if vhost is None:
         return await export_catalog(model, system_queues=system_queues, **versions)
     if model.vhost(vhost) is None:

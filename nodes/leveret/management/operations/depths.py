@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from leveret.actors.pacing import Steps, run_paced
 
 if TYPE_CHECKING:
-    from leveret.broker.directory import ActorDirectory
+    from leveret.broker.clients.services import BrokerServices
 
 
 class GroupDepth(NamedTuple):
@@ -26,25 +26,25 @@ class GroupDepth(NamedTuple):
     unacknowledged: int
 
 
-async def local_depths(directory: ActorDirectory) -> list[GroupDepth]:
+async def local_depths(services: BrokerServices) -> list[GroupDepth]:
     """Count the messages in this node's replicas and transient queues, except system queues."""
-    return await run_paced(_count_depths(directory))
+    return await run_paced(_count_depths(services))
 
 
-def _count_depths(directory: ActorDirectory) -> Steps[list[GroupDepth]]:
-    model, system, logs = directory.catalog.model, directory.system_queues, directory.logs
+def _count_depths(services: BrokerServices) -> Steps[list[GroupDepth]]:
+    model, system, logs = services.catalog.model, services.system_queues, services.logs
     shards = {number: shard for number, shard in logs.shards.items() if not shard.is_remote}
     live, unacked = Counter[int](), Counter[int]()
-    for queue in list(model.local_queues(directory.node)):
+    for queue in list(model.local_queues(services.node)):
         if (state := logs.state(queue)) is not None:
             live[0] += state.live_count
-            unacked[0] += 0 if queue.uid in system else directory.unacked_count(queue.uid)
+            unacked[0] += 0 if queue.uid in system else services.directory.unacked_count(queue.uid)
         yield
     for number, shard in shards.items():
         for uid in list(shard.queue_uids):
             if uid not in system and (state := shard.queue_state(uid)) and state.live_count:
                 live[number] += state.live_count
-                unacked[number] += directory.unacked_count(uid)
+                unacked[number] += services.directory.unacked_count(uid)
             yield
     roles = [(0, 0, True), *((number, one.term, one.is_leader) for number, one in shards.items())]
     # Approximate: the two counts are taken at different times, and omit messages being settled.

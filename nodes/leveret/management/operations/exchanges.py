@@ -188,7 +188,7 @@ async def list_exchanges(
             auto_delete=exchange.auto_delete,
             internal=exchange.internal,
             arguments=arguments_as_json(exchange.arguments),
-            policy=policy_name(context.directory.policies.for_exchange(exchange)),
+            policy=policy_name(context.services.policies.for_exchange(exchange)),
             vhost=exchange.vhost,
             flow=flows.get(full_name(exchange)),
             balance=_balance_of(flows.get(full_name(exchange))) if counts else None,

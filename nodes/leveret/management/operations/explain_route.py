@@ -83,7 +83,7 @@ async def explain_route(
     if len(routing_key.encode(errors="replace")) > SHORTSTR_MAX:
         raise OperationError("refused", f"a routing key can have at most {SHORTSTR_MAX} bytes")
     model = await read_catalog_requiring(context, vhost=vhost)
-    alternate = context.directory.policies.alternate_exchange
+    alternate = context.services.policies.alternate_exchange
     routers = RouterRegistry(model, decode=decode_arguments, alternate=alternate)
     start = routers.router(vhost, "" if exchange == "amq.default" else exchange)
     if start is None:

@@ -72,7 +72,7 @@ async def list_failed_queues(context: NodeContext, vhost: str) -> list[FailedQue
     return [
         FailedQueue(vhost, queue.name.removeprefix(FAILED_QUEUE_PREFIX))
         async for queue in paced(list(model.queues(vhost)))
-        if context.directory.system_queues.get(queue.uid) == "failed"
+        if context.services.system_queues.get(queue.uid) == "failed"
         and await may_use_queue(context, vhost, queue.name, "read")
     ]
 
@@ -167,7 +167,7 @@ async def select_local_failures(
     limit: int = 0,
 ) -> tuple[FailureBatch, list[int]]:
     """Group the next failed calls or, with a `limit`, return their sequence numbers."""
-    after, until, now_ms = Cursor.parse(cursor) if cursor else (0, None, context.directory.now_ms())
+    after, until, now_ms = Cursor.parse(cursor) if cursor else (0, None, context.services.now_ms())
     matcher = FailureMatcher(queue, wanted, now_ms, details)
     sequences: list[int] = []
     deadline_s = trio.current_time() + BATCH_TIME_LIMIT_S
@@ -215,7 +215,7 @@ async def remove_local_failures(
                 )
             count = moved.messages
         total += count
-        state = context.directory.queue_state(uid)
+        state = context.services.queue_state(uid)
         sequences = [] if state is None else list(filter(state.is_live, sequences))
         if sequences and not count:
             raise OperationError(

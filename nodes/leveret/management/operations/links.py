@@ -149,14 +149,12 @@ async def list_links(context: NodeContext, vhost: VhostFilter = None) -> Cluster
     from leveret.links.plan import plan_all  # noqa: PLC0415 - imported lazily
 
     await read_catalog_requiring(context, vhost=vhost)
-    planned = {
-        one.key: one for one in plan_all(context.directory) if vhost in {None, one.key.vhost}
-    }
+    planned = {one.key: one for one in plan_all(context.services) if vhost in {None, one.key.vhost}}
     if not planned:
         return ClusterListing(rows=[], silent=[])
     replies, silent = await call_all_nodes(context, list_local_links, timeout_s=RPC_TIMEOUT_S)
     running = {tuple(one.key): one for rows in replies.values() for one in rows}
-    is_supported = context.directory.supports_format(Format.FEDERATION)
+    is_supported = context.services.supports_format(Format.FEDERATION)
     rows = [
         link_info(planned[key], running.get(key), is_supported=is_supported)
         for key in sorted(planned)

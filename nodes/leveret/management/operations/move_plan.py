@@ -33,7 +33,7 @@ async def read_move_plan(context: NodeContext) -> Parts:
 async def write_move_plan(context: NodeContext, parts: Parts) -> None:
     """Replace parts of the plan."""
     model = await read_catalog(context)
-    if not context.directory.supports_format(Format.MOVE_PLAN):
+    if not context.services.supports_format(Format.MOVE_PLAN):
         raise OperationError(
             "refused", "a move needs all nodes to be upgraded and online", remedy="try again then"
         )

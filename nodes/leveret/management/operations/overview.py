@@ -160,7 +160,7 @@ async def overview(context: NodeContext) -> Overview:
         vhosts=len(vhosts),
         exchanges=sum(len(model.exchanges(vhost)) for vhost in vhosts),
         queues=sum(len(model.queues(vhost)) for vhost in vhosts),
-        system_queues=len(context.directory.system_queues),
+        system_queues=len(context.services.system_queues),
     )
 
 
@@ -214,14 +214,17 @@ async def describe_local_node(context: NodeContext) -> NodeDetails:
     led = [group.group_id for group in groups if group.group_id and group.is_leader]
     return NodeDetails(
         status=await status(context),
-        depths=await local_depths(context.directory),
+        depths=await local_depths(context.services),
         python=platform.python_version(),
         processors=os.cpu_count() or 1,
         descriptors=_count_open_descriptors(),
         descriptors_max=resource.getrlimit(resource.RLIMIT_NOFILE)[0],
         tasks=tasks.tasks_living,
         tasks_runnable=tasks.tasks_runnable,
-        deaths={str(why): count for why, count in context.directory.dead_letter_counts.items()},
+        deaths={
+            str(why): count
+            for why, count in context.services.queue_context.dead_letter_counts.items()
+        },
         queues_led=len(model.local_queues(context.identity.node))
         + sum(len(model.queues_in_shard(group)) for group in led),
         journal_bytes=sum(context.journal.sealed_segment_sizes.values()),
@@ -396,7 +399,7 @@ async def _stats_with_history(
 ) -> JsonObject:
     """Return the cluster's statistics with rates, and with samples if the query asks for them."""
     is_asked = not call.query.keys().isdisjoint(HISTORY_PARAMETERS)
-    after = 0 if is_asked else call.context.directory.now_ms() // HISTORY_INTERVAL_MS - 4
+    after = 0 if is_asked else call.context.services.now_ms() // HISTORY_INTERVAL_MS - 4
     samples = [summary.total for summary in await call.invoke(history, after=after)]
     readies = [sample.ready for sample in samples]
     unacknowledgeds = [sample.unacknowledged for sample in samples]

@@ -143,7 +143,7 @@ async def preview_policy(
     )
     wanted = await _validate_policy(context, given)
     policy = Policy(**{field: getattr(wanted, field) for field in Policy.__struct_fields__})
-    effective_policy = context.directory.policies.preview_policy(policy)
+    effective_policy = context.services.policies.preview_policy(policy)
 
     def name_and_policy(entity: Queue | Exchange) -> tuple[str, Policy | None]:
         return entity.name, effective_policy(entity)

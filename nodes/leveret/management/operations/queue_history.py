@@ -20,8 +20,7 @@ from leveret.task_protocol.histories.records import is_history_queue
 from .rates import HISTORY_INTERVAL_MS, HISTORY_SLOTS_MAX
 
 if TYPE_CHECKING:
-    from leveret.broker.clients.counters import NodeCounters
-    from leveret.broker.directory import ActorDirectory
+    from leveret.broker.clients.services import BrokerServices
     from leveret.catalog.model import Queue
 
 TOTAL_SAMPLES_MAX: Final = 50_000
@@ -69,24 +68,24 @@ class QueueStatsHistory:
     The `run` task takes the samples.
     """
 
-    def __init__(self, directory: ActorDirectory, counters: NodeCounters) -> None:
-        self._directory = directory
-        self._counters = counters
+    def __init__(self, services: BrokerServices) -> None:
+        self._services = services
+        self._counters = services.counters
         self._histories: dict[int, QueueHistory] = {}
 
     async def run(self) -> None:
         """Take samples periodically, until cancelled."""
         while True:
-            slot, passed_ms = divmod(self._directory.now_ms(), HISTORY_INTERVAL_MS)
+            slot, passed_ms = divmod(self._services.now_ms(), HISTORY_INTERVAL_MS)
             await trio.sleep((HISTORY_INTERVAL_MS - passed_ms) / 1000)
             # The sleep may end slightly early; don't file the sample under the previous slot.
-            slot = max(slot + 1, self._directory.now_ms() // HISTORY_INTERVAL_MS)
+            slot = max(slot + 1, self._services.now_ms() // HISTORY_INTERVAL_MS)
             await run_paced(self._sample_all(slot))
 
     def _sample_all(self, slot: int) -> Steps[None]:
-        directory, counters = self._directory, self._counters.queues
+        services, counters = self._services, self._counters.queues
         uids: set[int] = set()
-        for queues in directory.queue_actors, counters:
+        for queues in services.directory.queue_actors, counters:
             yield from map(uids.add, list(queues))
         busy_count = len(uids)
         for uid in list(self._histories):
@@ -94,15 +93,15 @@ class QueueStatsHistory:
             uids.add(uid)
             yield
         samples_max = max(TOTAL_SAMPLES_MAX // (busy_count or 1), SAMPLES_PER_QUEUE_MIN)
-        for shard in directory.logs.shards.values():
+        for shard in services.logs.shards.values():
             yield from map(
-                uids.add, filterfalse(directory.system_queues.__contains__, list(shard.queue_uids))
+                uids.add, filterfalse(services.system_queues.__contains__, list(shard.queue_uids))
             )
         for uid in uids:
             yield
-            queue = directory.catalog.model.queue_by_uid(uid)
+            queue = services.catalog.model.queue_by_uid(uid)
             if queue is None or (
-                uid not in directory.queue_actors and is_history_queue(queue.name)
+                uid not in services.directory.queue_actors and is_history_queue(queue.name)
             ):
                 self._histories.pop(uid, None)
                 counters.pop(uid, None)
@@ -119,11 +118,14 @@ class QueueStatsHistory:
 
     def current_sample(self, queue: Queue) -> QueueSample:
         """Return a queue's current counts."""
-        directory = self._directory
+        services = self._services
         counts = self._counters.queues.get(queue.uid)
         sent = () if counts is None else _delivery_counts_of(counts)
-        state, unacknowledged = directory.queue_state(queue.uid), directory.unacked_count(queue.uid)
-        if not directory.logs.is_leader_of(queue):
+        state, unacknowledged = (
+            services.queue_state(queue.uid),
+            services.directory.unacked_count(queue.uid),
+        )
+        if not services.logs.is_leader_of(queue):
             if state is None:
                 return QueueSample(*NOT_LEADER_COUNTS, *sent)
             return QueueSample(-state.next_sequence, state.live_count, 0, *sent)
@@ -143,7 +145,7 @@ class QueueStatsHistory:
 
         The time is a slot number (`HISTORY_INTERVAL_MS` since 1970), or 0 if unknown.
         """
-        until = slot = self._directory.now_ms() // HISTORY_INTERVAL_MS
+        until = slot = self._services.now_ms() // HISTORY_INTERVAL_MS
         history = self._histories.get(queue.uid)
         if not history:
             return 0, float(not self.current_sample(queue).ready)
@@ -163,12 +165,12 @@ class QueueStatsHistory:
 
     def history_of(self, queue: Queue) -> QueueHistory:
         """Return a queue's history, ending with its current counts."""
-        now = self._directory.now_ms() // HISTORY_INTERVAL_MS + 1
+        now = self._services.now_ms() // HISTORY_INTERVAL_MS + 1
         return [*self._histories.get(queue.uid, ()), (now, self.current_sample(queue))]
 
     def rates(self, queue: Queue) -> tuple[QueueSample, tuple[float, ...]]:
         """Return a queue's current counts, and the recent growth of each count per second."""
-        now_ms, now = self._directory.now_ms(), self.current_sample(queue)
+        now_ms, now = self._services.now_ms(), self.current_sample(queue)
         slot = now_ms // HISTORY_INTERVAL_MS - 1
         history = self._histories.get(queue.uid)
         if not history:

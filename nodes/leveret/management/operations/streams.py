@@ -73,7 +73,7 @@ async def add_super_stream(
     keys = binding_keys or [*map(str, range(min(partitions or 3, PARTITIONS_MAX + 1)))]
     given = {"max-age": max_age, "max-length-bytes": max_length_bytes}
     with _translate_stream_errors():
-        await StreamTopology(context.directory, vhost).create_super_stream(
+        await StreamTopology(context.services, vhost).create_super_stream(
             name,
             [f"{name}-{key}" for key in keys],
             keys,
@@ -88,7 +88,7 @@ async def delete_super_stream(
 ) -> ChangeOutcome:
     """Delete the super stream NAME with all its streams and messages."""
     await read_catalog_requiring(context, vhost=vhost)
-    topology = StreamTopology(context.directory, vhost, current_origin.get())
+    topology = StreamTopology(context.services, vhost, current_origin.get())
     with _translate_stream_errors():
         await topology.delete_super_stream(name, await topology.partitions(name))
     return ChangeOutcome(outcome="deleted")
@@ -217,7 +217,7 @@ async def list_stream_tracking(
 @operation(name="node list_stream_tracking")
 async def list_local_stream_tracking(context: NodeContext, uid: int) -> list[TrackingEntry]:
     """Return the offsets and publishing IDs in this node's replica of a stream."""
-    state = context.directory.queue_state(uid)
+    state = context.services.queue_state(uid)
     if state is None or state.stream is None:
         return []
     tables = {"offset": state.stream.offsets, "writer": state.stream.publishing_ids}

@@ -22,7 +22,7 @@ from leveret.task_protocol.histories.records import QUEUE_PREFIX
 from leveret.task_protocol.ids import UUID_PATTERN
 
 if TYPE_CHECKING:
-    from leveret.broker.directory import ActorDirectory
+    from leveret.broker.clients.services import BrokerServices
     from leveret.catalog.model import Queue
 
 FRESH_S: Final = 2.0
@@ -34,11 +34,11 @@ _TASK: Final = re.compile(rb'\x04taskS|"task"')
 _UUID: Final = re.compile(UUID_PATTERN.pattern.encode())
 
 
-def task_queues(directory: ActorDirectory) -> Iterator[Queue]:
+def task_queues(services: BrokerServices) -> Iterator[Queue]:
     """Yield the queues that this node leads, and whose first message is a task."""
-    model, logs = directory.catalog.model, directory.logs
+    model, logs = services.catalog.model, services.logs
     for queue in [one for vhost in model.vhosts() for one in model.queues(vhost.name)]:
-        if queue.uid in directory.system_queues or not logs.is_leader_of(queue):
+        if queue.uid in services.system_queues or not logs.is_leader_of(queue):
             continue
         state = logs.state(queue)
         if state is not None and state.live_count and not is_stream(queue):
@@ -50,8 +50,8 @@ def task_queues(directory: ActorDirectory) -> Iterator[Queue]:
 class StepTaskIndex:
     """Maps task IDs to the messages that contain them."""
 
-    def __init__(self, directory: ActorDirectory) -> None:
-        self._directory = directory
+    def __init__(self, services: BrokerServices) -> None:
+        self._services = services
         self._places: dict[str, list[tuple[int, int]]] = {}
         """For each ID, the queue's uid and the sequence number of each message."""
         self._next_sequences: dict[int, int] = {}
@@ -61,7 +61,7 @@ class StepTaskIndex:
     def has_task(self, id_: str) -> bool:
         """Return whether a message with this task ID is still in its queue."""
         for uid, sequence in self._places.get(id_, ()):
-            state = self._directory.queue_state(uid)
+            state = self._services.queue_state(uid)
             if state is not None and state.is_live(sequence):
                 return True
         return False
@@ -74,8 +74,8 @@ class StepTaskIndex:
             async for id_ in paced(list(self._places)):
                 if not self.has_task(id_):
                     del self._places[id_]
-            async for queue in paced(task_queues(self._directory)):
-                state = self._directory.queue_state(queue.uid)
+            async for queue in paced(task_queues(self._services)):
+                state = self._services.queue_state(queue.uid)
                 first = self._next_sequences.get(queue.uid, 1)
                 async for _ in paced(range(0 if state is None else state.live_count_from(first))):
                     self._read_next(queue)
@@ -88,13 +88,13 @@ class StepTaskIndex:
 
     def _read_next(self, queue: Queue) -> None:
         state, first = (
-            self._directory.queue_state(queue.uid),
+            self._services.queue_state(queue.uid),
             self._next_sequences.get(queue.uid, 1),
         )
         if state is None or (found := next(state.live_from(first), None)) is None:
             return
         sequence, location = found
-        record = Record(read_record(self._directory.logs.log_for(queue), location))
+        record = Record(read_record(self._services.logs.log_for(queue), location))
         self._next_sequences[queue.uid] = sequence + 1
         octets = bytes(record.octets[:READ_BYTES_MAX])
         if QUEUE_PREFIX.encode() in octets and not _is_parked(record, queue):

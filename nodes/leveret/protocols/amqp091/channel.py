@@ -287,10 +287,10 @@ class Amqp091Channel(Channel):
 
     def _describe_delivery(self, query: spec.QueueDeclare) -> tuple[int, int]:
         """Return whether a reject would dead-letter (0 no, 1 yes, 2 maybe), and the flags."""
-        tag, directory = query.arguments.get("x-delivery-tag"), self.services.directory
+        tag, services = query.arguments.get("x-delivery-tag"), self.services
         unacked = self.ack_handler.unacked.get(tag) if isinstance(tag, int) else None
         queue = None if unacked is None else self.services.catalog.model.queue_by_uid(unacked.uid)
-        features = None if queue is None else directory.queue_features(queue)
+        features = None if queue is None else services.queue_features(queue)
         if features is None:
             return 0, IS_TAKEN_BACK if unacked is not None and unacked.uid == REVOKED_UID else 0
         limits = features.message_ttl_ms, features.max_length, features.max_length_bytes
@@ -303,7 +303,7 @@ class Amqp091Channel(Channel):
             key = str(query.arguments.get("x-routing-key"))[:255]
             if key != features.name:
                 flags &= ~COPY_IS_SAFE
-        return 1 if directory.route(features.vhost, exchange, key) else 2, flags
+        return 1 if services.route(features.vhost, exchange, key) else 2, flags
 
     async def _delete_queue(self, method: spec.QueueDelete) -> Method:
         count = await queues.handle_queue_delete(

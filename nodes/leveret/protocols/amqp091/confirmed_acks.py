@@ -32,10 +32,10 @@ into a queue name."""
 
 async def confirm_acks(channel: ChannelState, method: spec.QueueDeclare) -> Method | None:
     """Acknowledge deliveries, and reply once their queues have stored the acks."""
-    tags, directory = _parse_delivery_tags(method), channel.services.directory
+    tags, services = _parse_delivery_tags(method), channel.services
     if channel.transaction.is_selected:
         raise errors.precondition_failed(f"'{ACK_QUEUE}' cannot be used in a transaction")
-    if not directory.accepts_confirmed_acks:
+    if not services.accepts_confirmed_acks:
         await require_task()
         await trio.sleep_forever()  # the connection is about to close, which returns the messages
     if channel.is_closed:
@@ -54,16 +54,16 @@ async def confirm_acks(channel: ChannelState, method: spec.QueueDeclare) -> Meth
             all_settled.open()
 
     for uid, sequences in by_queue.items():
-        ref = directory.queue(uid)
+        ref = services.directory.queue(uid)
         if ref is None or not tell(ref, ConfirmedSettle(sequences, partial(on_settled, uid))):
             on_settled(uid, sequences)  # the queue is deleted
     channel.ack_handler.flush_acks()
-    directory.pending_confirmed_acks += 1
+    services.pending_confirmed_acks += 1
     try:
         if by_queue:
             await all_settled.wait()
     finally:
-        directory.pending_confirmed_acks -= 1
+        services.pending_confirmed_acks -= 1
     removed_keys = {(uid, sequence) for uid, sequences in removed.items() for sequence in sequences}
     digits = ""
     for unacked in acked:

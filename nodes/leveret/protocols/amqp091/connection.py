@@ -64,12 +64,12 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
                 failover.QUICK_HEARTBEAT_INTERVAL_S, phases=QUICK_HEARTBEAT_PHASES
             )
         if session.failover_key:
-            reconnections = self.services.directory.reconnections
+            reconnections = self.services.reconnections
             reconnections.add(session.failover_key, session.login_count, self._abort)
 
     def on_stopped(self) -> None:
         """Forget the client's failover key, too."""
-        self.services.directory.reconnections.remove(self.session.failover_key, self._abort)
+        self.services.reconnections.remove(self.session.failover_key, self._abort)
         super().on_stopped()
 
     def _update_blocked(self) -> None:

@@ -36,7 +36,7 @@ async def consume(channel: ChannelState, method: spec.BasicConsume) -> Method | 
     await channel.publish_handler.wait_for_responses()
     if channel.is_closed:
         return None
-    consumer = channel.services.directory.reply_router.add_consumer(
+    consumer = channel.services.reply_router.add_consumer(
         channel.connection.ref,
         channel.number,
         tag=tag or make_consumer_tag(channel),
@@ -65,6 +65,6 @@ async def _requester_exists(channel: ChannelState, name: str) -> bool:
         results.append(is_found)
         has_result.open()
 
-    channel.services.directory.reply_router.check_requester_exists(channel.vhost, name, on_result)
+    channel.services.reply_router.check_requester_exists(channel.vhost, name, on_result)
     await has_result.wait(REQUEST_TIMEOUT_S)
     return results == [True]

@@ -120,7 +120,7 @@ async def attach_outgoing(channel: ChannelState, link: OutgoingLink, attach: Att
     # A message that is too large for the link must not count as delivered.
     link.acks_on_write = link.is_stream or (link.is_presettled and link.message_size_max > 0)
     # The reply lists the filters that are in effect.
-    requested_filters, now_ms = source.filter or {}, channel.services.directory.now_ms
+    requested_filters, now_ms = source.filter or {}, channel.services.now_ms
     accepted_filters, selector = extract_selector(
         requested_filters, now_ms, is_stream=link.is_stream
     )
@@ -144,7 +144,7 @@ async def _create_dynamic_node(channel: ChannelState, link: OutgoingLink, source
         capabilities = [capabilities]
     if _VOLATILE_QUEUE_CAPABILITY in capabilities:
         link.is_presettled = True
-        link.reply_consumer = channel.services.directory.reply_router.add_consumer(
+        link.reply_consumer = channel.services.reply_router.add_consumer(
             channel.connection.ref,
             channel.number,
             tag=link.tag,

@@ -653,7 +653,7 @@ class Amqp10Connection(OneChannelConnection[None]):
     def _release_resources(self) -> None:
         for link in self._outgoing_links.values():
             if link.reply_consumer is not None:
-                self.services.directory.reply_router.remove_consumer(link.reply_consumer)
+                self.services.reply_router.remove_consumer(link.reply_consumer)
         for session in self._sessions.values():
             for session_link in session.links.values():
                 if isinstance(session_link, IncomingLink):

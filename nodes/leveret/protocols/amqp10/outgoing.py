@@ -225,7 +225,7 @@ class OutgoingHandler:
             self._apply_outcome(unsettled_tags, outcome)
         self._host.channel.delivery_handler.remove_consumer(link.tag)
         if link.reply_consumer is not None:
-            self._host.services.directory.reply_router.remove_consumer(link.reply_consumer)
+            self._host.services.reply_router.remove_consumer(link.reply_consumer)
 
     def ack_written_messages(self) -> None:
         """Acknowledge the messages in `tags_to_ack`, so that their queues send more."""

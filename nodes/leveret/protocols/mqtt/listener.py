@@ -18,12 +18,12 @@ from .wills import WillRegistry
 if TYPE_CHECKING:
     import trio
 
-    from leveret.broker.directory import ActorDirectory
+    from leveret.broker.clients.services import BrokerServices
     from leveret.transport import Peers
 
 
 def make_mqtt_handler(
-    directory: ActorDirectory,
+    services: BrokerServices,
     links: Peers,
     retained: RetainedStore,
     *,
@@ -40,7 +40,7 @@ def make_mqtt_handler(
     nursery: runs the tasks that outlive connections.
     """
     wills = WillRegistry(
-        directory,
+        services,
         links,
         retained,
         exchange=exchange,

@@ -74,7 +74,6 @@ class RetainedStore:
 
     def __init__(self, services: BrokerServices, links: Peers, nursery: trio.Nursery) -> None:
         self._services = services
-        self._directory = services.directory
         self._catalog = catalog = services.catalog
         self._links = links
         self._nursery = nursery
@@ -127,14 +126,14 @@ class RetainedStore:
 
     async def ensure_stream(self, vhost: str) -> bool:
         """Create the stream, unless it exists. Return False if the cluster's format is too old."""
-        if not self._directory.supports_format(Format.RETAINED_STREAM):
+        if not self._services.supports_format(Format.RETAINED_STREAM):
             return False
         await self._declare(vhost, RETAINED_STREAM, _STREAM_ARGUMENTS)
         return True
 
     async def _declare(self, vhost: str, name: str, arguments: Mapping[str, Value]) -> None:
         if self._catalog.model.queue(vhost, name) is None:
-            node, boot, table = self._directory.node, self._directory.boot, encode_table(arguments)
+            node, boot, table = self._services.node, self._services.boot, encode_table(arguments)
             declare = DeclareBuiltInQueue if name == RETAINED_STREAM else DeclareQueue
             command = declare(vhost, name, True, False, False, table, node, boot, 0)
             await self._catalog.change(command, math.inf)
@@ -157,7 +156,7 @@ class RetainedStore:
             async for key, is_match in paced(self._queue_keys[vhost].search(key_pattern))
             if is_match and (queue := self._topic_queue(vhost, key))
         }
-        last = await self._directory.last_messages.read(queues.values(), within_s=REQUEST_TIMEOUT_S)
+        last = await self._services.last_messages.read(queues.values(), within_s=REQUEST_TIMEOUT_S)
         found = {key: last[queue.uid] for key, queue in queues.items() if queue.uid in last}
         start = ""
         while True:
@@ -170,12 +169,12 @@ class RetainedStore:
         """Ask the stream's leader, and ask again whenever the answer takes too long."""
         if self._stream(vhost) is None:
             return {}, ""
-        request, wait_s = f"{self._directory.boot}.{next(self._request_numbers)}", 0.5
+        request, wait_s = f"{self._services.boot}.{next(self._request_numbers)}", 0.5
         self._requests[request], replies = trio.open_memory_channel[Page | None](math.inf)
         try:
             with trio.move_on_after(REQUEST_TIMEOUT_S):
                 while stream := self._stream(vhost):
-                    if (leader := self._directory.logs.shards[stream.shard].leader) is not None:
+                    if (leader := self._services.logs.shards[stream.shard].leader) is not None:
                         self._send(leader, ("find", request, vhost, key_pattern, start))
                         with trio.move_on_after(wait_s) as timeout:
                             if page := await replies.receive():
@@ -188,7 +187,7 @@ class RetainedStore:
         raise unavailable_error()
 
     def _send(self, node: int, message: tuple[object, ...]) -> None:
-        if node == self._directory.node:
+        if node == self._services.node:
             self._on_peer_message(NodeId(node), message)
         else:
             self._links.send(NodeId(node), PEER_CHANNEL, message)
@@ -205,7 +204,7 @@ class RetainedStore:
         with trio.move_on_after(REQUEST_TIMEOUT_S), suppress(DamagedEntry):
             if stream := self._stream(vhost):
                 is_current = trio.Event()
-                self._directory.logs.shards[stream.shard].barrier(is_current.set)
+                self._services.logs.shards[stream.shard].barrier(is_current.set)
                 await is_current.wait()
             if index := self._index(vhost):
                 await index.update()
@@ -216,11 +215,11 @@ class RetainedStore:
     def _index(self, vhost: str) -> RetainedIndex | None:
         """Return the index of the stream, if this node leads it."""
         stream, index = self._stream(vhost), self._indexes.pop(vhost, None)
-        if stream is None or not (shard := self._directory.logs.shards[stream.shard]).is_leader:
+        if stream is None or not (shard := self._services.logs.shards[stream.shard]).is_leader:
             return None
-        leader = self._directory.running_leader(stream.uid)
+        leader = self._services.directory.running_leader(stream.uid)
         if not isinstance(leader, StreamLeader):
-            if actor := self._directory.queue(stream.uid):
+            if actor := self._services.directory.queue(stream.uid):
                 tell(actor, ResumeWork())
             return None
         if index is None or index.leader is not leader:
@@ -288,7 +287,7 @@ class RetainedStore:
         async with run_channel(InProcessChannel(self._services, vhost, "")) as channel:
             for at in range(0, len(queues), MIGRATION_BATCH_MAX):
                 batch = queues[at : at + MIGRATION_BATCH_MAX]
-                records = await self._directory.last_messages.read(batch)
+                records = await self._services.last_messages.read(batch)
                 async with trio.open_nursery() as nursery:
                     for queue in batch:
                         nursery.start_soon(move, queue, records.get(queue.uid))

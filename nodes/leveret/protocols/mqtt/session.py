@@ -454,8 +454,8 @@ class MqttSession:
         queue = names.lookup_queue(self._get_channel(), retained[0][0]) if retained else None
         if queue is None:
             return len(retained)
-        directory = self._services.directory
-        state, features = directory.queue_state(queue.uid), directory.queue_features(queue)
+        services = self._services
+        state, features = services.queue_state(queue.uid), services.queue_features(queue)
         count, size_bytes = (0, 0) if state is None else (state.live_count, state.body_bytes)
         count_max = (features.max_length or math.inf) / 2
         bytes_max = (features.max_length_bytes or math.inf) / 2

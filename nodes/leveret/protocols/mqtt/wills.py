@@ -31,7 +31,7 @@ from .topics import topic_to_routing_key
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from leveret.broker.directory import ActorDirectory
+    from leveret.broker.clients.services import BrokerServices
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ class WillRegistry:
 
     def __init__(
         self,
-        directory: ActorDirectory,
+        services: BrokerServices,
         links: Peers,
         retained: RetainedStore,
         *,
@@ -60,7 +60,7 @@ class WillRegistry:
         start: Callable[[Callable[[], Awaitable[None]]], None],
     ) -> None:
         """start: runs a task for the lifetime of the node."""
-        self._directory = directory
+        self._services = services
         self._links = links
         self._retained = retained
         self._keeps_dots = keeps_dots
@@ -89,7 +89,7 @@ class WillRegistry:
 
     def nodes_with_will(self, client: ClientKey) -> list[int]:
         """Return the other nodes that must learn of the end of a client's session."""
-        if not self._directory.supports_format(Format.MQTT_SESSION_END):
+        if not self._services.supports_format(Format.MQTT_SESSION_END):
             return []
         return [node for node, (_, wills) in self._remote_wills.items() if client in wills]
 
@@ -140,7 +140,7 @@ class WillRegistry:
         key = topic_to_routing_key(will.topic, keeps_dots=self._keeps_dots)
         props = dict(will.properties)
         props.pop(Property.WILL_DELAY, None)
-        route, now_ms = encode_route(self._exchange, key), self._directory.now_ms()
+        route, now_ms = encode_route(self._exchange, key), self._services.now_ms()
         size = len(will.payload)
         if will.retain:
             copy = encode_retained_copy(route, will.payload, will.qos, props, now_ms)
@@ -165,7 +165,7 @@ class WillRegistry:
         )
 
     def _publish_record(self, vhost: str, exchange: str, key: str, record: bytes) -> None:
-        actor = self._directory.exchange(vhost, exchange)
+        actor = self._services.directory.exchange(vhost, exchange)
         if actor is None:
             return  # The virtual host has been deleted.
         batch = SystemMessage(actor, exchange, key, _do_nothing)
@@ -195,7 +195,7 @@ class WillRegistry:
             self._links.send(NodeId(node), CHANNEL, message)
 
     def _on_link_up(self, node: NodeId) -> None:
-        self._links.send(node, CHANNEL, ("begin", self._directory.boot))
+        self._links.send(node, CHANNEL, ("begin", self._services.boot))
         for client, will in self._local_wills.items():
             self._links.send(node, CHANNEL, ("keep", *client, *_encode_will(will)))
 
@@ -203,7 +203,7 @@ class WillRegistry:
         remote_entry = self._remote_wills.get(node)
 
         async def publish_after_delay() -> None:
-            links, lapses = self._links, self._directory.lapses
+            links, lapses = self._links, self._services.lapses
             while True:
                 had_majority, lapse_count = links.has_responsive_majority, lapses.count()
                 await trio.sleep(self._lost_after_s)
@@ -223,10 +223,10 @@ class WillRegistry:
         others = [
             other for other in self._links.up_nodes if other in self._remote_wills and other != node
         ]
-        if min([self._directory.node, *others]) != self._directory.node:
+        if min([self._services.node, *others]) != self._services.node:
             return
         try:
-            await self._directory.catalog.barrier(MAJORITY_TIMEOUT_S)
+            await self._services.catalog.barrier(MAJORITY_TIMEOUT_S)
         except CatalogTimeout:
             return  # This node can't reach a majority, so it is the one that is cut off.
         log.info(

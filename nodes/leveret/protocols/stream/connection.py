@@ -243,7 +243,7 @@ class StreamConnection(OneChannelConnection[None]):
         if not self._open_only_channel():
             return
         self._hub.listeners[self._schedule_stream_check] = None
-        address = self._request_handler.address(self.services.directory.node)
+        address = self._request_handler.address(self.services.node)
         assert address is not None, "the node advertises its address before it accepts clients"
         properties = {"advertised_host": address.host, "advertised_port": str(address.port)}
         self.send(codec.encode_response(request, ResponseCode.OK, codec.encode_map(properties)))
@@ -300,7 +300,7 @@ class StreamConnection(OneChannelConnection[None]):
     async def _declare_publisher(self, request: frames.DeclarePublisher) -> WorkCallback:
         _check_reference_length(request.reference)
         queue = await self._request_handler.find_stream(request.stream, "write")
-        if self.services.directory.queue_features(queue).bound:  # chunks would bypass it
+        if self.services.queue_features(queue).bound:  # chunks would bypass it
             raise RequestRefused(
                 ResponseCode.PRECONDITION_FAILED,
                 "this system stream has a bound; publish to it over AMQP",
@@ -380,9 +380,9 @@ class StreamConnection(OneChannelConnection[None]):
         partition: for a single active consumer, the stream's index in its super stream (0 if it has
             none). Otherwise None.
         """
-        directory, shard = self.services.directory, self._hub.shard_of(queue)
+        services, shard = self.services, self._hub.shard_of(queue)
         consumer = LocalConsumer(
-            number=directory.next_consumer_number(),
+            number=services.next_consumer_number(),
             connection=self.ref,
             channel=ONLY_CHANNEL,
             tag=f"stream.subid-{request.subscription}",
@@ -404,7 +404,7 @@ class StreamConnection(OneChannelConnection[None]):
             respond()
             self._check_streams()
         else:
-            member = GroupMember(directory.node, directory.boot, consumer.number)
+            member = GroupMember(services.node, services.boot, consumer.number)
             subscription.membership = GroupMembership(
                 self, subscription, request.properties["name"], member
             )
@@ -549,7 +549,7 @@ class StreamConnection(OneChannelConnection[None]):
         self.channel.counts.confirmed += messages
 
     def count_unread(self, queue: Queue, messages: int) -> None:
-        self.services.directory.drops.on_unread(queue.uid, messages)
+        self.services.drops.on_unread(queue.uid, messages)
 
     def count_delivered(self, queue: Queue, messages: int) -> None:
         self.services.counters.count_deliveries(
@@ -566,7 +566,7 @@ class StreamConnection(OneChannelConnection[None]):
 
     def _check_streams(self) -> None:
         """Drop the streams that the client can no longer use, and reload their durability."""
-        directory = self.services.directory
+        services = self.services
         used: dict[tuple[Queue, AccessRight], None] = {
             **{(one.queue, "write"): None for one in self.publishers.values()},
             **{(one.queue, "read"): None for one in self.subscriptions.values()},
@@ -575,8 +575,8 @@ class StreamConnection(OneChannelConnection[None]):
         for queue, right in used:
             is_revoked = self.permissions.is_revoked(queue.name, right)
             is_usable = self._hub.is_available(queue) and not is_revoked
-            if is_usable and directory.catalog.model.queue_by_uid(queue.uid) is not None:
-                self._durabilities[queue.uid] = directory.queue_features(queue).durability
+            if is_usable and services.catalog.model.queue_by_uid(queue.uid) is not None:
+                self._durabilities[queue.uid] = services.queue_features(queue).durability
             else:
                 self._drop_stream(queue)
 

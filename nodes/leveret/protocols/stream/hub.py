@@ -20,7 +20,7 @@ from leveret.transport import Address, Format, NodeId
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from leveret.broker.directory import ActorDirectory
+    from leveret.broker.clients.services import BrokerServices
     from leveret.broker.queues.logs.shard import Shard
     from leveret.broker.queues.replicated.stream_state import GroupMember
     from leveret.catalog.commands import Event
@@ -40,8 +40,8 @@ class StreamHub:
     members whose node has failed.
     """
 
-    def __init__(self, directory: ActorDirectory, links: Peers) -> None:
-        self.directory = directory
+    def __init__(self, services: BrokerServices, links: Peers) -> None:
+        self.services = services
         self._links = links
         self._addresses: dict[int, tuple[Address | None, Address | None]] = {}
         self._leaderless_polls: Counter[int] = Counter()
@@ -53,16 +53,16 @@ class StreamHub:
         links.on_up(self._send_addresses)
         links.on_up(self._await_elections)
         links.on_down(self._on_link_down)
-        directory.catalog.on_change(self._on_catalog_changed)
+        services.catalog.on_change(self._on_catalog_changed)
 
     @property
     def is_cluster_upgraded(self) -> bool:
         """Whether all nodes of the cluster run a release that supports the stream protocol."""
-        return self.directory.catalog.model.format >= Format.STREAM_COMMANDS
+        return self.services.catalog.model.format >= Format.STREAM_COMMANDS
 
     def shard_of(self, queue: Queue) -> Shard:
         """Return the shard that stores a stream."""
-        return self.directory.logs.shards[queue.shard]
+        return self.services.logs.shards[queue.shard]
 
     def is_available(self, queue: Queue) -> bool:
         """Return False if this node hasn't reached a stream's leader for several seconds."""
@@ -70,7 +70,7 @@ class StreamHub:
 
     def has_leader(self, queue: Queue) -> bool:
         """Return whether this node can reach a stream's leader now."""
-        return self.directory.logs.has_reachable_leader(queue)
+        return self.services.logs.has_reachable_leader(queue)
 
     # Addresses
 
@@ -80,7 +80,7 @@ class StreamHub:
         An empty host means "the host to which the client connected".
         """
         if plain or tls:
-            self._addresses[self.directory.node] = plain, tls
+            self._addresses[self.services.node] = plain, tls
             for node in self._links.up_nodes:
                 self._send_addresses(node)
 
@@ -90,7 +90,7 @@ class StreamHub:
         return advertised and Address(advertised.host or host, advertised.port)
 
     def _send_addresses(self, node: NodeId) -> None:
-        own = self._addresses.get(self.directory.node)
+        own = self._addresses.get(self.services.node)
         if own is not None:
             self._links.send(node, CHANNEL, [tuple(one or ()) for one in own])
 
@@ -126,8 +126,8 @@ class StreamHub:
             self._evict_absent_members()
 
     def _count_leaderless_polls(self) -> None:
-        for shard_number, shard in self.directory.logs.shards.items():
-            if shard.leader == self.directory.node or shard.leader in self._links.up_nodes:
+        for shard_number, shard in self.services.logs.shards.items():
+            if shard.leader == self.services.node or shard.leader in self._links.up_nodes:
                 del self._leaderless_polls[shard_number]
             else:
                 self._leaderless_polls[shard_number] += 1
@@ -143,13 +143,13 @@ class StreamHub:
     def _evict_absent_members(self) -> None:
         """Remove consumer group members whose node was absent in two consecutive polls."""
         previously_absent, self._absent_at_last_poll = self._absent_at_last_poll, set()
-        for shard in self.directory.logs.shards.values():
+        for shard in self.services.logs.shards.values():
             if shard.streams_with_groups and shard.is_leader:
                 for absent_member in self._absent_members(shard):
                     if absent_member in previously_absent:
                         evict = partial(self._evict, shard, absent_member)
-                        nodes = {absent_member[2].node} - {self.directory.node}
-                        self.directory.revoke_leases(nodes, evict)
+                        nodes = {absent_member[2].node} - {self.services.node}
+                        self.services.queue_context.revoke_leases(nodes, evict)
                     else:
                         self._absent_at_last_poll.add(absent_member)
 
@@ -160,7 +160,7 @@ class StreamHub:
             shard.submit(leave, lambda _: None)
 
     def _absent_members(self, shard: Shard) -> Iterator[tuple[int, str, GroupMember]]:
-        boots = {self.directory.node: self.directory.boot}
+        boots = {self.services.node: self.services.boot}
         for node in self._links.up_nodes:
             if (identity := self._links.identity(node)) is not None:
                 boots[node] = identity.boot

@@ -55,7 +55,7 @@ class StreamRequestHandler:
         self._permissions = permissions
         self._host = host
         self._is_tls = is_tls
-        self.topology = StreamTopology(hub.directory, vhost, origin)
+        self.topology = StreamTopology(hub.services, vhost, origin)
 
     def address(self, node: int) -> Address | None:
         """Return where this client can reach a node."""

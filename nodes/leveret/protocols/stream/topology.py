@@ -30,7 +30,7 @@ from .frames import RequestRefused, ResponseCode
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from leveret.broker.directory import ActorDirectory
+    from leveret.broker.clients.services import BrokerServices
     from leveret.catalog.commands import Command, CommandResult
     from leveret.catalog.model import Queue
 
@@ -48,11 +48,11 @@ class StreamTopology:
     All methods raise `RequestRefused` if they fail.
     """
 
-    def __init__(self, directory: ActorDirectory, vhost: str, origin: Origin | None = None) -> None:
+    def __init__(self, services: BrokerServices, vhost: str, origin: Origin | None = None) -> None:
         """origin: the client, for events and the audit trail."""
         self._origin = origin
-        self._directory = directory
-        self._catalog = directory.catalog
+        self._services = services
+        self._catalog = services.catalog
         self._vhost = vhost
 
     def lookup(self, name: str) -> Queue | None:
@@ -112,7 +112,7 @@ class StreamTopology:
     async def route(self, name: str, routing_key: str) -> list[str]:
         """Return the partitions to which a super stream routes a key."""
         partitions = await self.partitions(name)
-        routed = {queue.name for queue in self._directory.route(self._vhost, name, routing_key)}
+        routed = {queue.name for queue in self._services.route(self._vhost, name, routing_key)}
         return [stream for stream in partitions if stream in routed]
 
     async def create_super_stream(
@@ -187,7 +187,7 @@ class StreamTopology:
         return table
 
     async def _declare_stream(self, name: str, table: Mapping[str, Value]) -> Queue:
-        node, boot = self._directory.node, self._directory.boot
+        node, boot = self._services.node, self._services.boot
         result = await self._change_catalog(
             DeclareQueue(self._vhost, name, True, False, False, encode_table(table), node, boot, 0)
         )
@@ -204,11 +204,11 @@ class StreamTopology:
         raise RequestRefused(ResponseCode.STREAM_EXISTS, f"stream '{name}' already exists")
 
     async def _delete_stream(self, queue: Queue) -> None:
-        state = self._directory.queue_state(queue.uid)
+        state = self._services.queue_state(queue.uid)
         count = None if state is None else state.live_count
         with ExitStack() as stack:
             if self._origin is not None:
-                audit, details = self._directory.audit, f"queue={queue.name}"
+                audit, details = self._services.audit, f"queue={queue.name}"
                 entry = audit.new_entry(self._origin, "delete_queue", self._vhost, details, count)
                 stack.enter_context(audit.recording(section_for(queue, count), entry))
             await self._change_catalog(DeleteQueue(self._vhost, queue.name, queue.uid))

@@ -32,7 +32,7 @@ async def audited(
 
     change: returns the number of deleted messages, or None if there was nothing to change.
     """
-    directory, session = channel.services.directory, channel.connection.session
+    services, session = channel.services, channel.connection.session
     kind = None if queue is None else declared_kind(queue)
     if not session.protocol or kind in _ROUTINE_KINDS:  # an operation has its own entry
         return await change()
@@ -42,9 +42,9 @@ async def audited(
             return "topology"
         return "temporary" if kind == "history" else section_for(queue, messages)
 
-    audit, writes_ahead = directory.audit, section(0) != "temporary"
+    audit, writes_ahead = services.audit, section(0) != "temporary"
     entry = audit.new_entry(session.origin, action, channel.vhost, details)
-    if queue and action != "unbind" and (state := directory.queue_state(queue.uid)) is not None:
+    if queue and action != "unbind" and (state := services.queue_state(queue.uid)) is not None:
         entry.messages = state.live_count
     with audit.recording(section(None), entry, writes_ahead=writes_ahead) as recording:
         if writes_ahead and action == "purge_queue":

@@ -123,7 +123,7 @@ async def consume(
     ):
         position_header = await _position_header(channel, queue, header_name)
     consumer = LocalConsumer(
-        number=channel.services.directory.next_consumer_number(),
+        number=channel.services.next_consumer_number(),
         connection=connection.ref,
         channel=channel.number,
         tag=tag,
@@ -142,7 +142,7 @@ async def consume(
     consumer.selector = selector
     consumer.get_unacked_sequences = WeakMethod(channel.delivery_handler.sequences_held_by)
     consumer.timeout_ms = _parse_consumer_timeout(arguments, where=where)
-    if queue.uid not in channel.services.directory.system_queues:  # Holding may mean owning.
+    if queue.uid not in channel.services.system_queues:  # Holding may mean owning.
         consumer.default_timeout_ms = channel.services.consumer_timeout_ms
     entry = ConsumerEntry(
         queue.uid,
@@ -174,16 +174,16 @@ async def consume(
 async def _position_header(channel: ChannelState, queue: Queue, name: str) -> PositionHeader | None:
     """Return the header for a consumer's positions, or None if they aren't reliable."""
     services = channel.services
-    if not services.directory.supports_format(Format.FEDERATION):
+    if not services.supports_format(Format.FEDERATION):
         return None
-    if services.directory.queue_features(queue).durability is Durability.WRITTEN:
+    if services.queue_features(queue).durability is Durability.WRITTEN:
         return None  # After a crash, new messages may get the positions of delivered ones.
     if find_vhost_id(services.catalog.model, queue.vhost) is None:
         await change_catalog(channel, add_vhost_id_command(queue.vhost, services.random_bytes))
     vhost_id = find_vhost_id(services.catalog.model, queue.vhost)
     if vhost_id is None:  # the virtual host was just deleted
         return None
-    labels = MessageLabels(services.directory, queue.uid, services.random_bytes)
+    labels = MessageLabels(services, queue.uid)
     return PositionHeader(name[:POSITION_NAME_MAX], f"{vhost_id}.{queue.uid}", labels)
 
 
@@ -215,9 +215,7 @@ async def _attach_consumer(
         QueueGone: the queue was deleted.
     """
     can_wait_for_leader = queue.shard != 0 and (not consumer.exclusive or is_reconnecting)
-    has_leader = not can_wait_for_leader or channel.services.directory.logs.has_reachable_leader(
-        queue
-    )
+    has_leader = not can_wait_for_leader or channel.services.logs.has_reachable_leader(queue)
     attach = Attach(consumer)
     try:
         await request_from_leader(
@@ -254,7 +252,7 @@ def _stream_position(
             f"queue '{queue.name}' in vhost '{queue.vhost}'"
         )
     query = parse_key_query(arguments, where=where)
-    if query is not None and not channel.services.directory.supports_format(Format.STREAM_KEYS):
+    if query is not None and not channel.services.supports_format(Format.STREAM_KEYS):
         raise errors.precondition_failed(
             f"cannot read stream '{queue.name}' in vhost '{queue.vhost}' by key until all "
             "nodes of the cluster are upgraded and running"

@@ -83,8 +83,8 @@ async def declare_exchange(
     vhost, name = channel.vhost, strip_newlines(name)
     await ensure_event_exchange(channel, name)
     check_exchange_type(type)
-    directory = channel.services.directory
-    if type == FEDERATION_UPSTREAM and not directory.supports_format(Format.FEDERATION):
+    services = channel.services
+    if type == FEDERATION_UPSTREAM and not services.supports_format(Format.FEDERATION):
         raise errors.precondition_failed(f"exchange type '{type}' needs all nodes to be upgraded")
     check_not_default_exchange(name)
     await check_permission(channel, "exchange", name, "configure")
@@ -166,7 +166,7 @@ def _unreachable_bound_queue(channel: ChannelState, exchange: Exchange) -> Queue
             found = None
             if binding.kind == "queue":
                 found = model.queue(exchange.vhost, binding.destination)
-            if found is None or not services.directory.logs.may_be_lost(found):
+            if found is None or not services.logs.may_be_lost(found):
                 return None
     return found
 

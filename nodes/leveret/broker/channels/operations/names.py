@@ -93,8 +93,8 @@ def locked_queue_error(queue: Queue) -> errors.AmqpError:
 
 def owns_queue(channel: ChannelState, queue: Queue) -> bool:
     """Return whether the channel's connection declared the exclusive `queue`."""
-    directory, owner = channel.services.directory, channel.connection.session.queue_owner
-    return (queue.home, queue.boot, queue.owner) == (directory.node, directory.boot, owner)
+    services, owner = channel.services, channel.connection.session.queue_owner
+    return (queue.home, queue.boot, queue.owner) == (services.node, services.boot, owner)
 
 
 def make_consumer_tag(channel: ChannelState) -> str:

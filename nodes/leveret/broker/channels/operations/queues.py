@@ -81,7 +81,7 @@ def _prefer_local_shard(channel: ChannelState, command: DeclareQueue) -> Declare
 
     The client that declares a queue often uses it too, so a local leader is faster.
     """
-    shards = channel.services.directory.logs.shards
+    shards = channel.services.logs.shards
     if {shard.leader for shard in shards.values()} <= {None, command.node}:
         return command
     led = tuple(number for number, shard in shards.items() if shard.leader == command.node)
@@ -142,8 +142,8 @@ async def declare_queue(
             exclusive,
             auto_delete,
             encode_table(table),
-            channel.services.directory.node,
-            channel.services.directory.boot,
+            channel.services.node,
+            channel.services.boot,
             channel.connection.session.queue_owner if exclusive else 0,
         )
         result = await submit_queue_declaration(channel, _prefer_local_shard(channel, command))
@@ -179,7 +179,7 @@ async def _is_left_behind(channel: ChannelState, queue: Queue) -> bool:
         return False
     # The client may have noticed the silence of the queue's node a little sooner than this node.
     for _ in range(HOME_PROBES_MAX):
-        if channel.services.directory.logs.is_home_silent(queue):
+        if channel.services.logs.is_home_silent(queue):
             return True
         try:
             await request_from_leader(channel, queue, GetCounts(), within_s=HOME_PROBE_S)

@@ -272,7 +272,7 @@ async def fetch_queue_counts(channel: ChannelState, queue: Queue) -> QueueCounts
     Raises:
         AmqpError: 404 if the node of a transient queue doesn't respond.
     """
-    directory = channel.services.directory
+    services = channel.services
     # Double the timeout at each attempt, so that even a slow leader can reply. The timeouts add up
     # to `REQUEST_TIMEOUT_S`.
     for within_s in (
@@ -289,11 +289,11 @@ async def fetch_queue_counts(channel: ChannelState, queue: Queue) -> QueueCounts
             return None
         except errors.AmqpError as error:
             no_leader = error
-        if queue.shard and not directory.logs.has_reachable_leader(queue):
+        if queue.shard and not services.logs.has_reachable_leader(queue):
             break
     if not queue.shard:
         raise no_leader
-    state = directory.queue_state(queue.uid)
+    state = services.queue_state(queue.uid)
     return QueueCounts(0 if state is None else state.live_count, 0, 0)
 
 

@@ -50,7 +50,7 @@ async def status(context: NodeContext) -> NodeStatus:
     """
     config, endpoints, model = context.config, context.endpoints, context.catalog.model
     me = context.identity
-    ready, unacked = led_totals(await local_depths(context.directory))
+    ready, unacked = led_totals(await local_depths(context.services))
     totals = context.rates.totals()
     return NodeStatus(
         node=me.node,
@@ -380,7 +380,7 @@ async def check_certificate(call: ApiCall, within: str, unit: str) -> object:
     until = await call.invoke(certificate_expiry)
     if until is None:
         return CHECK_PASSED
-    left_ms = until.timestamp() * 1000 - call.context.directory.now_ms()
+    left_ms = until.timestamp() * 1000 - call.context.services.now_ms()
     if left_ms > int(within) * days * DAY_MS:
         return CHECK_PASSED
     expired = {"certfile_expires_on": until.isoformat(sep=" ", timespec="seconds")}

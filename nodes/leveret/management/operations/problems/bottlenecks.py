@@ -142,8 +142,8 @@ def _held_message_bottlenecks(
 
 def length_limit_bottlenecks(context: NodeContext, queue: Queue) -> Iterator[Bottleneck]:
     """Yield a bottleneck if the queue refuses messages."""
-    state = context.directory.queue_state(queue.uid)
-    count_max, bytes_max = context.directory.queue_features(queue).publish_limit or (None, None)
+    state = context.services.queue_state(queue.uid)
+    count_max, bytes_max = context.services.queue_features(queue).publish_limit or (None, None)
     if state is not None and state.live_count > state.exempt_count:
         count, size = state.live_count - state.exempt_count, state.body_bytes - state.exempt_bytes
         if (count_max is not None and count >= count_max) or (
@@ -155,10 +155,10 @@ def length_limit_bottlenecks(context: NodeContext, queue: Queue) -> Iterator[Bot
 
 def is_delay_queue(context: NodeContext, queue: Queue) -> bool:
     """Return whether a queue only holds messages until they expire into another queue."""
-    directory, progress = context.directory, context.problems.progress.get(queue.uid)
-    if directory.has_consumers(queue.uid) or (progress and progress.consumed_ms):
+    services, progress = context.services, context.problems.progress.get(queue.uid)
+    if services.directory.has_consumers(queue.uid) or (progress and progress.consumed_ms):
         return False
-    features, state = directory.queue_features(queue), directory.queue_state(queue.uid)
+    features, state = services.queue_features(queue), services.queue_state(queue.uid)
     if features.dead_letter_exchange is None or state is None:
         return False
     head = next(iter(state.live_from(1)), None)

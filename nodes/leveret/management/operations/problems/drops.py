@@ -67,7 +67,7 @@ def note_queue_drops(context: NodeContext, queue: Queue, before: Balance, now: B
         return
     old, new = ({**one.dropped, **one.lost_dead_letters} for one in (before, now))
     counts = {cause: new.get(cause, 0) - old.get(cause, 0) for cause in _CAUSES}
-    if context.directory.system_queues.get(queue.uid) == "failed":
+    if context.services.system_queues.get(queue.uid) == "failed":
         if (count := counts["expired"] + counts["maxlen"] + counts["delivery_limit"]) > 0:
             _note_dropped_calls(context, queue, count)
         return
@@ -76,7 +76,7 @@ def note_queue_drops(context: NodeContext, queue: Queue, before: Balance, now: B
             _note(context, ("dropped", queue.vhost, queue.name), counts["unroutable"], "due")
         return
     if not any(counts[cause] for cause in now.lost_dead_letters) and (
-        is_inbox(queue) or context.directory.queue_features(queue).max_length == 1
+        is_inbox(queue) or context.services.queue_features(queue).max_length == 1
     ):
         counts["expired"] = counts["maxlen"] = 0  # only the latest values are wanted
     if (count := sum(counts.get(reason, 0) for reason in now.dropped)) > 0:
@@ -88,16 +88,16 @@ def _note_dropped_calls(context: NodeContext, queue: Queue, count: int) -> None:
     vhost, name = queue.vhost, queue.name.removeprefix(FAILED_QUEUE_PREFIX)
     context.problems.dropped[vhost, name] += count
     _note(context, ("failed_calls_dropped", vhost, name), count, "")
-    audit, origin = context.directory.audit, Origin("", context.identity.name)
+    audit, origin = context.services.audit, Origin("", context.identity.name)
     entry = audit.new_entry(origin, "drop_failed_calls", vhost, f"queue={name}", count)
     audit.record("batches", entry)
 
 
 async def drop_problems(context: NodeContext) -> list[Problem]:
     """Return the queues and exchanges that have recently dropped messages on this node."""
-    directory, drops, found = context.directory, context.problems.drops, []
-    while directory.drops.unreported:
-        (queue, cause), count = directory.drops.unreported.popitem()
+    services, drops, found = context.services, context.problems.drops, []
+    while services.drops.unreported:
+        (queue, cause), count = services.drops.unreported.popitem()
         is_lasting = queue.durable and not (queue.exclusive or queue.auto_delete)
         if cause == "abandoned" and is_lasting and queue.name.startswith(SUBSCRIPTION_PREFIXES):
             cause = "session"  # Its client asked for the messages that arrive while it is away.
@@ -106,7 +106,7 @@ async def drop_problems(context: NodeContext) -> list[Problem]:
     await _note_exchange_drops(context)
     async for (kind, vhost, name), series in paced(list(drops.items())):
         shown_ms = FAILED_CALLS_SHOWN_MS if kind == "failed_calls_dropped" else SHOWN_MS
-        if directory.now_ms() - series.last_ms > shown_ms or not context.catalog.model.vhost(vhost):
+        if services.now_ms() - series.last_ms > shown_ms or not context.catalog.model.vhost(vhost):
             del drops[kind, vhost, name]
             continue
         messages = f"{series.messages:,} message{'s' * (series.messages > 1)}"
@@ -145,7 +145,7 @@ async def _note_exchange_drops(context: NodeContext) -> None:
 def _is_broadcast(context: NodeContext, vhost: str, name: str) -> bool:
     """Return whether an exchange needs no subscribers. An alternate exchange says that it does."""
     exchange = context.catalog.model.exchange(vhost, name)
-    if exchange is None or context.directory.policies.alternate_exchange(exchange) is not None:
+    if exchange is None or context.services.policies.alternate_exchange(exchange) is not None:
         return False
     routing = decode_arguments(exchange.arguments).get(DELAYED_TYPE_ARGUMENT, exchange.type)
     return routing in _BROADCAST_TYPES
@@ -154,4 +154,4 @@ def _is_broadcast(context: NodeContext, vhost: str, name: str) -> bool:
 def _note(context: NodeContext, key: tuple[str, str, str], count: int, cause: str) -> None:
     drops = context.problems.drops
     count += drops[key].messages if key in drops else 0
-    drops[key] = DropSeries(count, cause, context.directory.now_ms())
+    drops[key] = DropSeries(count, cause, context.services.now_ms())

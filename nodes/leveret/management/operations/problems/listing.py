@@ -66,7 +66,7 @@ async def list_problems(context: NodeContext) -> list[Problem]:
             name,
             f"Node {name} did not report its problems, so this list may be incomplete.",
             "If it runs an older version, upgrade it. Otherwise, look at its log.",
-            since_ms=context.directory.now_ms(),
+            since_ms=context.services.now_ms(),
         )
         for name in silent
         if ("node_down", "", name) not in merged
@@ -109,7 +109,7 @@ async def local_problems(context: NodeContext) -> list[Problem]:
         for one in found:
             before = known.get(one.key)
             one.since_ms = one.since_ms or (
-                before.since_ms if before else context.directory.now_ms()
+                before.since_ms if before else context.services.now_ms()
             )
             if one.kind in _LOGGED_KINDS and (before is None or before.text != one.text):
                 fields = msgspec.structs.asdict(one)

@@ -175,7 +175,7 @@ def _disk_forecast(context: NodeContext) -> str:
 
 def certificate_problems(context: NodeContext) -> Iterator[Problem]:
     """Yield this node's certificates that expire soon, or can't be loaded."""
-    me, now_ms = context.identity.name, context.directory.now_ms()
+    me, now_ms = context.identity.name, context.services.now_ms()
     for one in context.certificate_watcher.in_use:
         since_ms = int(one.warn_at.timestamp() * 1000)
         left_ms = one.expires_at.timestamp() * 1000 - now_ms

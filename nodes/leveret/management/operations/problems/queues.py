@@ -40,23 +40,23 @@ TASK_NAMES_MAX: Final = 1_000
 
 async def queue_problems(context: NodeContext) -> list[Problem]:
     """Return the problems, and update the ages and the counts of failures for the metrics."""
-    directory, memory = context.directory, context.problems
+    services, memory = context.services, context.problems
     found: list[Problem] = []
     oldest: dict[int, OldestMessage] = {}
     counted_until, progress = {}, {}
     balances: dict[int, Balance | None] = {}
-    unused, no_removals, totals_before = QueueState(0), Balance(), directory.drops.totals_before
+    unused, no_removals, totals_before = QueueState(0), Balance(), services.drops.totals_before
     # Balances are durable, so a restarted node first has to see what was dropped before.
     is_starting = context.has_run_before and memory.searched_s == float("-inf")
     async for queue in paced(select_queues(context.catalog.model, None, None)):
-        uid, kind = queue.uid, directory.system_queues.get(queue.uid)
-        if kind and uid in directory.queue_actors and directory.logs.is_leader_of(queue):
+        uid, kind = queue.uid, services.system_queues.get(queue.uid)
+        if kind and uid in services.directory.queue_actors and services.logs.is_leader_of(queue):
             found += _bound_problems(context, queue)
         is_scheduler = kind is not None and queue.name.startswith(SCHEDULER_PREFIXES)
         if kind not in {None, "failed", "timers", "delayed"} and not is_scheduler:
             continue
-        state = directory.logs.state(queue) or unused
-        is_led, unseen = directory.logs.is_leader_of(queue), totals_before.pop(uid, None)
+        state = services.logs.state(queue) or unused
+        is_led, unseen = services.logs.is_leader_of(queue), totals_before.pop(uid, None)
         is_needed = (is_led or unseen) and state.next_sequence - 1 > state.live_count
         balance = state.totals().to_balance() if is_needed else no_removals
         if not is_led or balance.dropped:
@@ -68,14 +68,14 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
             note_queue_drops(context, queue, before, balance)
         if is_led and kind != "delayed":
             found += _state_problems(context, queue, state)
-            if state is unused and not kind and not directory.running_leader(uid):
+            if state is unused and not kind and not services.directory.running_leader(uid):
                 continue
             with suppress(StorageError):  # damaged data is a problem of its own
                 if head := _oldest_message(context, queue, state):
                     oldest[uid] = head
                 seen = _observe(context, queue, state)
                 progress[uid] = track_progress(
-                    memory.progress.get(uid), seen, balance, directory.now_ms()
+                    memory.progress.get(uid), seen, balance, services.now_ms()
                 )
                 if is_scheduler:
                     found += scheduler_problems(queue, progress[uid])
@@ -94,11 +94,11 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
 
 def _read(context: NodeContext, queue: Queue, sequence: int) -> tuple[Record, int] | None:
     """Return a message and its arrival time. In a transient queue, that is unknown, and so now."""
-    state = context.directory.queue_state(queue.uid)
+    state = context.services.queue_state(queue.uid)
     if state is None or (location := state.locate(sequence)) is None:
         return None
-    entry = context.directory.logs.log_for(queue).read(location.entry)
-    arrived_ms = payload_timestamp(entry) if queue.shard else context.directory.now_ms()
+    entry = context.services.logs.log_for(queue).read(location.entry)
+    arrived_ms = payload_timestamp(entry) if queue.shard else context.services.now_ms()
     return Record(entry[location.offset : location.offset + location.size]), arrived_ms
 
 
@@ -152,8 +152,8 @@ def _state_problems(context: NodeContext, queue: Queue, state: QueueState) -> It
 
 
 def _bound_problems(context: NodeContext, queue: Queue) -> Iterator[Problem]:
-    bound = context.directory.queue_features(queue).bound
-    state = context.directory.queue_state(queue.uid) or QueueState(queue.uid)
+    bound = context.services.queue_features(queue).bound
+    state = context.services.queue_state(queue.uid) or QueueState(queue.uid)
     if bound and any(
         limit is not None and used >= LIMIT_WARNING_SHARE * limit
         for used, limit in zip((state.live_count, state.size_bytes), bound, strict=True)
@@ -171,9 +171,9 @@ def _observe(context: NodeContext, queue: Queue, state: QueueState) -> QueueObse
             arrived, arrived - state.live_count, state.is_paused, state.live_count
         )
     seen = observe(leader)
-    if queue.uid in context.directory.system_queues:  # a wake-up is held while its run works
+    if queue.uid in context.services.system_queues:  # a wake-up is held while its run works
         return seen._replace(held=0, oldest_ms=0, requeues=0)
-    held_ms = seen.oldest_ms and context.directory.now_ms() - seen.oldest_ms
+    held_ms = seen.oldest_ms and context.services.now_ms() - seen.oldest_ms
     if held_ms <= ABSENCE_MAX_MS or seen.ready:
         return seen
     holders = [one for one in leader.dispatcher.consumers.values() if one.held_messages]
@@ -197,11 +197,11 @@ def _failure_problems(
         "then run them again, or discard them."
     )
     yield Problem("failed_calls", name, text, remedy, queue.vhost, since_ms=head.ready_since_ms)
-    features = context.directory.queue_features(queue)
+    features = context.services.queue_features(queue)
     for what, used, limit in (
         ("number", count, features.max_length),
         ("size", state.size_bytes, features.max_length_bytes),
-        ("age", context.directory.now_ms() - head.ready_since_ms, features.message_ttl_ms),
+        ("age", context.services.now_ms() - head.ready_since_ms, features.message_ttl_ms),
     ):
         if limit is not None and used >= LIMIT_WARNING_SHARE * limit:
             verb = "are near" if used < limit else "have reached"
@@ -217,7 +217,7 @@ async def _count_failures(context: NodeContext, queue: Queue, state: QueueState)
     """Count the new failed calls by task, and return the last sequence number that is done."""
     memory, end = context.problems, state.next_sequence - 1
     is_from_before_start = context.has_run_before and memory.searched_s == float("-inf")
-    if is_from_before_start or not context.directory.logs.is_leader_of(queue):
+    if is_from_before_start or not context.services.logs.is_leader_of(queue):
         return end
     after = max(memory.counted_until.get(queue.uid, 0), state.first_sequence - 1)
     end = min(end, after + COUNTED_PER_SEARCH_MAX)

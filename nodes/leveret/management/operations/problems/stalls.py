@@ -88,7 +88,7 @@ def stall_problems(
     """Yield the problems of a queue whose messages are meant to be consumed."""
     name, vhost, first, now = queue.name, queue.vhost, progress.samples[0], progress.latest
     # Most queues have no rules, and working out their features is slow.
-    has_rules = queue.arguments != EMPTY_TABLE or context.directory.policies.queue_definition(queue)
+    has_rules = queue.arguments != EMPTY_TABLE or context.services.policies.queue_definition(queue)
     for full in length_limit_bottlenecks(context, queue) if has_rules else ():
         yield Problem(
             "queue_full", name, f'Queue "{name}" is full. {full.text}', full.remedy, vhost
@@ -117,10 +117,10 @@ def stall_problems(
     if not (symptom := _symptom(queue, seen, progress, since_ms)):
         return
     if has_rules and not (progress.consumed_ms or seen.held):
-        features = context.directory.queue_features(queue)
+        features = context.services.queue_features(queue)
         if features.max_length == 1 and features.drops_head:
             return  # It keeps the latest value for whoever asks.
-    if context.directory.system_queues.get(queue.uid) == "timers":
+    if context.services.system_queues.get(queue.uid) == "timers":
         name = records.split_history_queue_name(name)[0]
         text = f'Workflow "{name}" {symptom if seen.consumers else "has no worker"}, so runs wait.'
         remedy = "Start a worker whose app defines this workflow."

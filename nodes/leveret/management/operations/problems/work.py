@@ -22,8 +22,8 @@ async def link_problems(context: NodeContext) -> list[Problem]:
     from leveret.links.plan import plan_all  # noqa: PLC0415 - imported lazily
 
     running = {tuple(one.key): one for one in await list_local_links(context)}
-    is_supported, found = context.directory.supports_format(Format.FEDERATION), []
-    async for planned in paced(list(plan_all(context.directory))):
+    is_supported, found = context.services.supports_format(Format.FEDERATION), []
+    async for planned in paced(list(plan_all(context.services))):
         link = link_info(planned, running.get(planned.key), is_supported=is_supported)
         if link.reason or link.is_blocked:
             name = f'Shovel "{link.name}"'

@@ -23,12 +23,12 @@ DELAYED_SKIPPED_MAX: Final = 100
 
 async def sample_contents(context: NodeContext, queue: Queue, state: QueueState, size: int) -> None:
     """Update a queue's sample by reading about `size` headers, unless the same were read before."""
-    directory, samples = context.directory, context.problems.contents
-    if not state.live_count or queue.uid in directory.system_queues or is_stream(queue):
+    services, samples = context.services, context.problems.contents
+    if not state.live_count or queue.uid in services.system_queues or is_stream(queue):
         return
     head = first = state.first_sequence
     if state.attribute("due", first):
-        times, now_ms = islice(state.times_from(first), DELAYED_SKIPPED_MAX), directory.now_ms()
+        times, now_ms = islice(state.times_from(first), DELAYED_SKIPPED_MAX), services.now_ms()
         head = next((sequence for sequence, _, due_ms in times if due_ms <= now_ms), 0)
     known = samples.get(queue.uid)
     version = head, state.next_sequence, state.live_count, size
@@ -39,10 +39,10 @@ async def sample_contents(context: NodeContext, queue: Queue, state: QueueState,
     else:
         starts = (first + (state.next_sequence - first) * at // size for at in range(size))
         chosen = {next(state.live_from(start), (first,))[0] for start in starts}
-    log, overheads, timestamp = directory.logs.log_for(queue), [], None
+    log, overheads, timestamp = services.logs.log_for(queue), [], None
     with suppress(StorageError, AmqpError):  # Damaged data is a problem of its own.
         async for sequence in paced(sorted({head, *chosen})):
-            if directory.queue_state(queue.uid) is state and (location := state.locate(sequence)):
+            if services.queue_state(queue.uid) is state and (location := state.locate(sequence)):
                 entry, offset, stored_bytes = location
                 heads = RecordHeads(log, entry, log.skim(entry))
                 header = Record(heads[offset : offset + stored_bytes]).header

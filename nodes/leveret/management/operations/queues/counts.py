@@ -77,7 +77,7 @@ async def count_local_queues(
     is_rough: estimate the counts without asking each queue's actor, which takes 0.1 ms. Consumers
         then aren't counted, and messages that are delayed or being settled count as ready.
     """
-    local_node, directory = context.identity.node, context.directory
+    local_node, services = context.identity.node, context.services
     counted: dict[int, QueueCounts] = {}
     requests: list[tuple[int, GetCounts]] = []
     async for queue in paced(select_queues(context.catalog.model, vhost, names)):
@@ -86,14 +86,14 @@ async def count_local_queues(
             continue
         # Don't start an actor just to count messages: 10,000 actors take 150 MB. For the same
         # reason, don't keep the actor of an idle history from stopping.
-        unacked = directory.unacked_count(queue.uid)
-        is_idle_history = not unacked and directory.system_queues.get(queue.uid) == "history"
-        if is_rough or is_idle_history or queue.uid not in directory.queue_actors:
-            state = directory.queue_state(queue.uid)
+        unacked = services.directory.unacked_count(queue.uid)
+        is_idle_history = not unacked and services.system_queues.get(queue.uid) == "history"
+        if is_rough or is_idle_history or queue.uid not in services.directory.queue_actors:
+            state = services.queue_state(queue.uid)
             live = 0 if state is None else state.live_count
             counted[queue.uid] = QueueCounts(max(live - unacked, 0), unacked, 0)
             continue
-        ref, count = directory.queue(queue.uid), GetCounts()
+        ref, count = services.directory.queue(queue.uid), GetCounts()
         if ref is not None and tell(ref, count):
             requests.append((queue.uid, count))
     with trio.move_on_after(COUNT_TIMEOUT_S):
@@ -103,13 +103,13 @@ async def count_local_queues(
             except QueueGone:
                 continue
             except QueueFailed:
-                state = directory.queue_state(uid)
+                state = services.queue_state(uid)
                 counted[uid] = QueueCounts(0 if state is None else state.live_count, 0, 0)
     async for _, count in paced(requests):
         count.is_withdrawn = True
     if reads_headers and not is_rough and len(counted) <= HEADERS_READ_MAX:
         for uid in counted:
-            found, state = context.catalog.model.queue_by_uid(uid), directory.queue_state(uid)
+            found, state = context.catalog.model.queue_by_uid(uid), services.queue_state(uid)
             if found is not None and state is not None:
                 await sample_contents(context, found, state, HEADERS_READ_MAX // len(counted))
     return await map_cooperatively(counted.items(), lambda one: _build_report(context, *one))
@@ -145,8 +145,8 @@ async def sum_counts_by_vhost(
 
 
 def _build_report(context: NodeContext, uid: int, counts: QueueCounts) -> QueueCountsReport:
-    directory = context.directory
-    state = directory.queue_state(uid)
+    services = context.services
+    state = services.queue_state(uid)
     if state is None:  # the queue has never had a message
         return QueueCountsReport(
             uid, counts.ready, counts.unacked, counts.consumers, balance=Balance()
@@ -161,13 +161,13 @@ def _build_report(context: NodeContext, uid: int, counts: QueueCounts) -> QueueC
         counts.consumers,
         max(state.size_bytes - round(sample.overhead_bytes * state.live_count), 0),
         state.is_paused,
-        directory.dead_letter_cycles(uid),
-        directory.quarantine_reason(uid) is not None,
+        services.directory.dead_letter_cycles(uid),
+        services.directory.quarantine_reason(uid) is not None,
         state.next_sequence - 1,
         max(rates[0], 0.0),
         max(rates[0] - rates[1] - rates[2], 0.0),
         state.duplicate_count,
-        directory.queue_balance(uid),
+        services.queue_balance(uid),
         sample.head_timestamp,
     )
 

@@ -41,7 +41,7 @@ async def list_dead_letter_queues(
 ) -> list[DeadLetterQueueInfo]:
     """Return the queues that may receive dead letters, each with its source queues."""
     model = await read_catalog_requiring(context, vhost=vhost)
-    policies = context.directory.policies
+    policies = context.services.policies
     routers = RouterRegistry(model, decode=decode_arguments, alternate=policies.alternate_exchange)
     targets_by_route: dict[tuple[str, str, str | None], set[str]] = {}
     sources_by_queue: dict[tuple[str, str], list[str]] = {}

@@ -115,10 +115,10 @@ async def list_local_delayed_queues(
     with trio.move_on_after(SCAN_TIMEOUT_S) as scope:
         await trio.lowlevel.checkpoint()  # `paced` has none before its first time slice ends
         async for queue in paced(select_queues(context.catalog.model, vhost, None)):
-            state = context.directory.queue_state(queue.uid)
+            state = context.services.queue_state(queue.uid)
             if (
                 state is None
-                or context.directory.system_queues.get(queue.uid) not in {None, "delayed"}
+                or context.services.system_queues.get(queue.uid) not in {None, "delayed"}
                 or "due" not in state.attribute_names
                 or not _is_led_locally(context, queue)
             ):

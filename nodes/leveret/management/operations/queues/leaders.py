@@ -141,7 +141,7 @@ def _leader_too_old_error(queue: Queue, leader: int) -> OperationError:
 
 
 def _timeout_error(context: NodeContext, queue: Queue) -> OperationError:
-    logs = context.directory.logs
+    logs = context.services.logs
     if logs.has_reachable_leader(queue) if queue.shard else not logs.is_home_silent(queue):
         return OperationError(
             "unavailable",

@@ -292,7 +292,7 @@ async def sorted_queues(
 ) -> list[VhostRows[Queue]]:
     """Return the queues as the catalog stores them, by virtual host and name."""
     model = await read_catalog_requiring(context, vhost=vhost)
-    hidden = None if system else context.directory.system_queues
+    hidden = None if system else context.services.system_queues
 
     def listed(name: str) -> list[Queue]:
         queues = model.sorted_queues(name)
@@ -315,7 +315,7 @@ async def _listed_queues(
 ) -> list[Queue]:
     """Return the queues of one or all virtual hosts. system: whether to include system queues."""
     queues = select_queues(await read_catalog_requiring(context, vhost=vhost), vhost, None)
-    hidden = context.directory.system_queues
+    hidden = context.services.system_queues
     return (
         queues
         if system
@@ -395,14 +395,14 @@ def _queue_info(context: NodeContext, queue: Queue, voters: Sequence[int] | None
         and leader not in context.rpc.connected_peers
     ):
         leader = None
-    in_force = context.directory.policies.for_queue(queue)
+    in_force = context.services.policies.for_queue(queue)
     node = context.catalog.model.node(leader) if leader is not None else None
     members = [queue.home] if voters is None else voters
     known = [member for number in members if (member := context.catalog.model.node(number))]
-    definition = context.directory.policies.queue_definition(queue)
+    definition = context.services.policies.queue_definition(queue)
     system, default = (
-        context.directory.system_queues.get(queue.uid),
-        context.directory.default_delivery_limit,
+        context.services.system_queues.get(queue.uid),
+        context.services.default_delivery_limit,
     )
     limit = resolve_delivery_limit(arguments, definition, system, default)
     return QueueInfo(

@@ -94,12 +94,12 @@ async def list_local_groups(context: NodeContext, uid: int, count: int) -> list[
 
 async def largest_local_groups(context: NodeContext) -> dict[int, list[GroupInfo]]:
     """Return the largest groups of the queues that this node leads, by the queue's uid."""
-    found, directory = {}, context.directory
-    for uid in list(directory.queue_actors):
-        queue, state = context.catalog.model.queue_by_uid(uid), directory.queue_state(uid)
+    found, services = {}, context.services
+    for uid in list(services.directory.queue_actors):
+        queue, state = context.catalog.model.queue_by_uid(uid), services.queue_state(uid)
         if queue is None or state is None:
             continue
-        if state.paused_groups is None and directory.queue_features(queue).groups is None:
+        if state.paused_groups is None and services.queue_features(queue).groups is None:
             continue
         with suppress(OperationError):  # the queue was deleted, or another node leads it
             groups = await list_local_groups(context, uid, GROUPS_IN_METRICS_MAX)
@@ -156,7 +156,7 @@ async def pause_local_group(
     context: NodeContext, uid: int, group: str, *, is_paused: bool
 ) -> GroupPauseResult:
     """Pause or resume a group of a queue that this node leads."""
-    if context.directory.cluster_format() < Format.MESSAGE_GROUPS:
+    if context.services.cluster_format() < Format.MESSAGE_GROUPS:
         raise OperationError(
             "unavailable", "a group can't be paused until all nodes are upgraded and running"
         )

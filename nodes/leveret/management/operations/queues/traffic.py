@@ -55,7 +55,7 @@ async def list_local_traffic(
 
     def traffic(queue: Queue) -> QueueTraffic:
         changed, idle_fraction = histories.idle_stats(queue)
-        is_led = context.directory.logs.is_leader_of(queue)
+        is_led = context.services.logs.is_leader_of(queue)
         return QueueTraffic(
             queue.vhost,
             queue.name,
@@ -119,7 +119,7 @@ async def get_queue_history(context: NodeContext, vhost: str, queue: str) -> Que
     replies, _ = await call_all_nodes(
         context, local_queue_history, timeout_s=RPC_TIMEOUT_S, uid=found.uid
     )
-    last = context.directory.now_ms() // HISTORY_INTERVAL_MS
+    last = context.services.now_ms() // HISTORY_INTERVAL_MS
     histories = [history for history in replies.values() if history]
     # Start at the oldest sample, because the queue may not have existed before.
     first = min((history[0][0] for history in histories), default=last)

@@ -114,7 +114,7 @@ async def diagnose_local_node(context: NodeContext, uid: int) -> _NodeDiagnosis:
     syncs: list[float] = []
     delays: list[float] = []
     held_back = 0
-    is_led = context.directory.logs.is_leader_of(queue)
+    is_led = context.services.logs.is_leader_of(queue)
     clients = [one for one in context.listener.clients() if one.session.vhost == queue.vhost]
     publishers = [one.flow for one in clients if one.flow.is_publisher]
 
@@ -157,7 +157,7 @@ async def diagnose_local_node(context: NodeContext, uid: int) -> _NodeDiagnosis:
             causes.append(Bottleneck("delayed", text, "They then go to its dead-letter exchange."))
         else:
             causes += consumer_bottlenecks(
-                [one for _, one in observations], *rates, context.directory.now_ms()
+                [one for _, one in observations], *rates, context.services.now_ms()
             )
         causes += length_limit_bottlenecks(context, queue)
         causes += (
@@ -182,7 +182,7 @@ async def diagnose_local_node(context: NodeContext, uid: int) -> _NodeDiagnosis:
             "ms late."
         )
         causes.append(Bottleneck("busy_node", text, "Give it more processors, or add nodes."))
-    return _NodeDiagnosis(causes, rates, context.directory.queue_balance(uid) if rates else None)
+    return _NodeDiagnosis(causes, rates, context.services.queue_balance(uid) if rates else None)
 
 
 def _alarm_bottlenecks(context: NodeContext) -> Iterator[Bottleneck]:

@@ -106,7 +106,7 @@ async def search_messages(
         )
     if delete and destination is not None:
         raise _refused_error("you cannot both move and delete the messages")
-    now_ms = context.directory.now_ms()
+    now_ms = context.services.now_ms()
     older_s = parse_quantity("older_than", older_than, SECONDS.parse)
     newer_s = parse_quantity("newer_than", newer_than, SECONDS.parse)
     larger = parse_quantity("larger_than", larger_than, SIZE.parse)

@@ -54,7 +54,7 @@ async def waiting_task_steps(context: NodeContext, queue: Queue, id_: str) -> li
 def _message_steps(
     context: NodeContext, queue: Queue, message: PeekedMessage
 ) -> Iterator[TimelineStep]:
-    logs, arrived_ms = context.directory.logs, context.directory.now_ms()
+    logs, arrived_ms = context.services.logs, context.services.now_ms()
     state = logs.state(queue)
     if queue.shard and state is not None and (location := state.locate(message.sequence)):
         arrived_ms = payload_timestamp(logs.log_for(queue).read(location.entry))
@@ -68,7 +68,7 @@ def _message_steps(
 
 def find_runs(context: NodeContext, ids: list[str], can_read: QueueFilter) -> list[Queue]:
     """Return the histories of the runs of any workflow that have one of these IDs."""
-    model, kinds = context.catalog.model, context.directory.system_queues
+    model, kinds = context.catalog.model, context.services.system_queues
     wakeups = (model.queue_by_uid(uid) for uid, kind in kinds.items() if kind == "timers")
     found = (model.queue(one.vhost, f"{one.name}/{id_}") for one in wakeups if one for id_ in ids)
     return [one for one in found if one and is_run(context, one) and can_read(one.vhost, one.name)]

@@ -188,7 +188,7 @@ async def trace(
       leveret ctl trace 0193f6a2-7c1e-7b55-9d3a-5f0c2e8a41b7
       leveret ctl trace -p shop order-1017 --json
     """
-    if not context.directory.recorder.is_enabled:
+    if not context.services.recorder.is_enabled:
         raise OperationError(
             "refused",
             "tracing is off on this node, because `tracing.memory_bytes` is 0",
@@ -282,7 +282,7 @@ async def find_local_waiting_tasks(
     """Return the steps of the tasks with these IDs that are in the queues that this node leads."""
     scope, steps = _SearchScope(context, user, vhost), []
     with trio.move_on_after(SCAN_TIMEOUT_S) as timeout:
-        async for queue in paced(task_queues(context.directory)):
+        async for queue in paced(task_queues(context.services)):
             for value in values if scope.can_read_queue(queue.vhost, queue.name) else ():
                 steps += await waiting_task_steps(context, queue, value)
     return Timeline(steps=steps, is_cut=timeout.cancelled_caught)
@@ -294,7 +294,7 @@ async def _stored_states(scope: _SearchScope, ids: list[str], errors: Errors) ->
     Their error messages are added to `errors`.
     """
     model, steps = scope.context.catalog.model, deque[TimelineStep](maxlen=TIMELINE_STEPS_MAX)
-    if not scope.context.directory.supports_format(Format.STREAM_KEYS):
+    if not scope.context.services.supports_format(Format.STREAM_KEYS):
         return []
     # A channel needs a user. The node's owner may act as any of them.
     users: list[Subject] = (
@@ -368,7 +368,7 @@ async def trace_local_events(
     user: str | None = None,
 ) -> Timeline:
     """Return the matching steps in this node's own events and in its copies of others'."""
-    recorder = context.directory.recorder
+    recorder = context.services.recorder
     recorder.flush()
     archive, scope = recorder.archive, _SearchScope(context, user, vhost)
     needles = _search_patterns(values)

@@ -110,7 +110,7 @@ async def read_history(
 
 def read_local_record(context: NodeContext, queue: Queue, location: Location) -> Record:
     """Read a record from this node's replica. Only a restart record gets its body."""
-    message = Message(read_record(context.directory.logs.log_for(queue), location))
+    message = Message(read_record(context.services.logs.log_for(queue), location))
     record = HistoryMessage(0, message.header, b"").to_record()
     if record.kind == records.RESTART:
         record.body = bytes(message.body)
@@ -119,7 +119,7 @@ def read_local_record(context: NodeContext, queue: Queue, location: Location) ->
 
 def is_run(context: NodeContext, queue: Queue) -> bool:
     """Return whether a queue is the history of a run, and not a user's queue with such a name."""
-    return context.directory.system_queues.get(queue.uid) == "history"
+    return context.services.system_queues.get(queue.uid) == "history"
 
 
 async def find_run(context: NodeContext, vhost: str, workflow: str, run: str) -> Queue:

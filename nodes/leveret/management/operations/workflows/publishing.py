@@ -25,7 +25,7 @@ async def publish_records(
             "the request cannot be sent, because an alarm is blocking all publishers: "
             f"{context.alarms.reason}",
         )
-    route, now_ms = encode_route("", queue), context.directory.now_ms()
+    route, now_ms = encode_route("", queue), context.services.now_ms()
     records = [
         encode_record(route, record.properties(now_ms).encode(len(record.body)), record.body)
         for record in published

@@ -189,7 +189,7 @@ async def list_runs(
         context, local_run_times, timeout_s=TIMES_TIMEOUT_S, uids=list(rows)
     )
     for uid, started_ms, ended_ms in (one for times in replies.values() for one in times):
-        rows[uid].set_times(started_ms, ended_ms, context.directory.now_ms())
+        rows[uid].set_times(started_ms, ended_ms, context.services.now_ms())
     with trio.move_on_after(REASONS_TIMEOUT_S):
         for queue, row in found[:RUNS_WITH_REASON_MAX]:
             if row.state in _STATES_WITH_REASON:
@@ -241,7 +241,7 @@ async def show_run(
         events=events[-count:],
     )
     start_ms, end_ms = (one.at_ms if one else None for one in (history.start, history.end_record))
-    details.set_times(start_ms, end_ms, context.directory.now_ms())
+    details.set_times(start_ms, end_ms, context.services.now_ms())
     return details
 
 

@@ -32,7 +32,7 @@ async def find_local_step_tasks(context: NodeContext, ids: list[str]) -> QueuedT
     """Return those of the task IDs that a message in a queue of this node contains."""
     index, groups = context.step_tasks, []
     with trio.move_on_after(SCAN_TIMEOUT_S):
-        led = [number for number, one in context.directory.logs.shards.items() if one.is_leader]
+        led = [number for number, one in context.services.logs.shards.items() if one.is_leader]
         await index.update()
         groups = led
     return QueuedTasks([id_ async for id_ in paced(ids) if index.has_task(id_)], groups)

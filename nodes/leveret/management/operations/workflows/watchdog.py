@@ -106,7 +106,7 @@ class RunWatchdog:
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
-        self._directory = context.directory
+        self._services = context.services
         self._watches: dict[int, _Watch] = {}
         self._to_pause: dict[Queue, str] = {}
         self._to_relist: dict[Queue, bool] = {}
@@ -130,7 +130,7 @@ class RunWatchdog:
         active = await self._find_waiting_runs()
         await self._check_children_and_tasks(active)
         await self._check_turns(active)
-        now_ms = self._directory.now_ms()
+        now_ms = self._services.now_ms()
         overdue = defaultdict[tuple[str, str], list[tuple[Queue, _Watch]]](list)
         for queue, watch in active:
             if watch.wake_at_ms <= now_ms:
@@ -143,18 +143,18 @@ class RunWatchdog:
 
     async def _find_waiting_runs(self) -> list[tuple[Queue, _Watch]]:
         """Update the watches. Return the idle runs that are overdue or wait for other work."""
-        directory, model = self._directory, self._context.catalog.model
-        now_ms, read_until_s = directory.now_ms(), trio.current_time() + READ_TIME_MAX_S
+        services, model = self._services, self._context.catalog.model
+        now_ms, read_until_s = services.now_ms(), trio.current_time() + READ_TIME_MAX_S
         watches, active = {}, []
-        async for uid in paced(list(directory.system_queues)):
+        async for uid in paced(list(services.system_queues)):
             queue = model.queue_by_uid(uid)
-            if queue is None or directory.system_queues.get(uid) != "history":
+            if queue is None or services.system_queues.get(uid) != "history":
                 continue
-            if not directory.logs.is_leader_of(queue):
+            if not services.logs.is_leader_of(queue):
                 continue
             watch, version = self._watches.get(uid), self._version_of(queue)
             watches[uid] = watch or _Watch(*version, None)
-            if watch is None or directory.unacked_count(uid):
+            if watch is None or services.directory.unacked_count(uid):
                 continue  # The run is new, or a worker has it.
             if (watch.next_sequence, watch.live_count) != version:
                 old, watch = watch, _Watch(*version, watch.wakeup)
@@ -171,7 +171,7 @@ class RunWatchdog:
         return active
 
     def _version_of(self, queue: Queue) -> tuple[int, int]:
-        state = self._directory.logs.state(queue)
+        state = self._services.logs.state(queue)
         return (1, 0) if state is None else (state.next_sequence, state.live_count)
 
     def _is_unchanged(self, queue: Queue, watch: _Watch) -> bool:
@@ -184,7 +184,7 @@ class RunWatchdog:
             watch.is_read = True
             return
         history, last, has_marker = History(), Record(""), False
-        state = self._directory.logs.state(queue)
+        state = self._services.logs.state(queue)
         async for sequence, location in paced([] if state is None else list(state.live_from(1))):
             if not self._is_unchanged(queue, watch):
                 return
@@ -216,7 +216,7 @@ class RunWatchdog:
         watch.waits = waits if waits.needs_checks else NO_WAITS
 
     def _on_missing_start(self, queue: Queue, watch: _Watch) -> None:
-        now_ms = self._directory.now_ms()
+        now_ms = self._services.now_ms()
         watch.missing_since_ms = watch.missing_since_ms or now_ms
         if watch.next_sequence > 1:
             self._to_pause[queue] = _PURGED
@@ -236,7 +236,7 @@ class RunWatchdog:
             await read_catalog(self._context)  # This node may not know a new child yet.
         ids = [id_ for _, watch in active for id_, _ in watch.waits.tasks]
         missing = await missing_tasks(self._context, ids) if ids else set()
-        now_ms = self._directory.now_ms()
+        now_ms = self._services.now_ms()
         async for queue, watch in paced(active):
             for child, step in watch.waits.children:
                 if model.queue(queue.vhost, child) is None:
@@ -258,7 +258,7 @@ class RunWatchdog:
                 continue
             if (key := (queue.vhost, queue.name.partition("/")[0])) not in groups:
                 groups[key] = await self._waiting_groups(*key)
-            waiting, now_ms = groups[key], self._directory.now_ms()
+            waiting, now_ms = groups[key], self._services.now_ms()
             is_lost = waiting is not None and watch.waits.group not in waiting
             watch.missing_since_ms = (watch.missing_since_ms or now_ms) if is_lost else 0
             if is_lost and now_ms >= watch.missing_since_ms + MISSING_GRACE_MS:
@@ -290,7 +290,7 @@ class RunWatchdog:
             batch = runs[start : start + WAKEUPS_PER_BATCH]
             timers = (Record(records.TIMER, run=queue.name) for queue, _ in batch)
             await publish_records(self._context, vhost, timers, name)
-            now_ms = self._directory.now_ms()
+            now_ms = self._services.now_ms()
             for _, watch in batch:
                 watch.wakeup = _Wakeup(now_ms, watch.last_sequence)
                 watch.wake_at_ms = now_ms + REPEAT_WAKEUP_MS

@@ -1,0 +1,184 @@
+"""What a queue's actor gets from its node."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from leveret.actors import tell
+from leveret.catalog.commands import DeleteQueue
+from leveret.catalog.delay_queues import is_needed_by_exchange
+from leveret.transport import NodeId
+
+from .queues.interfaces import MoveDestination
+from .queues.messages import (
+    ResumeWork,
+)
+from .queues.parking import DeadLetterParking
+from .queues.peer_dispatch import PEER_CHANNEL
+from .routing.message_views import headers_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from .clients.services import BrokerServices
+    from .queues.dead_letters import DeadLetter, DeadLetterReason
+    from .queues.features import QueueFeatures
+    from .queues.interfaces import Selector
+    from .queues.protocol import LinkMessage
+    from .queues.replicated.chunks import AllowedUserId
+
+
+LOOP_QUEUES_MAX: Final = 32
+"""How many queues the search for a loop of dead letters visits."""
+
+
+class NodeQueueContext:
+    """The `QueueContext` of a running node."""
+
+    def __init__(
+        self,
+        compile_selector: Callable[[bytes, Callable[[], int]], Selector],
+        record_of: Callable[[str, bytes, str | None, AllowedUserId], bytes],
+        services: BrokerServices,
+        *,
+        parks_dead_letters: bool = False,
+    ) -> None:
+        self._services = services
+        self._catalog = services.catalog
+        self._directory = services.directory
+        self._links = services.links
+        self._compile_selector = compile_selector
+        self.node = services.node
+        self.drops = services.drops
+        self.recorder = services.recorder
+        self.lapses = services.lapses
+        self.now_ms = services.now_ms
+        self.cluster_format = services.cluster_format
+        self.after = services.timers.send_after
+        self.exchange = services.directory.exchange
+        self.revoke_leases = services.links.delivery_leases.revoke
+        self.convert_stream_message = record_of
+        self.park_dead_letter = DeadLetterParking(
+            services.catalog,
+            services.directory.queue,
+            node=services.node,
+            boot=services.boot,
+            is_enabled=parks_dead_letters,
+            now_ms=services.now_ms,
+        ).park
+        self.outdated_features: set[int] = set()
+        self.dead_letter_counts: Counter[DeadLetterReason] = Counter()
+        self.is_draining = False
+
+    def compile_selector(self, source: bytes) -> Selector:
+        """Compile the selector of a consumer."""
+        return self._compile_selector(source, self.now_ms)
+
+    def call_when_current(self, callback: Callable[[], object]) -> None:
+        """Call back, in order, once the catalog has every change that is answered now."""
+        self._services.verifier.call_when_current(callback)
+
+    def peers(self) -> Collection[int]:
+        """Return the nodes to which this node is connected."""
+        return self._links.up_nodes
+
+    def known_nodes(self) -> Collection[int]:
+        """Return all other nodes, whether they are connected or not."""
+        return self._links.known_nodes
+
+    def send_to_peer(
+        self, node: int, uid: int, message: LinkMessage, *, is_urgent: bool = True
+    ) -> bool:
+        """Send `message` to another node, addressed to the actor of queue `uid`."""
+        return self._links.send(NodeId(node), PEER_CHANNEL, (uid, message), is_urgent=is_urgent)
+
+    def is_congested(self, node: int) -> bool:
+        """Return whether the link to a node is so backed up that deliveries should wait."""
+        return self._links.is_congested(NodeId(node))
+
+    def refresh_features(self, uid: int) -> None:
+        """Work out a running queue's features again, and wake its actor if they have changed."""
+        self.outdated_features.discard(uid)
+        queue, actor_state = (
+            self._catalog.model.queue_by_uid(uid),
+            self._directory.actor_states.get(uid),
+        )
+        if (
+            queue
+            and actor_state
+            and (new := self._services.queue_features(queue)) != actor_state.features
+        ):
+            actor_state.features = new
+            tell(self._directory.queue_actors[uid], ResumeWork())
+
+    def may_be_outdated(self, uid: int, features: QueueFeatures) -> bool:
+        """Return whether an answered change might spare a message that `features` destroy."""
+        actor_state, exchange = self._directory.actor_states.get(uid), features.dead_letter_exchange
+        if uid in self.outdated_features or (actor_state and actor_state.features is not features):
+            return True
+        return self._services.verifier.reads.is_needed and (
+            features.has_lossy_policy
+            # A policy may have added a dead-letter exchange.
+            or (
+                exchange is None and not features.stream and uid not in self._services.system_queues
+            )
+            or (exchange is not None and self.exchange(features.vhost, exchange) is None)
+            or self._services.catalog_lease.is_expired()
+        )
+
+    def leads_back(self, target: QueueFeatures, letter: DeadLetter) -> bool:
+        """Return whether queues with limits would pass `letter` from `target` to its source."""
+        path, seen = [(target, letter.routing_key)], set[int]()
+        for features, old_key in path:
+            exchange, key = features.dead_letter_exchange, features.dead_letter_routing_key
+            router = (
+                None
+                if exchange is None
+                else self._services.routers.router(features.vhost, exchange)
+            )
+            if router is None or features.limit is None:
+                continue
+            key = old_key if key is None else key
+            for queue in router.route(key, partial(headers_of, letter.records[0])):
+                if queue.uid == letter.source:
+                    return True
+                if queue.uid not in seen and len(seen) < LOOP_QUEUES_MAX:
+                    seen.add(queue.uid)
+                    path.append((self._services.queue_features(queue), key))
+        return False
+
+    def move_destination(self, source: int, uid: int) -> MoveDestination | None:
+        """Return queue `uid` as the destination for messages moved from queue `source`.
+
+        Return None if either queue doesn't exist.
+        """
+        model = self._catalog.model
+        queue, ref, origin = (
+            model.queue_by_uid(uid),
+            self._directory.queue(uid),
+            model.queue_by_uid(source),
+        )
+        if queue is None or ref is None or origin is None:
+            return None
+        is_in_same_log = queue.shard != 0 and queue.shard == origin.shard
+        return MoveDestination(uid, ref, self._services.queue_features(queue), is_in_same_log)
+
+    def is_delay_queue_needed(self, uid: int) -> bool:
+        """Return whether a delay queue has messages, or its exchange exists."""
+        queue, state = self._catalog.model.queue_by_uid(uid), self._services.queue_state(uid)
+        return bool(state and state.live_count) or (
+            queue is not None and is_needed_by_exchange(self._catalog.model, queue)
+        )
+
+    def delete_queue(self, uid: int, done: Callable[[object], None]) -> None:
+        """Delete a queue that is not used any more."""
+        queue = self._catalog.model.queue_by_uid(uid)
+        if queue is not None:
+            present = self._services.queue_balance(uid).present_by_state
+            if count := present.get("ready", 0) + present.get("delayed", 0):
+                self.drops.report(queue, "abandoned", count)
+            self._catalog.submit(DeleteQueue(queue.vhost, queue.name, uid), done)
+        else:
+            done(None)
