@@ -22,6 +22,7 @@ from dataclasses import dataclass
 
 import trio
 
+from leveret.actors import current_turn
 from leveret.storage import AppendFile, ReadFile, SyncFailed
 
 SECTOR_BYTES = 512
@@ -459,6 +460,12 @@ class _SimulatedAppendFile:
         self._started_sync = self._file.change_count, end_s
         self._wait_scope.deadline = end_s
         return True
+
+    async def watch_syncs(self, on_synced: Callable[[], None]) -> None:
+        while True:
+            await self.wait_synced()
+            with current_turn():
+                on_synced()
 
     async def wait_synced(self) -> None:
         try:

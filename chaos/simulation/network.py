@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess
-from leveret.broker.connections.poller import Selector
+from leveret.actors.poller import Selector
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer

@@ -39,7 +39,7 @@ from chaos.simulation.load import IDLE, Load, RandomSlices
 from chaos.simulation.network import NetworkConditions, SimulatedNetwork
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess, install_pausable_run_queue
 from leveret.actors import ActorStopped
-from leveret.broker.connections.poller import Selector
+from leveret.actors.poller import Selector
 from leveret.consensus import NEWEST_FORMAT
 from leveret.management.operations.table import OperationError
 from leveret.node.configuration.sections import (

@@ -55,7 +55,7 @@ class InLine:
     def start_sync(self, fd: int) -> bool:
         return False
 
-    async def wait_finished(self) -> None:
+    async def watch_syncs(self, on_synced: object) -> None:
         await trio.sleep_forever()
 
     def close(self) -> None:

@@ -16,8 +16,8 @@ from chaos.simulation.scenario import drain_queues, generate_plan
 from chaos.simulation.seed_runner import SeedJob, run_job
 from chaos.simulation.workload import SimulatedClients
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait_until
+from leveret.actors.poller import Poller
 from leveret.amqp import ContentReceived, spec
-from leveret.broker.connections.poller import SocketPoller
 from leveret.storage import Journal
 from tests.chaos.command import chaos
 
@@ -49,7 +49,12 @@ def test_the_plans_of_the_seeds_draw_every_kind_of_fault() -> None:
 def test_a_seed_takes_the_paths_of_a_busy_node() -> None:
     loads = {seed: generate_load(seed) for seed in range(100)}
     seed = min(loads, key=lambda one: (loads[one].long_write_bytes, -loads[one].slice_end_rate))
-    paths = (SocketPoller, "_read"), (RandomSlices, "serve_others"), (Journal, "_write_in_thread")
+    paths = (
+        (Poller, "_read_clients"),
+        (Poller, "_read_watched"),
+        (RandomSlices, "serve_others"),
+        (Journal, "_write_in_thread"),
+    )
     with ExitStack() as stack:
         spies = [
             stack.enter_context(

@@ -296,7 +296,7 @@ async def test_groups_get_only_a_few_megabytes_ahead_of_the_disk(autojump_clock:
 
 @pytest.mark.parametrize("then", ["write", "wait", "nothing"])
 async def test_an_expected_write_shares_the_sync_of_the_write_before_it(
-    then: str, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    then: str, autojump_clock: MockClock
 ) -> None:
     async with running(new_disk(), JournalConfig()) as journal:
         barrier, log = journal.sync_barrier, journal.log(1)
@@ -304,8 +304,7 @@ async def test_an_expected_write_shares_the_sync_of_the_write_before_it(
         log.append(b"first", 1, 1)
         await settle(journal)
         await trio.sleep(0.1)
-        syncs, on_synced = [], journal._on_synced
-        monkeypatch.setattr(Journal, "_on_synced", lambda _: syncs.append(on_synced()))
+        syncs_before = journal.sync_count
 
         with current_turn():
             barrier.expects_second_write = True
@@ -321,7 +320,7 @@ async def test_an_expected_write_shares_the_sync_of_the_write_before_it(
         await barrier.wait_durable()
 
         assert journal.appended_count == journal.durable_count
-        assert 1 == len(syncs)
+        assert 1 == journal.sync_count - syncs_before
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -294,7 +294,7 @@ class CarelessFile:
     def start_sync(self) -> bool:
         return False
 
-    async def wait_synced(self) -> None:
+    async def watch_syncs(self, on_synced: object) -> None:
         await trio.sleep_forever()
 
     def overwrite(self, offset: int, data: bytes) -> None:

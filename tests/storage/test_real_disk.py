@@ -9,11 +9,13 @@ import os
 import platform
 import select
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 import trio
 
+from leveret.actors.runtime import open_runtime
 from leveret.storage import (
     FolderInUse,
     KernelSyncer,
@@ -55,13 +57,8 @@ async def test_who_looks_finds_the_end_of_a_sync_and_who_waits_gets_the_next_one
     fd = os.open(tmp_path / "file", os.O_RDWR | os.O_CREAT)
     ended: list[bool] = []
 
-    async def wait() -> None:
-        while True:
-            await syncer.wait_finished()
-            ended.append(True)
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(wait)
+    async with open_runtime(), trio.open_nursery() as nursery:
+        nursery.start_soon(syncer.watch_syncs, lambda: ended.append(True))
         await trio.testing.wait_all_tasks_blocked()
         for _ in range(20):
             os.write(fd, b"data")
@@ -79,6 +76,17 @@ async def test_who_looks_finds_the_end_of_a_sync_and_who_waits_gets_the_next_one
         nursery.cancel_scope.cancel()
     os.close(fd)
     syncer.close()
+
+
+async def test_a_failed_sync_is_raised_in_the_watcher_whoever_sees_it_first(tmp_path: Path) -> None:
+    with closing(kernel_syncer(tmp_path)) as syncer, (tmp_path / "file").open("w") as file:
+        assert syncer.start_sync(file.fileno())
+        syncer._collect_results = lambda: syncer._results.update({syncer._started_id: -errno.EIO})
+        select.select([syncer._started_eventfd], [], [], 30)
+        assert not syncer.poll_finished()
+        with trio.fail_after(30), pytest.raises(SyncFailed, match="Input/output"):
+            async with open_runtime():
+                await syncer.watch_syncs(pytest.fail)
 
 
 async def test_many_syncs_at_a_time_all_come_back(syncer: Syncer, tmp_path: Path) -> None:
@@ -109,12 +117,10 @@ async def test_a_sync_that_was_given_up_does_not_end_the_next_one(tmp_path: Path
             assert syncer.start_sync(fd)
             with trio.CancelScope() as given_up:
                 given_up.cancel()
-                await syncer.wait_finished()
+                await syncer.watch_syncs(pytest.fail)
             assert given_up.cancelled_caught
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(
-                    syncer.wait_finished
-                )  # it may wait before there is anything to wait for
+                nursery.start_soon(syncer.watch_syncs, nursery.cancel_scope.cancel)
                 await trio.sleep(0.002)
                 assert nursery.child_tasks
                 assert syncer.start_sync(fd)
@@ -266,7 +272,7 @@ async def test_an_error_of_the_disk_is_named_sync_failed(tmp_path: Path) -> None
         def start_sync(self, fd: int) -> bool:
             return False
 
-        async def wait_finished(self) -> None:
+        async def watch_syncs(self, on_synced: object) -> None:
             await trio.sleep_forever()
 
         def close(self) -> None:

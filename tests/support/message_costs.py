@@ -29,9 +29,9 @@ from chaos.simulation.world import (
     run_simulated_cluster,
     wait_until,
 )
+from leveret.actors.poller import open_epoll
 from leveret.amqp import Ack, ContentReceived, Properties, spec
 from leveret.broker.connections.listener import Listener
-from leveret.broker.connections.poller import open_epoll
 from leveret.protocols.amqp091.connection import AMQP
 from leveret.transport import NodeId, TransportConfig
 from tests.support.socket_pairs import UnixSocket, socket_pair
@@ -219,6 +219,8 @@ def costs_of_a_message(
 
         if load.has_real_sockets:
             world.open_selector = open_epoll
+            # Epoll doesn't know the simulated sockets between the nodes.
+            sockets.enter_context(patch("leveret.transport.link.NODE_POLLER", get=lambda: None))
         world.start()
         assert await wait_until(
             lambda: all(

@@ -13,7 +13,7 @@ from leveret.client import connect
 from leveret.testing import broker
 
 SYNCS_MAX = 13
-TASKS_MAX = 33
+TASKS_MAX = 37
 STEPS_MAX = 450
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from contextlib import suppress
-from contextvars import Context, ContextVar, copy_context
+from contextvars import ContextVar, copy_context
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
@@ -67,20 +67,15 @@ sources. A step, with the work that follows it, takes up to a millisecond."""
 
 
 class SliceScheduler:
-    """A priority queue of the time slices that wait to run. Each event loop has one."""
+    """A priority queue of the time slices that wait to run. Each node has one."""
 
     def __init__(self) -> None:
         self.spent_s = 0.0
         """The time spent in slices since the event loop last served the other tasks."""
         self._waiting: list[tuple[float, int, float, Callable[[], object]]] = []
         self._tiebreaker = count()
-        self._is_running = False
-        self._context: Context | None = None
-
-    def install(self) -> None:
-        """Replace the event loop's scheduler for the calling task and its future children."""
-        _INSTALLED.set(self)
-        self._context = copy_context()
+        self._idle_task = trio.lowlevel.ParkingLot()
+        self.burst_gate = BurstGate()
 
     def ends_slice_early(self) -> bool:
         """Return whether a slice is over before its time. A simulated clock stands still in it."""
@@ -92,33 +87,34 @@ class SliceScheduler:
             await trio.lowlevel.checkpoint()
 
     def add(self, started_s: float, cost_s: float, resume: Callable[[], object]) -> None:
-        if not self._is_running:
-            self._is_running = True
-            trio.lowlevel.spawn_system_task(self._run, name="pacing", context=self._context)
+        self._idle_task.unpark()
         rank = started_s + COST_PENALTY_FACTOR * min(cost_s, 2 * SLICE_S)
         heappush(self._waiting, (rank, next(self._tiebreaker), cost_s, resume))
 
-    async def _run(self) -> None:
-        while self._waiting:
+    async def run(self) -> None:
+        """Resume the waiting slices, until cancelled."""
+        while True:
+            if not self._waiting:
+                await self._idle_task.park()
             await self.serve_others()
             self.spent_s = planned_s = 0.0
             while self._waiting and planned_s < SLICE_S:
                 _, _, cost_s, resume = heappop(self._waiting)
                 planned_s += cost_s
                 resume()
-        self._is_running = False
 
 
 _SCHEDULER: trio.lowlevel.RunVar[SliceScheduler] = trio.lowlevel.RunVar("leveret pacing")
-_INSTALLED: ContextVar[SliceScheduler | None] = ContextVar("leveret pacing", default=None)
+NODE_SCHEDULER: ContextVar[SliceScheduler | None] = ContextVar("leveret pacing", default=None)
 
 
 def _scheduler() -> SliceScheduler:
     try:
-        return _INSTALLED.get() or _SCHEDULER.get()
-    except LookupError:
-        scheduler = SliceScheduler()
-        _SCHEDULER.set(scheduler)
+        return NODE_SCHEDULER.get() or _SCHEDULER.get()
+    except LookupError:  # Code outside a node, such as an offline repair, has no `open_runtime`.
+        _SCHEDULER.set(scheduler := SliceScheduler())
+        for run in (scheduler.run, scheduler.burst_gate.run):
+            trio.lowlevel.spawn_system_task(run)
         return scheduler
     except RuntimeError:
         return SliceScheduler()
@@ -137,7 +133,7 @@ def _has_slice_ended(end_s: float) -> bool:
             return True
     except RuntimeError:
         return False
-    return (installed := _INSTALLED.get()) is not None and installed.ends_slice_early()
+    return (installed := NODE_SCHEDULER.get()) is not None and installed.ends_slice_early()
 
 
 class Pacer:
@@ -244,7 +240,7 @@ class Pacer:
 
 
 class BurstGate:
-    """Spreads a burst of steps over many event loop iterations. Each event loop has one.
+    """Spreads a burst of steps over many event loop iterations. Each node has one.
 
     In each iteration, a few new steps pass at once, and a few of the newest and of the oldest
     waiting steps follow. So a step that comes after a burst doesn't wait for it, and none starves.
@@ -253,6 +249,7 @@ class BurstGate:
     def __init__(self) -> None:
         self._waiting: deque[Callable[[], object]] = deque()
         self._is_running = False
+        self._idle_task = trio.lowlevel.ParkingLot()
         self._passed_count = 0
         self._first_passed_s = 0.0
 
@@ -268,7 +265,7 @@ class BurstGate:
         self._waiting.append(partial(copy_context().run, step))
         if not self._is_running:
             self._is_running = True
-            trio.lowlevel.spawn_system_task(self._run, name="burst gate")
+            self._idle_task.unpark()
 
     def call(self, step: Callable[[], object]) -> None:
         """Call `step` now if it may pass, or else later."""
@@ -284,28 +281,23 @@ class BurstGate:
             self.defer(passed.open)
             await passed.wait()
 
-    async def _run(self) -> None:
+    async def run(self) -> None:
+        """Call the deferred steps, until cancelled."""
         waiting = self._waiting
-        while waiting:
+        while True:
+            if not waiting:
+                self._is_running = False
+                await self._idle_task.park()
             self._passed_count = 0
             for take in (waiting.popleft, waiting.pop):
                 for _ in range(min(BURST_STEPS_MAX, len(waiting))):
                     take()()
             await trio.lowlevel.checkpoint()
-        self._is_running = False
-
-
-_BURST_GATE: trio.lowlevel.RunVar[BurstGate] = trio.lowlevel.RunVar("leveret burst gate")
 
 
 def burst_gate() -> BurstGate:
-    """Return the `BurstGate` of the running event loop."""
-    try:
-        return _BURST_GATE.get()
-    except LookupError:
-        gate = BurstGate()
-        _BURST_GATE.set(gate)
-        return gate
+    """Return the `BurstGate` of the running node."""
+    return _scheduler().burst_gate
 
 
 def is_time_slice_used_up() -> bool:

@@ -66,15 +66,15 @@ class AppendFile(Protocol):
     def start_sync(self) -> bool:
         """Start a sync without waiting. Return False if the caller must use `sync` instead."""
 
-    async def wait_synced(self) -> None:
-        """Wait for a sync from `start_sync` to finish, even one that starts during the wait.
+    async def watch_syncs(self, on_synced: Callable[[], None]) -> None:
+        """Call `on_synced` in a turn after each sync from `start_sync`, until cancelled.
 
-        Only one task may wait at a time. After a cancellation, the sync's outcome is unknown.
+        Only one task may watch at a time. After a cancellation, the sync's outcome is unknown.
         Raises `SyncFailed` like `sync`.
         """
 
     def poll_synced(self) -> bool:
-        """Return True if a started sync has succeeded; `wait_synced` then won't report it.
+        """Return True if a started sync has succeeded; `watch_syncs` then won't report it.
 
         Return False if it failed, or if finding out would block.
         """
@@ -334,11 +334,8 @@ class _RealAppendFile:
     def start_sync(self) -> bool:
         return self._is_name_durable and self._syncer.start_sync(self._fd)
 
-    async def wait_synced(self) -> None:
-        try:
-            await self._syncer.wait_finished()
-        except OSError as error:
-            raise SyncFailed(f"{self._path}: {error}") from error
+    async def watch_syncs(self, on_synced: Callable[[], None]) -> None:
+        await self._syncer.watch_syncs(on_synced)
 
     def poll_synced(self) -> bool:
         return self._syncer.poll_finished()

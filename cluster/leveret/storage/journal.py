@@ -454,10 +454,7 @@ class Journal:
                 if active is None:
                     await trio.sleep_forever()
                 else:
-                    while True:
-                        await active.wait_synced()
-                        with self._turn:
-                            self._on_synced()
+                    await active.watch_syncs(self._on_synced)
         finally:
             self._idle_scope, self.sync_barrier.is_sync_postponed = None, False
 
@@ -759,7 +756,8 @@ class Journal:
         self.sync_count += 1
         if self._end_marker.last_written.segment != self._last_segment_number:
             self._update_end_marker()
-        self._sync_waiters.unpark_all()
+        if self._sync_waiters:
+            self._sync_waiters.unpark_all()
         was_ahead = self.sync_barrier.is_closed
         if was_ahead:
             self.sync_barrier.open(self.durable_count)

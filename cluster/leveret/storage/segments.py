@@ -9,7 +9,7 @@ header records how far the segment was durable, which lets `reader` tell torn wr
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from leveret.storage.disk import AppendFile, Disk
@@ -161,13 +161,17 @@ class ActiveSegment:
         self._syncing_bytes = self._file.size
         return self._file.start_sync()
 
-    async def wait_synced(self) -> None:
-        """Wait for a sync from `start_sync` to finish. Raises `SyncFailed`."""
-        await self._file.wait_synced()
-        self.durable_bytes = self._syncing_bytes
+    async def watch_syncs(self, on_synced: Callable[[], None]) -> None:
+        """Call `on_synced` in a turn after each sync from `start_sync`. Raises `SyncFailed`."""
+
+        def finish_sync() -> None:
+            self.durable_bytes = self._syncing_bytes
+            on_synced()
+
+        await self._file.watch_syncs(finish_sync)
 
     def poll_synced(self) -> bool:
-        """Return True if a started sync has succeeded; `wait_synced` then won't report it."""
+        """Return True if a started sync has succeeded; `watch_syncs` then won't report it."""
         if not self._file.poll_synced():
             return False
         self.durable_bytes = self._syncing_bytes

@@ -3,8 +3,8 @@
 A probe at startup chooses one of two ways (see docs/decisions/0003-fsync-by-kernel-aio.md):
 
 * `KernelSyncer`: Linux kernel AIO. `io_submit` hands the fdatasync to a worker inside the kernel,
-  completion raises an eventfd that trio waits for. No Python thread is involved, so no thread has
-  to win the GIL back from a busy loop.
+  completion raises an eventfd that the poller waits for. No Python thread is involved, so no
+  thread has to win the GIL back from a busy loop.
 * `ThreadSyncer`: a dedicated thread calls fdatasync, if the kernel has no AIO.
 """
 
@@ -21,12 +21,16 @@ import struct
 import sys
 import tempfile
 import threading
-from typing import Protocol
+from collections.abc import Callable
+from typing import NamedTuple, Protocol
 
 import outcome
 import trio
 
+from leveret.actors import current_turn
+from leveret.actors.poller import NODE_POLLER
 from leveret.storage.descriptors import OUT_OF_DESCRIPTORS_ERRNOS
+from leveret.storage.errors import SyncFailed
 
 _PROBE_TIMEOUT_S = 5.0
 _CLOSE_TIMEOUT_S = 2.0
@@ -40,12 +44,11 @@ _OPCODE_FDSYNC = 3
 _FLAG_RESFD = 1
 
 
-class _SyscallNumbers:
-    """System call numbers of one architecture (setup, destroy, getevents, submit)."""
-
-    def __init__(self, setup: int, destroy: int, getevents: int, submit: int) -> None:
-        self.setup, self.destroy = setup, destroy
-        self.getevents, self.submit = getevents, submit
+class _SyscallNumbers(NamedTuple):
+    setup: int
+    destroy: int
+    getevents: int
+    submit: int
 
 
 _SYSCALL_NUMBERS = {
@@ -71,14 +74,14 @@ class Syncer(Protocol):
         Return False if the caller must use `sync` instead.
         """
 
-    async def wait_finished(self) -> None:
-        """Wait for a sync from `start_sync` to finish, even one that starts during the wait.
+    async def watch_syncs(self, on_synced: Callable[[], None]) -> None:
+        """Call `on_synced` in a turn after each sync from `start_sync`, until cancelled.
 
-        Only one task may wait at a time. Raises `OSError` like `sync`.
+        Only one task may watch at a time. Raises `SyncFailed` if the disk fails.
         """
 
     def poll_finished(self) -> bool:
-        """Return True if a started sync has succeeded; `wait_finished` then won't report it."""
+        """Return True if a started sync has succeeded; `watch_syncs` then won't report it."""
 
     def close(self) -> None:
         """Release the operating system's resources."""
@@ -95,7 +98,7 @@ class KernelSyncer:
         numbers = _SYSCALL_NUMBERS.get(platform.machine()) if sys.platform == "linux" else None
         if numbers is None or sys.byteorder != "little" or ctypes.sizeof(ctypes.c_void_p) != 8:
             raise OSError("this machine's kernel does not support asynchronous disk syncs")
-        self._syscall_numbers = numbers
+        self._syscall_numbers, self._folder = numbers, folder
         # PyDLL keeps the GIL: these calls return in microseconds, and releasing the GIL around
         # them would hand it to another thread for up to a switch interval (5 ms).
         self._syscall = ctypes.PyDLL(None, use_errno=True).syscall
@@ -157,23 +160,26 @@ class KernelSyncer:
             return False  # `sync` will raise the error if it persists
         return True
 
-    async def wait_finished(self) -> None:
+    async def watch_syncs(self, on_synced: Callable[[], None]) -> None:
+        def read() -> bool:
+            if self.poll_finished():
+                on_synced()
+            elif result := self._results.get(self._started_id):
+                raise SyncFailed(f"{self._folder}: {OSError(-result, os.strerror(-result))}")
+            return True
+
         try:
-            while self._started_id not in self._results:
+            if (poller := NODE_POLLER.get()) is not None:
+                await poller.watch(self._started_eventfd, read)
+            while True:
                 await trio.lowlevel.wait_readable(self._started_eventfd)
-                try:
-                    os.eventfd_read(self._started_eventfd)
-                except BlockingIOError:
-                    continue  # `poll_finished` has read it first
-                self._collect_results()
-            result = self._results.pop(self._started_id)
+                with current_turn():
+                    read()
         finally:
             # Don't mistake the result of an abandoned sync for that of the next one.
             self._awaited_ids.discard(self._started_id)
             self._results.pop(self._started_id, None)
             self._started_id = 0
-        if result < 0:
-            raise OSError(-result, os.strerror(-result))
 
     def poll_finished(self) -> bool:
         try:
@@ -181,8 +187,9 @@ class KernelSyncer:
         except BlockingIOError:
             return False
         self._collect_results()
-        if self._results.get(self._started_id) != 0:
-            os.eventfd_write(self._started_eventfd, 1)  # let `wait_finished` raise the error
+        if (result := self._results.get(self._started_id)) != 0:
+            if result is not None:
+                os.eventfd_write(self._started_eventfd, 1)  # let `watch_syncs` raise the error
             return False
         del self._results[self._started_id]
         self._started_id = 0
@@ -299,7 +306,7 @@ class ThreadSyncer:
     def start_sync(self, fd: int) -> bool:
         return False
 
-    async def wait_finished(self) -> None:
+    async def watch_syncs(self, on_synced: Callable[[], None]) -> None:
         await trio.sleep_forever()
 
     def poll_finished(self) -> bool:

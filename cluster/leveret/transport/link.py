@@ -19,11 +19,13 @@ import logging
 import math
 import struct
 from collections import deque
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
 
 from leveret.actors import current_turn
+from leveret.actors.poller import NODE_POLLER
 
 from . import framing
 from .buffers import PART_BYTES_MIN, Buffer, BufferQueue
@@ -31,7 +33,7 @@ from .errors import FrameError
 from .formats import Format
 from .handshake_frames import REFUSED_CHANNEL, parse_refusal, read_exactly, send_refusal
 from .timing import ANNOUNCED_PAUSE_MAX_S, TICKS_UNTIL_SILENT, TICKS_UNTIL_STALLED
-from .wire import WIRE_ERRORS, describe_error
+from .wire import WIRE_ERRORS, PlainWire, TlsWire, describe_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -117,6 +119,7 @@ class Link:
         "_peer_paused_until_s",
         "_previous_wires",
         "_protocol_error",
+        "_read_bytes",
         "_received_bytes",
         "_received_queues",
         "_resend_buffer",
@@ -183,6 +186,7 @@ class Link:
         self._received_queues: dict[str, deque[framing.ChannelMessage]] = {}
         """The channels with a backlog of received messages."""
         self._backlog_start_bytes = 0
+        self._read_bytes = config.receive_bytes
         self._backlog_waiters = trio.lowlevel.ParkingLot()
         self._has_new_activity = False
         self._peer_paused_until_s = -math.inf
@@ -467,31 +471,24 @@ class Link:
             pending.sizes.popleft()
 
     async def _run_reader(self) -> None:
-        wire, config = self._wire, self._config
-        size_max, turn, decoder = config.receive_bytes, current_turn(), self._decoder
+        """Read what the poller can't: tunnels, input during a backlog, and the end."""
+        wire, config, poller = self._wire, self._config, NODE_POLLER.get()
         try:
             if self._previous_wires:
                 await self._skip_received()
-            while chunk := await wire.receive(size_max):
-                self._has_received_since_tick = self._has_new_activity = True
-                size = len(chunk)
-                self._received_bytes += size
-                if self._received_bytes >= self._ack_at_bytes:
-                    # It travels with the next answer, or else with the next acknowledgement.
-                    self._send_ack(is_urgent=bool(self._batch))
-                # A large buffer costs time even if little arrives, so its size follows the traffic.
-                size_max = config.receive_bytes * (1 if 4 * size < config.receive_bytes else 4)
-                messages = decoder.feed(chunk)
-                if self._received_queues or messages[DISPATCH_MESSAGES_MAX:]:
-                    self._add_to_backlog(messages)
-                    if (
-                        self._received_bytes - self._backlog_start_bytes
-                        > config.queue_congested_bytes
-                    ):
-                        await self._wait_for_backlog()
-                elif messages:
-                    with turn:
-                        self._dispatch(messages)
+            while chunk := await wire.receive(self._read_bytes):
+                with self._turn:
+                    self._on_received(chunk)
+                if (
+                    poller is not None
+                    and isinstance(wire, PlainWire | TlsWire)
+                    and not (
+                        wire.descriptor < 0 or wire.has_buffered_input or self._received_queues
+                    )
+                ):
+                    await poller.watch(wire.descriptor, partial(self._read_now, wire))
+                if self._received_bytes - self._backlog_start_bytes > config.queue_congested_bytes:
+                    await self._wait_for_backlog()
             await self._wait_for_backlog()
             self.fail("the other node closed the connection")
         except FrameError as error:
@@ -499,6 +496,31 @@ class Link:
             self.fail(f"the other node sent invalid data: {error}")
         except WIRE_ERRORS as error:
             self.fail(describe_error(error))
+
+    def _read_now(self, wire: PlainWire | TlsWire) -> bool:
+        """Handle the available input. Return whether the poller may also do the next read."""
+        try:
+            if not (chunk := wire.receive_now(self._read_bytes)):
+                return False
+        except BlockingIOError:
+            return True
+        self._on_received(chunk)
+        return not (self._received_queues or wire.has_buffered_input)
+
+    def _on_received(self, chunk: bytes) -> None:
+        self._has_received_since_tick = self._has_new_activity = True
+        size, usual_bytes = len(chunk), self._config.receive_bytes
+        # A large buffer costs time even if little arrives, so its size follows the traffic.
+        self._read_bytes = usual_bytes * (1 if 4 * size < usual_bytes else 4)
+        self._received_bytes += size
+        messages = self._decoder.feed(chunk)
+        if self._received_bytes >= self._ack_at_bytes:
+            # It travels with the next answer, or else with the next acknowledgement.
+            self._send_ack(is_urgent=bool(self._batch))
+        if self._received_queues or len(messages) > DISPATCH_MESSAGES_MAX:
+            self._add_to_backlog(messages)
+        else:
+            self._dispatch(messages)
 
     def _add_to_backlog(self, messages: Sequence[framing.ChannelMessage]) -> None:
         queues = self._received_queues

@@ -1,6 +1,6 @@
-"""The interface through which a node creates sockets.
+"""How a node creates, reads and writes sockets.
 
-`trio.socket` implements it. Tests use an in-memory implementation, which doesn't affect other
+`trio.socket` is the usual factory. Tests use an in-memory one, which doesn't affect other
 sockets in the process.
 """
 
@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from functools import partial
 from typing import Protocol, cast
 
 import trio
 
-from .buffers import Buffer
+from .buffers import Buffer, BufferQueue
 
-__all__ = ["SocketFactory", "receive", "send_now"]
+__all__ = ["PlainSocket", "SocketFactory", "receive", "send_now"]
 
 AddressInfo = tuple[int, int, int, str, tuple[object, ...]]
 """One result of `getaddrinfo`: family, type, protocol, canonical name and address."""
@@ -59,6 +60,36 @@ async def receive(socket: trio.socket.SocketType, size_max: int) -> bytes:
     except NotImplementedError:
         pass  # an in-memory socket
     return await socket.recv(size_max)
+
+
+class PlainSocket:
+    """A connected socket without TLS.
+
+    descriptor: what the poller knows the socket by. If it is -1, there is no `receive_now`.
+    """
+
+    has_buffered_input = False
+
+    def __init__(self, socket: trio.socket.SocketType) -> None:
+        self.socket, self.descriptor = socket, -1
+        # These are called for every message, so avoid a wrapper method.
+        self.send_now, self.receive = partial(send_now, socket), partial(receive, socket)
+        try:
+            self.descriptor = socket.fileno()
+            self.receive_now = partial(os.read, self.descriptor)
+        except NotImplementedError:
+            if hasattr(socket, "descriptor") and hasattr(socket, "receive_now"):
+                self.descriptor, self.receive_now = socket.descriptor, socket.receive_now
+
+    async def send_all(self, *parts: Buffer) -> None:
+        """Send all of `parts`; a checkpoint only if it waits."""
+        rest = BufferQueue(filter(None, parts))
+        while rest.size:
+            rest.take(self.send_now(*rest.parts) or await self.socket.send(rest.parts[0]))
+
+    async def wait_writable(self) -> None:
+        """Wait until `send_now` may be able to send something."""
+        await self.socket.wait_writable()
 
 
 class SupportsSendNow(Protocol):

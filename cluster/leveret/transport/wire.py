@@ -1,25 +1,19 @@
-"""A TCP connection as a byte stream, with or without TLS.
-
-Both variants use the trio socket directly, because `SocketStream` adds 8 µs per round trip. TLS
-uses OpenSSL's memory buffers, because `trio.SSLStream` doesn't send the alert of a failed
-handshake, which the peer needs for its log.
-"""
+"""A TCP connection to another node as a byte stream, with or without TLS."""
 
 from __future__ import annotations
 
 import contextlib
 import ssl
-from collections.abc import Callable, Coroutine
-from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 
 import trio
 
-from .buffers import Buffer, BufferQueue
+from .buffers import Buffer
 from .errors import TransportError
 from .identity import Address, NodeId
 from .security import certified_node
-from .sockets import SocketFactory, receive, send_now
+from .sockets import PlainSocket, SocketFactory
+from .tls_socket import TLS_RECORD_BYTES, TlsSocket
 
 __all__ = [
     "WIRE_ERRORS",
@@ -32,7 +26,7 @@ __all__ = [
     "tls_wire",
 ]
 
-WIRE_ERRORS = (OSError, trio.ClosedResourceError)
+WIRE_ERRORS = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
 """The exceptions that a `Wire` raises when its connection is broken or closed."""
 
 TLS_FIRST_BYTE = 0x16
@@ -40,10 +34,6 @@ TLS_FIRST_BYTE = 0x16
 TLS_REQUIRED_ALERT = b"\x15\x03\x03\x00\x02\x02\x46"
 """The TLS `protocol_version` alert that is sent to clients that don't use TLS. OpenSSL itself would
 send them nothing."""
-
-TLS_SLICE_BYTES = 256 * 1024
-"""The maximum number of bytes passed to OpenSSL at once. It is limited because OpenSSL encrypts all
-of them before any are sent."""
 
 UNSENT_BYTES_MAX = 256 * 1024
 """How many unsent bytes the kernel may buffer. By default it takes megabytes, behind which a vote
@@ -89,7 +79,7 @@ class Wire(Protocol):
         ...
 
 
-class PlainWire:
+class PlainWire(PlainSocket):
     """A `Wire` over a socket without TLS."""
 
     is_tls = False
@@ -99,27 +89,20 @@ class PlainWire:
 
     def __init__(self, socket: trio.socket.SocketType, remote: Address) -> None:
         self.remote_address = remote
-        self._socket = socket
-        # Bind these directly, to save a function call for each message.
-        self.receive: Callable[[int], Coroutine[Any, Any, bytes]] = partial(receive, socket)
-        self.send_now: Callable[..., int] = partial(send_now, socket)
-
-    async def send_all(self, *parts: Buffer) -> None:
-        rest = BufferQueue(filter(None, parts))
-        while rest.size:
-            rest.take(self.send_now(*rest.parts) or await self._socket.send(rest.parts[0]))
+        super().__init__(socket)
 
     async def send_eof(self) -> None:
         await trio.lowlevel.checkpoint_if_cancelled()
-        self._socket.shutdown(trio.socket.SHUT_WR)
+        self.socket.shutdown(trio.socket.SHUT_WR)
 
     def close(self) -> None:
-        self._socket.close()
+        self.socket.close()
 
 
-class TlsWire:
+class TlsWire(TlsSocket):
     """A `Wire` over a socket with TLS. Call `handshake` first."""
 
+    _tcp: PlainWire
     is_tls = True
     via: NodeId | None = None
 
@@ -134,14 +117,7 @@ class TlsWire:
         self.remote_address = remote
         self.certified_peer: tuple[str, NodeId] | None = None
         self.peer_certificate: bytes | None = None
-        self._plain_wire = PlainWire(socket, remote)
-        self._incoming_bio, self._outgoing_bio = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = context.wrap_bio(
-            self._incoming_bio, self._outgoing_bio, server_side=server_side
-        )
-        self._is_server = server_side
-        # The reading task sends too: alerts, and responses to key updates.
-        self._send_lock = trio.Lock()
+        super().__init__(PlainWire(socket, remote), context, server_side=server_side)
 
     async def handshake(self) -> None:
         """Run the TLS handshake, and record the peer's certificate.
@@ -150,14 +126,14 @@ class TlsWire:
             TransportError: the TLS handshake failed.
             OSError: the connection broke.
         """
-        if self._is_server:
+        if self._tls.server_side:
             await self._receive_first_chunk()
         while True:
             try:
                 self._tls.do_handshake()
             except ssl.SSLWantReadError:
                 await self._flush()
-                await self._receive_from_socket()
+                self._feed_tls(await self._tcp.receive(TLS_RECORD_BYTES))
             except ssl.SSLError as error:
                 with contextlib.suppress(OSError):
                     # Send the alert, so that the other side can log the reason.
@@ -171,71 +147,26 @@ class TlsWire:
         self.certified_peer = certified_node(self._tls.getpeercert() or {})
         self.peer_certificate = self._tls.getpeercert(binary_form=True)
 
-    async def receive(self, max_bytes: int) -> bytes:
-        parts: list[bytes] = []
-        size = 0
-        has_waited = False
-        try:
-            while size < max_bytes:  # one read gives one record, at most 16 KiB
-                try:
-                    part = self._tls.read(max_bytes - size)
-                except ssl.SSLWantReadError:
-                    if parts:
-                        break
-                    await self._flush()
-                    await self._receive_from_socket()
-                    has_waited = True
-                else:
-                    if not part:
-                        break
-                    parts.append(part)
-                    size += len(part)
-        except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
-            pass  # end of stream; return what was read so far
-        if not has_waited:
-            await trio.lowlevel.checkpoint()
-        return b"".join(parts)
-
-    def send_now(self, *parts: Buffer) -> int:
-        """Send nothing and return 0, because sending TLS records may block."""
-        del parts
-        return 0
-
-    async def send_all(self, *parts: Buffer) -> None:
-        with memoryview(b"".join(parts)) as view:
-            for start in range(0, len(view), TLS_SLICE_BYTES):
-                self._tls.write(view[start : start + TLS_SLICE_BYTES])
-                await self._flush()
-
     async def send_eof(self) -> None:
-        await self._plain_wire.send_eof()
+        await self._tcp.send_eof()
 
     def close(self) -> None:
-        self._plain_wire.close()
+        self._tcp.close()
 
     async def _receive_first_chunk(self) -> None:
         """Read the client's first bytes, and send an alert if they aren't TLS."""
-        first = await self._plain_wire.receive(TLS_SLICE_BYTES)
+        first = await self._tcp.receive(TLS_RECORD_BYTES)
         if first and first[0] != TLS_FIRST_BYTE:
             with contextlib.suppress(OSError):
-                await self._plain_wire.send_all(TLS_REQUIRED_ALERT)
+                await self._tcp.send_all(TLS_REQUIRED_ALERT)
             raise TransportError("the other side does not use TLS, but this node requires it")
         self._feed_tls(first)
 
-    async def _receive_from_socket(self) -> None:
-        self._feed_tls(await self._plain_wire.receive(TLS_SLICE_BYTES))
-
     def _feed_tls(self, chunk: bytes) -> None:
         if chunk:
-            self._incoming_bio.write(chunk)
+            self._incoming.write(chunk)
         else:
-            self._incoming_bio.write_eof()
-
-    async def _flush(self) -> None:
-        async with self._send_lock:
-            # Read under the lock, so that the records are sent in order.
-            if data := self._outgoing_bio.read():
-                await self._plain_wire.send_all(data)
+            self._incoming.write_eof()
 
 
 async def connect(

@@ -11,13 +11,14 @@ A running node has these layers, from top to bottom. Each layer may use the ones
 - replicas: one actor per Raft group, and the election timers
 - peers: the links to the other nodes
 - journal: the only writer to the disk
+- runtime: the poller, time slices and the burst gate
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Final, TypeVar
@@ -25,6 +26,7 @@ from typing import Final, TypeVar
 import trio
 
 from leveret.actors import Supervisor, TimerWheel, supervise
+from leveret.actors.runtime import open_runtime
 from leveret.broker.access import AccessControl
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.catalog_follower import CatalogFollower
@@ -147,11 +149,12 @@ async def serve_until(
         environment = replace(environment, hash_password=hash_as_rabbitmq)
     elif config.node.password_hash == "slow_scrypt":  # noqa: S105 - not a password
         environment = replace(environment, hash_password=hash_without_quick_digest)
-    if environment.slice_scheduler is not None:
-        environment.slice_scheduler.install()
     config = _with_absolute_disk_limit(config, environment)
-    disk = environment.open_disk(config)
-    try:
+    async with AsyncExitStack() as stack:
+        stack.callback((disk := environment.open_disk(config)).close)
+        await stack.enter_async_context(
+            open_runtime(environment.open_selector, environment.slice_scheduler)
+        )
         load_membership = partial(
             load_or_create_membership,
             config,
@@ -183,8 +186,6 @@ async def serve_until(
             else:
                 return
             membership = await _supersede(disk, environment, outdated, was_empty=was_empty)
-    finally:
-        disk.close()
 
 
 def _find(error: BaseException | None, kind: type[_E]) -> _E | None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import trio
 
-from leveret.broker.connections.poller import Selector, open_epoll
+from leveret.actors.poller import Selector, open_epoll
 from leveret.broker.passwords import hash_password
 from leveret.consensus import NEWEST_FORMAT
 from leveret.node.machine.descriptor_limit import raise_descriptor_limit
@@ -75,8 +75,8 @@ class Environment:
     tune_gc: called once, after all long-lived objects have been created.
     collect_garbage: runs the collections that `tune_gc` has turned off, until cancelled.
     client_sockets, peer_sockets: socket factories for clients and for other nodes.
-    open_selector: returns what tells the poller which client sockets have input.
-    slice_scheduler: decides when time slices end and resume; None for that of the event loop.
+    open_selector: returns what tells the poller which descriptors have input.
+    slice_scheduler: decides when time slices end and resume; None for the usual one.
     transport_config: chunk sizes and limits of the links to other nodes.
     hash_password: hashes a password with a salt; called through `in_thread`.
     memory: measures the memory of the node's process.

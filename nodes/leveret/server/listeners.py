@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from leveret.broker.connections.certificates import UserNameSource
 from leveret.broker.connections.listener import Listener, ListenerConfig
-from leveret.broker.connections.poller import SocketPoller
 from leveret.broker.connections.protocol_handler import ProtocolHandler
 from leveret.broker.connections.server_info import LoginRules, ServerInfo
 from leveret.broker.global_parameters import cluster_display_name
@@ -104,7 +103,6 @@ class ClientListeners:
             _server_info(config, stack.catalog.model, stack.node, services.supports_format),
             _listener_config(config, connections_max=_connection_limit(config, stack.environment)),
             sockets=stack.environment.client_sockets,
-            poller=SocketPoller(stack.environment.open_selector),
         )
         stack.catalog.on_change(self.listener.on_catalog_changed)
         self.certificates: ClientCertificates | None = None

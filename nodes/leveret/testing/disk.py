@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from leveret.actors import current_turn
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
@@ -104,6 +106,12 @@ class _MemoryAppendFile:
         self._is_synced = True
         self._sync_waiters.unpark_all()
         return True
+
+    async def watch_syncs(self, on_synced: Callable[[], None]) -> None:
+        while True:
+            await self.wait_synced()
+            with current_turn():
+                on_synced()
 
     async def wait_synced(self) -> None:
         if self._is_synced:

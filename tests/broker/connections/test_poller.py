@@ -8,17 +8,17 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
 from typing import Any, cast
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from leveret.actors import Actor, Ref, pacing, supervise
+from leveret.actors import poller as poller_module
+from leveret.actors.runtime import open_runtime
 from leveret.broker.clients.flow_control import FlowControl
-from leveret.broker.connections import poller as poller_module
 from leveret.broker.connections.messages import ClientDisconnected, EventsReceived, TaskCrashed
-from leveret.broker.connections.poller import SocketPoller
 from leveret.broker.connections.reader import PACED_BYTES_MIN, SMALL_READ_BYTES, SocketReader
 from tests.support.socket_pairs import socket_pair
 
@@ -70,12 +70,12 @@ class Connection(Actor[object]):
 
 @asynccontextmanager
 async def connected(count: int) -> AsyncIterator[tuple[Queue, list[Connection]]]:
-    queue, poller, connections = Queue(), SocketPoller(), []
+    queue, connections = Queue(), []
 
     async def read(stream: Any, connection: Connection, ref: Ref[object]) -> None:
         reader = SocketReader(stream, cast("Any", connection), ref, connection.flow, nursery)
         reader.lifecycle_pattern = re.compile(b"join")
-        reader.start(lambda _, size: size, poller)
+        reader.start(lambda _, size: size)
         try:
             with connection.scope:
                 await trio.sleep_forever()
@@ -84,7 +84,7 @@ async def connected(count: int) -> AsyncIterator[tuple[Queue, list[Connection]]]
         connection.has_ended = True
 
     with ExitStack() as stack:
-        async with supervise() as supervisor, trio.open_nursery() as nursery:
+        async with open_runtime(), supervise() as supervisor, trio.open_nursery() as nursery:
             queue_ref = supervisor.spawn(lambda: queue, "queue")
             for _ in range(count):
                 stream, client = stack.enter_context(socket_pair())
@@ -93,12 +93,6 @@ async def connected(count: int) -> AsyncIterator[tuple[Queue, list[Connection]]]
             await wait_all_tasks_blocked()
             yield queue, connections
             nursery.cancel_scope.cancel()
-    await wait_all_tasks_blocked()
-    assert "poller" not in [
-        task.name
-        for nursery in trio.lowlevel.current_root_task().child_nurseries
-        for task in nursery.child_tasks
-    ]
 
 
 async def send(connections: list[Connection], *messages: bytes) -> None:
@@ -121,6 +115,40 @@ async def test_sockets_beyond_the_limit_get_the_next_turn(monkeypatch: pytest.Mo
         await send(connections, b"a", b"b", b"c")
 
     assert [{b"a", b"b"}, {b"c"}] == queue.batches
+
+
+async def test_a_link_does_not_queue_behind_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(poller_module, "SOCKETS_PER_TURN_MAX", 2)
+    turns_before = []
+    async with connected(10) as (queue, connections):
+        with socket_pair() as (link, peer), trio.fail_after(30):
+            for client in (*(one.client for one in connections), peer):
+                client.sendall(b"a")
+            await poller_module.NODE_POLLER.get().watch(
+                link.descriptor, lambda: turns_before.append(len(queue.batches))
+            )
+
+    assert turns_before == [1]
+
+
+@pytest.mark.parametrize(("cost_s", "reads"), [(0, poller_module.POLLS_MAX), (0.002, 1)])
+async def test_endless_input_shares_wake_ups_but_lets_other_tasks_run(
+    mock_clock: MockClock, cost_s: float, reads: int
+) -> None:
+    read = Mock(side_effect=lambda: mock_clock.jump(cost_s) or True)
+    with socket_pair() as (link, peer):
+        peer.sendall(b"never read")
+        async with open_runtime(), trio.open_nursery() as nursery:
+            nursery.start_soon(poller_module.NODE_POLLER.get().watch, link.descriptor, read)
+            counts = set()
+            for _ in range(20):
+                await trio.lowlevel.checkpoint()
+                counts.add(count := read.call_count)
+            nursery.cancel_scope.cancel()
+
+    assert read.call_count == count
+    assert 15 * reads <= count <= 20 * reads
+    assert not any(one % reads for one in counts)
 
 
 async def test_a_message_passes_a_crowd_that_joins(mock_clock: MockClock) -> None:

@@ -15,8 +15,8 @@ import trustme
 from trio.testing import wait_all_tasks_blocked
 
 from leveret.actors import Ref
+from leveret.actors.runtime import open_runtime
 from leveret.broker.clients.flow_control import FlowControl
-from leveret.broker.connections.poller import SocketPoller
 from leveret.broker.connections.reader import SocketReader
 from leveret.broker.connections.sockets import TlsStream
 from tests.support.socket_pairs import UnixSocket
@@ -111,10 +111,10 @@ async def test_the_poller_reads_all_input_before_its_end(version: ssl.TLSVersion
 
     async with connected(version, b"login, and more") as (stream, client):
         assert b"login" == await stream.receive(5)
-        async with trio.open_nursery() as nursery:
+        async with open_runtime(), trio.open_nursery() as nursery:
             ref = Ref("connection", high_watermark=1, limit=1)
             reader = SocketReader(stream, cast("Any", Codec()), ref, FlowControl(), nursery)
-            reader.start(max, SocketPoller())
+            reader.start(max)
             await wait_all_tasks_blocked()
             assert b", and more" == received
 

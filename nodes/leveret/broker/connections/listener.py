@@ -29,7 +29,6 @@ from .connection_limiter import ConnectionLimiter
 from .login import HandshakeFailed, LoginBase
 from .messages import Blocked, Shutdown
 from .peer_info import PeerInfo, publish_closed_event
-from .poller import SocketPoller
 from .protocol_handler import ProtocolHandler
 from .proxy_protocol import Networks, is_loopback_address, is_trusted, read_proxy_header
 from .reader import serve_connection
@@ -103,13 +102,11 @@ class Listener:
         config: ListenerConfig,
         *,
         sockets: SocketFactory = trio.socket,
-        poller: SocketPoller | None = None,
     ) -> None:
         self._services = services
         self._server_info = server_info
         self._config = config
         self._sockets = sockets
-        self._poller = poller or SocketPoller()
         self._connections: dict[int, ConnectedClient] = {}
         self._last_connection_number = 0
         self.connection_limiter = ConnectionLimiter(
@@ -444,7 +441,6 @@ class Listener:
                         stream,
                         flow,
                         self._services,
-                        self._poller,
                         partial(self._add_client, peer_info, session, flow),
                     )
                 finally:

@@ -1,10 +1,14 @@
-"""Runs a logged-in client's actor and reads its socket."""
+"""Runs a logged-in client's actor and reads its socket.
+
+The poller does most reads. A reader starts a task only while the client has to wait or sends
+expensive input, and for streams that can't be polled, such as WebSockets.
+"""
 
 from __future__ import annotations
 
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -18,11 +22,11 @@ from leveret.actors import (
     run_unsupervised,
     tell,
 )
+from leveret.actors.poller import NODE_POLLER
 
 from .context import ConnectionContext
 from .messages import ClientDisconnected, EventsReceived, TaskCrashed
-from .poller import PolledStream, SocketPoller
-from .sockets import DISCONNECT_ERRORS, ClientStream
+from .sockets import DISCONNECT_ERRORS, ClientStream, TcpStream, TlsStream
 
 if TYPE_CHECKING:
     import re
@@ -76,7 +80,6 @@ async def serve_connection(
     stream: ClientStream,
     flow: FlowControl,
     services: BrokerServices,
-    poller: SocketPoller,
     on_started: Callable[[Ref[object], Mapping[int, ChannelState]], None],
 ) -> None:
     """Serve a client until it disconnects and its resources are released.
@@ -112,7 +115,7 @@ async def serve_connection(
                 if early_events:
                     tell(ref, EventsReceived(early_events.copy()))
                     early_events.clear()
-                reader.start(actor.estimate_memory, poller)
+                reader.start(actor.estimate_memory)
                 if not await run_unsupervised(ref, actor):
                     reader.stop()
                     await actor.clean_up_after_crash()
@@ -150,7 +153,9 @@ class SocketReader:
         """See `ProtocolHandler` for both."""
         self._stream = stream
         self._nursery = nursery
-        self._poller: SocketPoller | None = None
+        self._poller = NODE_POLLER.get()
+        self._polled: TcpStream | TlsStream | None = None
+        """The stream, while the poller reads it."""
         self._task_scope: trio.CancelScope | None = None
         self._is_stopped = False
         self._protocol = protocol
@@ -167,18 +172,12 @@ class SocketReader:
         """The events of the latest read, until the turn has ended."""
         self._is_actor_busy = False
 
-    def start(
-        self, estimate_memory: Callable[[list[Any], int], int], poller: SocketPoller | None = None
-    ) -> None:
+    def start(self, estimate_memory: Callable[[list[Any], int], int]) -> None:
         """Read under flow control. At the end of the input, send the actor `ClientDisconnected`.
 
         estimate_memory: see `ConnectionActor.estimate_memory`.
-        poller: reads for this reader whenever it can.
         """
-        self._estimate_memory, stream = estimate_memory, self._stream
-        is_pollable = isinstance(stream, PolledStream) and stream.descriptor is not None
-        if is_pollable and poller is not None and poller.add_client():
-            self._poller = poller
+        self._estimate_memory = estimate_memory
         if not self._hand_to_poller():
             self.take_over(None)
 
@@ -187,22 +186,52 @@ class SocketReader:
         self._is_stopped, self._estimate_memory = True, _same_size
         if self._task_scope is not None:
             self._task_scope.cancel()
-        if self._poller is not None:
-            self._poller.remove_client(cast("PolledStream", self._stream))
-            self._poller = None
+        self._leave_poller()
+        self._poller = None
 
     def _hand_to_poller(self) -> bool:
         """Let the poller do the next reads. Return False if that is impossible."""
-        if self._poller is None:
+        stream = self._stream
+        if self._poller is None or not isinstance(stream, TcpStream | TlsStream):
             return False
-        stream = cast("PolledStream", self._stream)
-        if stream.has_buffered_input:
+        if stream.descriptor < 0 or stream.has_buffered_input:
             return False
-        self._poller.register(stream, self)
+        self._poller.register(stream.descriptor, self)
+        self._polled = stream
         return True
+
+    def _leave_poller(self) -> None:
+        stream, self._polled = self._polled, None
+        if stream is not None and self._poller is not None:
+            self._poller.unregister(stream.descriptor)
+
+    def read_now(self, *, is_burst: bool) -> int:
+        """Read the socket. Return the number of bytes that were forwarded to the actor."""
+        assert self._polled is not None
+        try:
+            data = self._polled.receive_now(self.read_bytes)
+            if is_burst and self.try_defer(data):
+                self._leave_poller()
+            elif data and self.try_admit(data):
+                self.forward(data)
+                return len(data)
+            else:
+                self.take_over(data)
+        except BlockingIOError:
+            pass
+        except Exception as error:  # noqa: BLE001 - it ends this connection, not the node
+            self.on_error(error)
+        return 0
+
+    def finish_read(self, s_per_byte: float) -> None:
+        """Account for the poller's read, unless its turn has closed the connection."""
+        stream = self._polled
+        if stream is not None and (not self.after_turn(s_per_byte) or stream.has_buffered_input):
+            self.take_over(None)
 
     def take_over(self, data: bytes | None) -> None:
         """Handle `data`, if any, and read in a task until the poller can do so again."""
+        self._leave_poller()
         if data == b"":
             self._on_end_of_input()
         elif not self._is_stopped:
@@ -244,6 +273,7 @@ class SocketReader:
 
     def on_error(self, error: Exception) -> None:
         """End the connection, because it is lost or because of a bug."""
+        self._leave_poller()
         if isinstance(error, (*DISCONNECT_ERRORS, ActorStopped)):
             self._on_end_of_input()
             return

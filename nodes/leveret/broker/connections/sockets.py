@@ -6,28 +6,19 @@ checkpoints also make small messages much slower (19 µs instead of 11 µs for a
 
 from __future__ import annotations
 
-import os
 import socket
 import ssl
 from contextlib import suppress
-from functools import partial
 from typing import Final, Protocol
 
 import trio
 
 from leveret.actors import burst_gate
-from leveret.transport import receive, send_now
+from leveret.transport.sockets import PlainSocket
+from leveret.transport.tls_socket import TLS_RECORD_BYTES, TlsSocket
 
 LINGER_S: Final = 2.0
 """How long a closing connection waits for the client to read the last bytes."""
-
-TLS_RECORD_BYTES: Final = 16 * 1024
-"""The maximum amount of plain text in one TLS record."""
-ENCRYPTED_AT_ONCE_BYTES: Final = 4 * TLS_RECORD_BYTES
-DECRYPTED_AT_ONCE_RECORDS: Final = 256
-"""Limits how long a client that sends tiny records holds up the others: about 0.5 ms."""
-UNSENT_TLS_REPLIES_BYTES_MAX: Final = 2 * ENCRYPTED_AT_ONCE_BYTES
-"""A client that makes TLS itself reply, but doesn't read, is disconnected at this size."""
 
 DISCONNECT_ERRORS: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
 """The exceptions that a stream raises when the peer has disconnected."""
@@ -42,9 +33,6 @@ KEEP_ALIVE_OPTIONS: Final = {
 
 TCP_KEEPALIVE is macOS's name for TCP_KEEPIDLE."""
 
-_NOTHING: Final = memoryview(b"")
-"""Replaces an empty slice of a view, which would keep all of the data in memory."""
-
 
 def enable_keep_alive(client: socket.socket | trio.socket.SocketType) -> None:
     """Turn on TCP keep-alive, without which a vanished client could hold its messages forever."""
@@ -57,7 +45,7 @@ def enable_keep_alive(client: socket.socket | trio.socket.SocketType) -> None:
 class ByteStream(Protocol):
     """A connected socket, plain or TLS."""
 
-    def send_now(self, data: bytes) -> int:
+    def send_now(self, data: bytes, /) -> int:
         """Send as much as possible without waiting, and return the number of bytes sent.
 
         The next data to be sent must begin with the rest.
@@ -66,7 +54,7 @@ class ByteStream(Protocol):
             OSError, trio.BrokenResourceError, trio.ClosedResourceError: the connection is lost.
         """
 
-    async def send_all(self, data: bytes | memoryview) -> None:
+    async def send_all(self, data: bytes | memoryview, /) -> None:
         """Send all of `data`.
 
         Raises:
@@ -84,38 +72,13 @@ class ClientStream(ByteStream, Protocol):
         """Close the stream, allowing up to `LINGER_S` for the last bytes to arrive."""
 
 
-class TcpStream:
-    """A plain socket."""
-
-    has_buffered_input = False
+class TcpStream(PlainSocket):
+    """A client's plain socket."""
 
     def __init__(self, client: trio.socket.SocketType) -> None:
-        self._socket = client
-        # Both are called for every message, so avoid a wrapper method.
-        self.send_now = partial(send_now, client)
-        self.receive = partial(receive, client)
-        self.descriptor: int | None = None
-        """What the poller knows the socket by. Without it, the stream can't `receive_now`."""
-        try:
-            self.descriptor = client.fileno()
-            self.receive_now = partial(os.read, self.descriptor)
-        except NotImplementedError:
-            if hasattr(client, "descriptor") and hasattr(client, "receive_now"):
-                self.descriptor, self.receive_now = client.descriptor, client.receive_now
+        super().__init__(client)
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         enable_keep_alive(client)
-
-    async def send_all(self, data: bytes | memoryview) -> None:
-        """Send all of `data`; a checkpoint only if it waits."""
-        sent = send_now(self._socket, data)
-        if sent < len(data):
-            rest = memoryview(data)[sent:]
-            while rest:
-                rest = rest[await self._socket.send(rest) :]
-
-    async def wait_writable(self) -> None:
-        """Wait until `send_now` may be able to send something."""
-        await self._socket.wait_writable()
 
     async def close(self) -> None:
         """Discard any remaining input, then close the socket.
@@ -125,31 +88,21 @@ class TcpStream:
         """
         with trio.move_on_after(LINGER_S, shield=True):
             try:
-                self._socket.shutdown(socket.SHUT_WR)
-                while await self._socket.recv(65_536):
+                self.socket.shutdown(socket.SHUT_WR)
+                while await self.socket.recv(65_536):
                     pass
             except OSError:
                 pass  # the peer has already disconnected
-        self._socket.close()
+        self.socket.close()
 
 
-class TlsStream:
-    """A socket with TLS around it. Errors of TLS are raised as `ssl.SSLError`, an `OSError`."""
+class TlsStream(TlsSocket):
+    """A client's socket with TLS around it."""
+
+    _tcp: TcpStream
 
     def __init__(self, client: trio.socket.SocketType, context: ssl.SSLContext) -> None:
-        self._socket = client
-        self._tcp = TcpStream(client)
-        self.descriptor = self._tcp.descriptor
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
-        self._unread = b""
-        """Plain text that exceeded the size of the last `receive`."""
-        self._has_input_ended = False
-        self._input_error: ssl.SSLError | None = None
-        self._unsent = _NOTHING
-        """Encrypted data that the socket hasn't accepted yet."""
-        self._encrypted_bytes = 0
-        """The size of the plain text in `_unsent`. The caller still counts it as not sent."""
+        super().__init__(TcpStream(client), context, server_side=True)
 
     async def do_handshake(self) -> None:
         """Perform the TLS handshake. May raise one of `DISCONNECT_ERRORS`."""
@@ -176,98 +129,6 @@ class TlsStream:
     def certificate(self) -> bytes | None:
         """The client's verified certificate in DER form, or None if it presented none."""
         return self._tls.getpeercert(binary_form=True)
-
-    def send_now(self, data: bytes | memoryview) -> int:
-        """Send as much as possible without waiting, and return the number of bytes sent."""
-        view, sent = memoryview(data), 0
-        while sent < len(view):
-            if not self._encrypted_bytes:
-                self._encrypted_bytes = self._tls.write(view[sent : sent + ENCRYPTED_AT_ONCE_BYTES])
-            if not self._flush_now():
-                break
-            sent, self._encrypted_bytes = sent + self._encrypted_bytes, 0
-        return sent
-
-    async def send_all(self, data: bytes | memoryview) -> None:
-        """Send all of `data`; a checkpoint only if it waits."""
-        rest = memoryview(data)
-        while rest := rest[self.send_now(rest) :]:
-            await self._flush()
-
-    async def wait_writable(self) -> None:
-        """Wait until `send_now` may be able to send something."""
-        await self._socket.wait_writable()
-
-    def _flush_now(self) -> bool:
-        """Write encrypted data without waiting. Return whether all of it was written."""
-        while self._unsent or self._outgoing.pending:
-            unsent = self._unsent or memoryview(self._outgoing.read())
-            self._unsent = unsent[self._tcp.send_now(unsent) :] or _NOTHING
-            if self._unsent:
-                return False
-        return True
-
-    async def _flush(self) -> None:
-        while not self._flush_now():
-            sent = await self._socket.send(self._unsent)
-            self._unsent = self._unsent[sent:]
-
-    @property
-    def has_buffered_input(self) -> bool:
-        """Whether input has left the socket but hasn't been returned. `receive` must be next."""
-        return bool(self._unread or self._has_input_ended or self._incoming.pending)
-
-    def receive_now(self, size_max: int) -> bytes:
-        """Return the available input, or b"" at its end. May raise `BlockingIOError`.
-
-        The result can exceed `size_max` by one TLS record.
-        """
-        self._store(self._tcp.receive_now(size_max))
-        self._decrypt()
-        if not (self._unread or self._has_input_ended):
-            raise BlockingIOError
-        return self._take(len(self._unread))
-
-    async def receive(self, size_max: int) -> bytes:
-        """Return some bytes, or b"" at the end of the stream."""
-        if self.has_buffered_input:
-            await trio.lowlevel.checkpoint()
-        while not (self._unread or self._has_input_ended):
-            if not self._incoming.pending:
-                self._store(await self._tcp.receive(size_max))
-            self._decrypt()
-        return self._take(size_max)
-
-    def _store(self, data: bytes) -> None:
-        self._has_input_ended = not data
-        self._incoming.write(data)
-
-    def _decrypt(self) -> None:
-        """Decrypt complete records. An error is kept until the text before it has been read."""
-        parts: list[bytes] = []
-        try:
-            while self._incoming.pending and len(parts) < DECRYPTED_AT_ONCE_RECORDS:
-                if not (part := self._tls.read(TLS_RECORD_BYTES)):
-                    self._has_input_ended = True
-                    break
-                parts.append(part)
-        except ssl.SSLWantReadError:
-            pass
-        except ssl.SSLError as error:
-            self._has_input_ended, self._input_error = True, error
-        self._unread = b"".join(parts)
-        if self._outgoing.pending:
-            # TLS itself has replied. If something is unsent, its sender also sends the reply.
-            if not self._unsent:
-                self._flush_now()
-            elif self._outgoing.pending > UNSENT_TLS_REPLIES_BYTES_MAX:
-                raise trio.BrokenResourceError
-
-    def _take(self, size_max: int) -> bytes:
-        if not self._unread and self._input_error is not None:
-            raise self._input_error
-        data, self._unread = self._unread[:size_max], self._unread[size_max:]
-        return data
 
     async def close(self) -> None:
         """End TLS and close the socket, allowing up to `LINGER_S` for the last bytes to arrive."""

@@ -1,0 +1,49 @@
+"""Runs the tasks that all actors of a node share: the poller, time slices and the burst gate."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager, suppress
+
+import trio
+
+from leveret.actors.pacing import NODE_SCHEDULER, SliceScheduler
+from leveret.actors.poller import NODE_POLLER, Poller, Selector, open_epoll
+
+
+@asynccontextmanager
+async def open_runtime(
+    open_selector: Callable[[], Selector] = open_epoll, scheduler: SliceScheduler | None = None
+) -> AsyncIterator[None]:
+    """Serve the block and the tasks that it starts. Its error is raised without a group."""
+    scheduler, failure = scheduler or SliceScheduler(), None
+    with ExitStack() as stack:
+        poller = None
+        with suppress(OSError):  # Each task then waits for its own descriptor.
+            poller = Poller(selector := open_selector())
+            stack.callback(selector.close)
+        stack.callback(NODE_POLLER.reset, NODE_POLLER.set(poller))
+        stack.callback(NODE_SCHEDULER.reset, NODE_SCHEDULER.set(scheduler))
+        # A cancelled block may still need the tasks while it cleans up.
+        scope = trio.CancelScope(shield=True)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_run_tasks, scope, scheduler, poller)
+            try:
+                yield
+            except Exception as error:  # noqa: BLE001 - it is raised below
+                failure = error
+            finally:
+                scope.cancel()
+    if failure is not None:
+        raise failure
+
+
+async def _run_tasks(
+    scope: trio.CancelScope, scheduler: SliceScheduler, poller: Poller | None
+) -> None:
+    with scope:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(scheduler.run, name="pacing")
+            nursery.start_soon(scheduler.burst_gate.run, name="burst gate")
+            if poller is not None:
+                nursery.start_soon(poller.run, name="poller")
