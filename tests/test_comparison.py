@@ -5,22 +5,38 @@ from __future__ import annotations
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
-from tests.benchmarks.comparison import LEVERET, RABBITMQ, Load, Measured, Row, save, table_of
+from tests.benchmarks.comparison import (
+    LEVERET,
+    LOADS,
+    RABBITMQ,
+    Load,
+    Measured,
+    Row,
+    save,
+    table_of,
+)
+from tests.support import write_readme
 
 OURS = Measured(2_000.4, 1_999, 40, 3, (1.25, 30), (2.5, 1_600))
 THEIRS = Measured(1_000, 1_000, 80, 4, (2.5, 15), (5, 100))
+ROUNDS = {
+    LEVERET: [OURS._replace(consumed=500), OURS._replace(cpu_us=900, confirm_ms=(9, 1)), OURS],
+    RABBITMQ: [THEIRS, THEIRS._replace(consumed=800), THEIRS._replace(consumed=1_100)],
+}
 ROWS = [
-    Row(Load("one node, window 1"), {LEVERET: OURS, RABBITMQ: THEIRS}),
-    Row(Load("no confirms", window=0), {LEVERET: OURS, RABBITMQ: THEIRS}),
+    Row(Load("one node, window 1"), ROUNDS),
+    Row(Load("no confirms", window=0), ROUNDS),
 ]
 
 
-def test_a_load_has_both_brokers_and_the_part_of_one_in_the_other() -> None:
+def test_a_load_has_the_medians_of_both_brokers_their_ratio_and_the_spread() -> None:
     assert [
-        "| one node, window 1 | Leveret | 2,000 | 1,999 | 40 | 3.0 | 1.2 / 30 | 2.5 / 1,600 |",
-        "| | RabbitMQ | 1,000 | 1,000 | 80 | 4.0 | 2.5 / 15 | 5.0 / 100 |",
-        "| | ÷ | **2.00** | **2.00** | **0.50** |  | **0.50** / **2.00** | **0.50** / **16** |",
-        "| no confirms | Leveret | - | 1,999 | 40 | 3.0 | - | 2.5 / 1,600 |",
+        "| one node, window 1 | Leveret | 2,000 | 1,999 | 40 | 3.0 | 1.2 / 30 | 2.5 / 1,600 |"
+        " 500 to 1,999 |",
+        "| | RabbitMQ | 1,000 | 1,000 | 80 | 4.0 | 2.5 / 15 | 5.0 / 100 | 800 to 1,100 |",
+        "| | ÷ | **2.00** | **2.00** | **0.50** |  | **0.50** / **2.00** | **0.50** / **16** |"
+        " 0.50 to 2.50 |",
+        "| no confirms | Leveret | - | 1,999 | 40 | 3.0 | - | 2.5 / 1,600 | 500 to 1,999 |",
     ] == table_of(ROWS).splitlines()[2:6]
 
 
@@ -40,3 +56,17 @@ def test_the_page_gets_table_and_plot_and_keeps_its_other_sections(tmp_path: Pat
     plot = ET.fromstring((tmp_path / "images" / "brokers.svg").read_text())
     texts = [element.text for element in plot.iter("{http://www.w3.org/2000/svg}text")]
     assert "one node, window 1" in texts
+
+
+def test_the_readme_shows_the_weakest_load_with_its_spread(tmp_path: Path) -> None:
+    page = tmp_path / "figures.md"
+    page.write_text(write_readme.FIGURES.read_text())
+    slow = {**ROUNDS, LEVERET: [OURS._replace(consumed=400)] * 3}
+    rows = [Row(load, slow if load.name == "one node, fanout" else ROUNDS) for load in LOADS]
+
+    save(page, rows, seconds=6, sync_ms=0.25)
+
+    assert (
+        "| Each message to five queues, one node | RabbitMQ | **0.40 times** "
+        "| median of 3 rounds (0.36 to 0.50) |"
+    ) in write_readme.table(page.read_text()).splitlines()

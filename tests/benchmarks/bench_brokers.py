@@ -3,12 +3,13 @@
     micromamba create -p /opt/rabbitmq -c conda-forge rabbitmq-server=4.2
     PATH=/opt/rabbitmq/bin:$PATH make bench
 
-starts both brokers, with one node and then with three, and runs each load on both in turn. It
-prints the table, and saves it with its plot in `docs/reference/figures.md`. It needs a C compiler.
+starts both brokers, with one node and then with three, and runs each load on both in turn, for
+three rounds. It prints the medians and their spread, and saves them with a plot in
+`docs/reference/figures.md`. It needs a C compiler.
 If Debian's `nats-server` is installed, some loads also run on NATS JetStream.
 
     python tests/benchmarks/bench_brokers.py --broker leveret --nodes 1 --load "50 publishers" \\
-        --seconds 3 --profile
+        --seconds 3 --rounds 1 --profile
 
 runs one load on one broker, and prints where the nodes spend their CPU time.
 
@@ -41,6 +42,7 @@ from contextlib import (
     suppress,
 )
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 import trio
@@ -68,6 +70,7 @@ from tests.benchmarks.single_requests import measure_requests
 from tests.benchmarks.traffic import SILENCE_S, Client, cpu_seconds, measure
 
 DECLARERS = 20
+SAVED_ROUNDS_MIN = 3
 START_WITHIN_S = 120.0
 SETTLE_S = 12.0
 """The time that a new cluster gets to spread its leaders."""
@@ -176,23 +179,29 @@ def measure_load(
 
 
 def compare(loads: Sequence[Load], options: argparse.Namespace) -> list[Row]:
-    """Measure the brokers at each load, in turn."""
-    began = time.monotonic()
-    rows: list[Row] = []
+    """Measure the brokers at each load, in turn.
+
+    A round has all loads, so that a slow minute of the machine spoils only one round of a load.
+    """
+    began, done = time.monotonic(), 0
+    rows = [Row(load, {}) for load in loads]
     for count in sorted({load.nodes for load in loads}):
         with running(count, options) as clusters:
-            for load in (load for load in loads if load.nodes == count):
-                rows.append(Row(load, {}))
-                for name, cluster in clusters.items():
+            chosen = [row for row in rows if row.load.nodes == count]
+            for number, (load, rounds) in product(range(options.rounds), chosen):
+                done += 1
+                for name, cluster in reversed(clusters.items()) if number % 2 else clusters.items():
                     if name == NATS and not load.runs_on_nats:
                         continue
                     is_profiled = options.profile and name == LEVERET
                     observer = profiled_node.profiling(cluster) if is_profiled else nullcontext()
-                    figures = rows[-1].figures[name] = measure_load(
+                    figures = measure_load(
                         name, cluster.urls, processes_of(cluster), load, options, observer
                     )
+                    rounds.setdefault(name, []).append(figures)
                     print(
-                        f"{len(rows) / len(loads):4.0%} {time.monotonic() - began:4.0f} s  "
+                        f"{done / len(loads) / options.rounds:4.0%} "
+                        f"{time.monotonic() - began:4.0f} s  round {number + 1}, "
                         f"{load.name}, {name}: {figures.consumed:,.0f} a second, "
                         f"{figures.cpu_us:,.0f} µs each",
                         flush=True,
@@ -213,6 +222,7 @@ def parse_options() -> argparse.Namespace:
         help="run only this broker",
     )
     add("--seconds", type=float, default=5, help="the duration of each load")
+    add("--rounds", type=int, default=SAVED_ROUNDS_MIN, help="how often each load runs")
     add("--settle", type=float, default=SETTLE_S, help="seconds to wait after a cluster's start")
     add("--set", action="append", default=[], help="a setting for Leveret's nodes")
     add("--write-singly", action="store_true", help="one system call per message and per ack")
@@ -221,6 +231,8 @@ def parse_options() -> argparse.Namespace:
     add("--save", type=Path, help="the page that gets the table and its plot")
     add("--rabbitmq", type=Path, default=PROGRAM.parent, help="the folder of its rabbitmq-server")
     options = parser.parse_args()
+    if options.rounds < (SAVED_ROUNDS_MIN if options.save else 1):
+        parser.error(f"--rounds must be at least 1, and with --save at least {SAVED_ROUNDS_MIN}")
     options.program = options.rabbitmq / PROGRAM.name
     installed = (LEVERET, RABBITMQ, NATS) if jetstream.PROGRAM else (LEVERET, RABBITMQ)
     options.brokers = [name for name in installed if options.broker in {None, name.lower()}]
@@ -253,7 +265,12 @@ def main() -> None:
                 print(f"{name}: {result}", flush=True)
     elif options.urls:
         run = partial(measure_load, "broker", options.urls, options.pids)
-        rows = [Row(load, {"broker": run(load, options, nullcontext())}) for load in loads]
+        rows = [
+            Row(
+                load, {"broker": [run(load, options, nullcontext()) for _ in range(options.rounds)]}
+            )
+            for load in loads
+        ]
         print(table_of(rows))
     else:
         sync_ms = measure_sync_ms()

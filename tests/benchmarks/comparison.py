@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 from pathlib import Path
+from statistics import median
 from typing import NamedTuple
 
 from leveret.perf.svg import SvgCanvas, log_axis
@@ -126,21 +127,34 @@ class Measured(NamedTuple):
 
 
 class Row(NamedTuple):
-    """A load, and its figures by broker."""
+    """A load, and each broker's figures in each round."""
 
     load: Load
-    figures: dict[str, Measured]
+    rounds: dict[str, list[Measured]]
+
+    @property
+    def figures(self) -> dict[str, Measured]:
+        """Each broker's medians."""
+        return {broker: _medians(rounds) for broker, rounds in self.rounds.items()}
+
+
+def _medians(rounds: Sequence[Measured]) -> Measured:
+    *numbers, confirms, deliveries, versions = zip(*rounds, strict=True)
+    latencies = (tuple(map(median, zip(*pairs, strict=True))) for pairs in (confirms, deliveries))
+    return Measured(*map(median, numbers), *latencies, versions[0])
 
 
 def table_of(rows: Sequence[Row]) -> str:
     """Return the table, in Markdown. Each peer's line is followed by Leveret's ratio to it."""
     head = ["Load", "Broker", "Confirmed a second", "Consumed a second"]
     head += ["Broker's CPU µs a message", "Client's CPU µs a message"]
-    head += ["Confirm ms: p50 / p99", "Delivery ms: p50 / p99"]
+    head += ["Confirm ms: p50 / p99", "Delivery ms: p50 / p99", "Spread"]
     lines = [f"| {' | '.join(head)} |", "|---" * len(head) + "|"]
-    for load, figures in rows:
+    for row in rows:
+        load, figures = row.load, row.figures
         name = f" {load.name}"
         for broker, one in figures.items():
+            rates = [measured.consumed for measured in row.rounds[broker]]
             cells = [
                 f"{one.rate:,.0f}" if load.window else "-",
                 f"{one.consumed:,.0f}",
@@ -148,6 +162,7 @@ def table_of(rows: Sequence[Row]) -> str:
                 _short(one.client_cpu_us),
                 _pair(one.confirm_ms) if load.window else "-",
                 _pair(one.delivery_ms),
+                f"{min(rates):,.0f} to {max(rates):,.0f}",
             ]
             lines.append(f"|{name} | {broker} | {' | '.join(cells)} |")
             name = ""
@@ -161,9 +176,17 @@ def table_of(rows: Sequence[Row]) -> str:
                 "",
                 _parts(ours.confirm_ms, theirs.confirm_ms) if load.window else "",
                 _parts(ours.delivery_ms, theirs.delivery_ms),
+                _spread_of_ratios(row.rounds[LEVERET], row.rounds[broker]),
             ]
             lines.append(f"| | ÷ | {' | '.join(cells)} |")
     return "\n".join(lines)
+
+
+def _spread_of_ratios(ours: Sequence[Measured], theirs: Sequence[Measured]) -> str:
+    if not all(other.consumed for other in theirs):
+        return "?"
+    ratios = [one.consumed / other.consumed for one, other in zip(ours, theirs, strict=True)]
+    return f"{min(ratios):.2f} to {max(ratios):.2f}"
 
 
 def _pair(values: tuple[float, float]) -> str:
@@ -230,8 +253,10 @@ def save(page: Path, rows: Sequence[Row], *, seconds: float, sync_ms: float) -> 
     about = (
         f"Measured with `make bench`{against}, on an {machine} with "
         f"{os.cpu_count()} cores, whose disk takes {sync_ms:.2f} ms for a sync. "
-        "All brokers were running during the whole measurement. Each "
-        f"load ran for {seconds:g} s on each broker, in the order of the table.\n"
+        "All brokers were running during the whole measurement. "
+        f"The figures are medians of {len(rows[0].rounds[LEVERET])} rounds. In a round, each load "
+        f"ran for {seconds:g} s on each broker, and the next round reversed the brokers' order. "
+        "The spread is the lowest and the highest round, in messages consumed a second.\n"
         "The client is one thread, written in C. Unless a load says otherwise, it has one queue, "
         "one publisher, and one consumer with a prefetch of 200. Messages are persistent, have "
         "1 KiB, three headers and a unique ID, and each is confirmed and acknowledged by itself. "

@@ -2,7 +2,7 @@
 
     python -m tests.support.write_readme
 
-It shows the loads in HEADLINES, and those in which Leveret is behind.
+It shows the loads in HEADLINES, and the weakest everyday load against each peer.
 """
 
 from __future__ import annotations
@@ -17,28 +17,53 @@ ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
 FIGURES = ROOT / "docs/reference/figures.md"
 TABLE = re.compile(r"^\| Load \| Compared with \|.*?\n\n", re.MULTILINE | re.DOTALL)
-HEADLINES = {
-    "Messages per second: one node, one queue",
-    "Messages per second: three nodes, one queue",
-    "Messages per second: three nodes, 50 publishers, 10 consumers",
-    "Tasks per second: threads",
-    "Workflow steps per second: 100 steps per run, 20 at a time",
+EVERYDAY_LOADS = {
+    "one queue": "One busy queue",
+    "window 1, no headers": "One message at a time",
+    "50 publishers, 10 consumers": "50 publishers and 10 consumers",
+    "8 consumers with prefetch 1": "Consumers that take one message at a time",
+    "256 KiB": "Large messages",
+    "topic": "Routing by topic",
+    "fanout": "Each message to five queues",
+    "single requests, declare and publish": "Declaring the queue before each message",
+    "single requests, empty get": "Polling an empty queue",
+    "single requests, request and reply": "Request and reply",
 }
-BEHIND_BELOW = 0.98
-"""Loads with a fixed rate have ratios of 0.99 to 1.01, which say nothing."""
+"""The loads of `make bench` in a user's words, except for the bulk loads and fixed rates."""
+TASK_LOADS = {
+    "Leveret, threads": "Short tasks in Leveret's worker",
+    "Leveret, prefork": "Short tasks in Leveret's worker, with processes",
+    "Celery on Leveret": "Unchanged Celery, with Leveret as its broker",
+}
+HEADLINES = {
+    ("One busy queue, three nodes", "RabbitMQ"),
+    ("One message at a time, three nodes", "RabbitMQ"),
+    (TASK_LOADS["Leveret, threads"], "Celery on RabbitMQ"),
+    ("Workflows of 100 steps, 20 at a time", "DBOS on PostgreSQL"),
+}
 
 
 class Comparison(NamedTuple):
     load: str
     peer: str
     speed: float
-    """Leveret's rate divided by the peer's, or the peer's time divided by Leveret's."""
+    """Leveret's rate divided by the peer's."""
+    method: str
+
+
+def section_of(figures: str, heading: str) -> str:
+    return figures.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+
+
+def method_of(figures: str, heading: str) -> str:
+    """Return how often a section's loads ran, according to its text."""
+    found = re.search(r"medians? of (\w+) (?:\w+ )?(rounds|runs)", section_of(figures, heading))
+    return f"median of {found[1].replace('three', '3')} {found[2]}" if found else "one run"
 
 
 def rows_of(figures: str, heading: str) -> list[list[str]]:
     """Return the cells of the widest table in a section, without its head."""
-    section = figures.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-    tables = re.findall(r"(?:^\|.*\n)+", section, re.MULTILINE)
+    tables = re.findall(r"(?:^\|.*\n)+", section_of(figures, heading), re.MULTILINE)
     lines = max(tables, key=lambda table: table.partition("\n")[0].count("|")).splitlines()
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[2:]]
 
@@ -49,49 +74,43 @@ def number(cell: str) -> float:
 
 
 def compare_brokers(figures: str) -> Iterator[Comparison]:
-    rows = rows_of(figures, "Messages a second")
-    load = ""
-    for (name, peer, *_), ratios in pairwise(rows):
-        load = name or load
-        if ratios[1] != "÷":
-            continue
-        against = "NATS JetStream, which doesn't sync" if peer == "NATS" else peer
-        if "single requests" in load:
-            yield Comparison(f"Requests per CPU second: {load}", against, 1 / number(ratios[4]))
-        else:
-            yield Comparison(f"Messages per second: {load}", against, number(ratios[3]))
-        if "window 1, no headers" in load and peer == "RabbitMQ":
-            yield Comparison(f"Speed of a delivery: {load}", against, 1 / number(ratios[7]))
+    method = method_of(figures, "Messages a second")
+    nodes = load = ""
+    for (name, peer, *_), ratios in pairwise(rows_of(figures, "Messages a second")):
+        if name:
+            nodes, _, load = name.partition(", ")
+        if ratios[1] == "÷" and load in EVERYDAY_LOADS:
+            yield Comparison(
+                f"{EVERYDAY_LOADS[load]}, {nodes}",
+                "NATS JetStream" if peer == "NATS" else peer,
+                number(ratios[3]),
+                f"{method} ({ratios[8]})" if ratios[8:] else method,
+            )
 
 
 def compare_tasks(figures: str) -> Iterator[Comparison]:
-    rows = rows_of(figures, "Tasks")
-    peer = next(row for row in rows if row[0].startswith("Celery on RabbitMQ"))
-    for row in rows:
-        if row[0].startswith("Leveret"):
-            pool = row[0].partition(", ")[2]
-            rate, time = number(row[1]) / number(peer[1]), number(row[4]) / number(peer[4])
-            yield Comparison(f"Tasks per second: {pool}", "Celery on RabbitMQ", rate)
-            yield Comparison(f"Speed of a single task: {pool}", "Celery on RabbitMQ", 1 / time)
+    rates = {name: number(rate) for name, rate, *_ in rows_of(figures, "Tasks")}
+    peer = "Celery on RabbitMQ"
+    for name, load in TASK_LOADS.items():
+        if name in rates:
+            yield Comparison(load, peer, rates[name] / rates[peer], method_of(figures, "Tasks"))
 
 
 def compare_workflows(figures: str) -> Iterator[Comparison]:
     for runs, steps, ours, _, theirs, _ in rows_of(figures, "Workflows"):
-        load = f"{steps} step{'s' * (steps != '1')} per run, {runs} at a time"
+        load = f"Workflows of {steps} step{'s' * (steps != '1')}, {runs} at a time"
         speed = number(ours) / number(theirs)
-        yield Comparison(f"Workflow steps per second: {load}", "DBOS on PostgreSQL", speed)
+        yield Comparison(load, "DBOS on PostgreSQL", speed, method_of(figures, "Workflows"))
 
 
 def compare_streams(figures: str) -> Iterator[Comparison]:
-    """Yield only the weakest load of each direction."""
-    rows = rows_of(figures, "Stream protocol")
-    for verb, column in (("published", 3), ("read", 5)):
-        speed, (_, nodes, entries, *_) = min(
-            (number(ours[column]) / number(theirs[column]), ours)
-            for ours, theirs in zip(rows[::3], rows[2::3], strict=True)
-        )
-        load = f"{'one node' if nodes == '1' else 'three nodes'}, {entries}"
-        yield Comparison(f"Stream messages {verb} per second: {load}", "RabbitMQ", speed)
+    rows, method = rows_of(figures, "Stream protocol"), method_of(figures, "Stream protocol")
+    for ours, theirs in zip(rows[::3], rows[2::3], strict=True):
+        nodes = "one node" if ours[1] == "1" else "three nodes"
+        for verb, column in (("Writing", 3), ("Reading", 5)):
+            load = f"{verb} a stream{' in batches' * (ours[2] == 'batches')}, {nodes}"
+            speed = number(ours[column]) / number(theirs[column])
+            yield Comparison(load, "RabbitMQ's streams", speed, method)
 
 
 def table(figures: str) -> str:
@@ -100,13 +119,14 @@ def table(figures: str) -> str:
         for compare in (compare_brokers, compare_tasks, compare_workflows, compare_streams)
         for comparison in compare(figures)
     ]
-    assert HEADLINES <= {comparison.load for comparison in comparisons}
-    lines = ["| Load | Compared with | Leveret's speed |", "|---|---|---|"]
-    for load, peer, speed in sorted(comparisons, key=lambda comparison: -comparison.speed):
-        if speed < BEHIND_BELOW:
-            lines.append(f"| {load} | {peer} | **{speed:.2f} times** |")
-        elif load in HEADLINES:
-            lines.append(f"| {load} | {peer} | {speed:.1f} times |")
+    assert HEADLINES <= {(one.load, one.peer) for one in comparisons}
+    comparisons.sort(key=lambda one: -one.speed)
+    weakest = {one.peer: one.load for one in comparisons}
+    lines = ["| Load | Compared with | Leveret's speed | Measured as |", "|---|---|---|---|"]
+    for load, peer, speed, method in comparisons:
+        if (load, peer) in HEADLINES or load == weakest[peer]:
+            shown = f"**{speed:.2f} times**" if speed < 1 else f"{speed:.1f} times"
+            lines.append(f"| {load} | {peer} | {shown} | {method} |")
     return "\n".join(lines) + "\n\n"
 
 
