@@ -176,6 +176,7 @@ def check(*, folder: Path) -> None:
     kept.write_verdict(folder, plan, verdict, events)
     for violation in verdict.violations:
         print(f"✗ {violation}")
+    print(*verdict.conclusion(), sep="\n")
     print(verdict.summary_line(plan.seed))
     if not verdict.is_pass:
         sys.exit(1)
@@ -231,7 +232,8 @@ def _execute_plan_in(
             step for step in plan.steps if all(fault.kind in supported for fault in step.faults)
         ))  # fmt: skip
     print(
-        f"seed {plan.seed}, {plan.nodes} nodes, {plan.seconds:g} s: {', '.join(supported)}",
+        f"Starting a real cluster of {plan.nodes}. For {plan.seconds:g} s, seed {plan.seed} draws "
+        f"from these faults: {', '.join(supported)}.",
         flush=True,
     )
     # Lost connections are expected, so send the client libraries' logs to a file.

@@ -23,6 +23,9 @@ from chaos.checkers.waits import Wait, check_waits, longest_waits
 from chaos.history import Deliver, Event, Fault, Recovered, count_messages
 
 _VIOLATION_COUNT_PATTERN = re.compile(r"[a-z ]+: (\d+), such as ")
+_TIME_LIMIT_PATTERN = re.compile(
+    r"(wait|silence|delayed|recovery): |process: (not well |[a-z ]+ within \d+ s$)"
+)
 
 
 @dataclass(frozen=True)
@@ -81,6 +84,41 @@ class Verdict:
     def is_pass(self) -> bool:
         """Whether the run broke no guarantee."""
         return not self.violations
+
+    @property
+    def missed_time_limits(self) -> list[str]:
+        """The violations that say only that something took too long."""
+        return list(filter(_TIME_LIMIT_PATTERN.match, self.violations))
+
+    def conclusion(self) -> list[str]:
+        """Return the result in sentences, which keep lost messages apart from slowness."""
+        confirmed, lost = self.counts["confirmed"], self.violation_counts["lost"]
+        if not confirmed:
+            sentences = ["No message was confirmed, so the run says nothing about loss."]
+        elif not lost:
+            sentences = [f"No message was lost: all {confirmed:,} confirmed messages arrived."]
+        elif self.violation_counts["depth"]:
+            sentences = [
+                (
+                    f"Confirmed messages are MISSING: {lost:,} never arrived. The run couldn't empty "
+                    "the queues, so they may be stuck rather than lost."
+                )
+            ]
+        else:
+            sentences = [f"Confirmed messages were LOST: {lost:,} never arrived."]
+        late = self.missed_time_limits
+        others = {one.partition(":")[0] for one in self.violations if one not in late} - {"lost"}
+        if others:
+            sentences.append(f"These checks failed: {', '.join(sorted(others))}.")
+        if late:
+            sentences.append(
+                "The run also missed a time limit."
+                if lost or others
+                else "The run failed only because it missed a time limit."
+            )
+        if self.is_pass:
+            sentences.append("All other checks passed too, including the time limits.")
+        return sentences
 
     def summary_line(self, seed: int) -> str:
         """Return the one-line summary that starts with PASS or FAIL."""

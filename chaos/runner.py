@@ -173,7 +173,7 @@ class ChaosRun:
                 self.failures.append(f"no queues could be declared within {START_TIMEOUT_S:g} s")
                 watching.cancel_scope.cancel()
                 return
-            self.report(f"{self.clients.now():8.1f} s  {self.plan.nodes} nodes serve")
+            self.report(f"{self.clients.now():8.1f} s  The cluster is up, and the clients start.")
             async with trio.open_nursery() as sampling:
                 if cluster.is_leveret:
                     sampling.start_soon(sample_resource_usage, self.clients)
@@ -285,6 +285,7 @@ class ChaosRun:
         """Consume all remaining messages, and check that the queues are empty on every node."""
         clients, history = self.clients, self.clients.history
         self.phase = "draining"
+        self.report(f"{clients.now():8.1f} s  The faults are over. Consumers empty the queues.")
         clients.is_consuming = clients.is_draining = True
         async with self._client_nursery("the last consumers") as consuming:
             for queue in clients.queues:
@@ -309,6 +310,7 @@ class ChaosRun:
     async def _kill_and_recheck(self, cluster: ProcessCluster) -> None:
         """Kill and restart all nodes, and check that no consumed message returns."""
         self.phase = "killed once more"
+        self.report(f"{self.clients.now():8.1f} s  All nodes are killed. No message may come back.")
         cluster.kill_all()
         cluster.launch()
         problem = await cluster.wait_healthy(within_s=START_TIMEOUT_S)

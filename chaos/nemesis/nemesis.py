@@ -82,7 +82,7 @@ class Nemesis:
                     healing.shield = True
         except (FaultNotApplicable, CommandFailed) as reason:
             if not healing.shield:
-                self._report(f"{started_at:8.1f} s  {planned.kind:13} not done: {reason}")
+                self._report(f"{started_at:8.1f} s  The fault {planned.kind} was skipped: {reason}")
                 return
             cluster.failures.append(f"{planned.kind} was not healed: {reason}")
         finally:
@@ -101,10 +101,10 @@ class Nemesis:
                 parameters.blocks_publishers,
             )
         )
+        confirmed = clients.history.counts["confirmed"] - confirmed
         self._report(
-            f"{started_at:8.1f} s  {planned.kind:13} {_format_nodes(numbers):12} for "
-            f"{until - started_at:5.2f} s, {clients.history.counts['confirmed'] - confirmed:5} "
-            "confirmed meanwhile"
+            f"{started_at:8.1f} s  The fault {planned.kind} hit {_format_nodes(numbers)} for "
+            f"{until - started_at:.1f} s. Meanwhile, {confirmed:,} messages were confirmed."
         )
 
     async def _measure_recovery(self, faults: Sequence[PlannedFault]) -> None:
@@ -116,9 +116,7 @@ class Nemesis:
         )
         healthy_at = clients.now()
         if problem is not None:
-            self._report(
-                f"{clients.now():8.1f} s  not well after {self._recovery_timeout_s:g} s: {problem}"
-            )
+            self._report(f"{clients.now():8.1f} s  The cluster hasn't recovered in time: {problem}")
             self._cluster.failures.append(
                 f"not well {self._recovery_timeout_s:g} s after"
                 f" {' and '.join(fault.kind for fault in faults)} at {healed_at:.1f}: {problem}"
@@ -132,10 +130,8 @@ class Nemesis:
                 :REPORTED_REASONS_MAX
             ]
             reasons = "; ".join(f"{waited_s:.1f} s {why}" for why, waited_s in longest)
-            self._report(
-                f"{clients.now():8.1f} s  served again only after {after_s:.1f} s: {reasons}"
-            )
+            self._report(f"{clients.now():8.1f} s  The recovery took {after_s:.1f} s: {reasons}")
 
 
 def _format_nodes(numbers: tuple[int, ...]) -> str:
-    return f"node{'s' if len(numbers) > 1 else ''} {' '.join(map(str, sorted(numbers)))}"
+    return f"node{'s' if len(numbers) > 1 else ''} {', '.join(map(str, sorted(numbers)))}"

@@ -70,7 +70,7 @@ def render_page(
         title,
         verdict.summary_line(seed),
         is_pass=verdict.is_pass,
-        lists={"Broken promises": verdict.violations},
+        lists={"Result": verdict.conclusion(), "Broken promises": verdict.violations},
         lines=summary_lines(verdict),
         charts=render_timeline(events, title="nodes, and queues second by second", nodes=nodes)
         + render_usage_chart(events, title="what the nodes took, and how fast they were"),

@@ -5,6 +5,7 @@ Without a terminal, the sparklines are printed only once, at the end.
 
 from __future__ import annotations
 
+import os
 from collections import Counter, defaultdict
 from typing import Final
 
@@ -32,6 +33,7 @@ class ProgressDisplay:
         self._confirms_per_second: defaultdict[int, list[int]] = defaultdict(list)
         self._previous_counts: Counter[int] = Counter()
         self._sample_count = 0
+        self._peak_load = 0.0
 
     def print_line(self, line: str) -> None:
         """Print a permanent line above the live display."""
@@ -55,6 +57,7 @@ class ProgressDisplay:
                 self._live = None
 
     def _take_sample(self, run: ChaosRun) -> None:
+        self._peak_load = max(self._peak_load, os.getloadavg()[0])
         if run.phase == "starting":
             return
         now = Counter(run.clients.confirms_by_node)
@@ -91,8 +94,8 @@ class ProgressDisplay:
         return table
 
     def print_summary(self, run: ChaosRun, verdict: Verdict) -> None:
-        """Print the run's sparklines, figures and violations."""
-        print("\nconfirms over the whole run, by the node through which they came")
+        """Print the run's sparklines, figures, violations and conclusion."""
+        print("\nEach node confirmed these messages during the run:")
         for number in sorted(self._confirms_per_second):
             series = self._confirms_per_second[number]
             print(f"  node {number:2} │{sparkline(_downsample(series))}│ {sum(series):9,}")
@@ -101,6 +104,18 @@ class ProgressDisplay:
             print(line)
         for violation in verdict.violations:
             print(f"✗ {violation}")
+        print("", *verdict.conclusion(), sep="\n")
+        if verdict.missed_time_limits:
+            print(describe_load(self._peak_load, cores=os.cpu_count() or 1))
+
+
+def describe_load(load: float, *, cores: int) -> str:
+    """Say whether the machine's load average may explain a missed time limit."""
+    measured = f"its load average reached {load:.1f} on {cores} cores"
+    # The run's own nodes and clients keep a small machine busy.
+    if load > 2 * cores:
+        return f"The machine was overloaded: {measured}. Repeat the run when it is idle."
+    return f"The machine wasn't overloaded: {measured}. Look for the cause in the nodes' logs."
 
 
 def _downsample(series: list[int], width: int = 72) -> list[float]:

@@ -110,7 +110,12 @@ def write_verdict(target: Path, plan: RunPlan, verdict: Verdict, events: Sequenc
         f"Chaos run against {plan.broker}, seed {plan.seed}, {plan.nodes} nodes, {current_commit()}"
     )
     text = "\n".join(
-        [*summary_lines(verdict), *verdict.violations, verdict.summary_line(plan.seed)]
+        [
+            *summary_lines(verdict),
+            *verdict.violations,
+            *verdict.conclusion(),
+            verdict.summary_line(plan.seed),
+        ]
     )
     (target / "verdict.txt").write_text(text + "\n")
     (target / "timeline.svg").write_text(render_timeline(events, title=title, nodes=plan.nodes))

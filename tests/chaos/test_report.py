@@ -20,6 +20,7 @@ from chaos.history import (
 )
 from chaos.judge import LivenessLimits, Verdict, check_history
 from chaos.report.page import render_page, summary_lines
+from chaos.report.progress_display import describe_load
 from chaos.report.timeline import render_timeline
 
 IDS = [MessageId("p", 1, number) for number in range(4)]
@@ -83,6 +84,24 @@ def test_each_mistake_fails_the_run_and_stands_in_its_last_line(
 
     assert line.startswith("FAIL seed=7 ")
     assert f" {field} " in line
+
+
+def test_the_conclusion_keeps_loss_apart_from_a_missed_time_limit() -> None:
+    late = Recovered(90.0, 1, "q", 80.0)
+    undelivered = [event for event in clean() if not isinstance(event, Deliver)]
+
+    assert [
+        "No message was lost: all 4 confirmed messages arrived.",
+        "The run failed only because it missed a time limit.",
+    ] == judged([*clean(), late], "consumers did not end within 60 s").conclusion()
+    assert [
+        "Confirmed messages were LOST: 4 never arrived.",
+        "These checks failed: process.",
+        "The run also missed a time limit.",
+    ] == judged([*undelivered, late], "node 2 ended by itself with code 70").conclusion()
+    assert "stuck" in judged([*undelivered, Depth(11.0, "drained", 1, "q", 4)]).conclusion()[0]
+    assert "was overloaded" in describe_load(9.0, cores=2)
+    assert "wasn't overloaded" in describe_load(2.5, cores=2)
 
 
 def test_a_process_that_ended_by_itself_fails_the_run() -> None:

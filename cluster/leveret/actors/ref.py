@@ -5,8 +5,8 @@ instance receives the messages that were queued at the crash.
 
 A mailbox is a plain deque, which costs 0.2-0.8 µs per message when drained in batches. A trio
 memory channel costs 4-8 µs because of its checkpoints. The single reader's task is stored directly,
-which is cheaper than a `DeadLetterParking`. Senders rarely wait for room, so their
-`DeadLetterParking` is created on demand.
+which is cheaper than trio's `ParkingLot`. Senders rarely wait for room, so their `ParkingLot` is
+created on demand.
 """
 
 from __future__ import annotations
