@@ -38,9 +38,10 @@ def _simulate_clusters(seeds: range) -> None:
         if result.problems:
             print(*result.problems, sep="\n", flush=True)
             sys.exit(f"FAIL: To repeat this, run: python -m chaos sim --seed {result.seed} --trace")
-        faults = ", ".join(dict.fromkeys(result.faults)) or "none"
         print(
-            f"  Cluster {result.seed} kept its promises under these faults: {faults}.", flush=True
+            f"  The cluster of seed {result.seed} kept its promises "
+            f"for {result.simulated_s:.0f} simulated seconds.",
+            flush=True,
         )
 
 
