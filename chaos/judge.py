@@ -100,8 +100,8 @@ class Verdict:
         elif self.violation_counts["depth"]:
             sentences = [
                 (
-                    f"Confirmed messages are MISSING: {lost:,} never arrived. The run couldn't empty "
-                    "the queues, so they may be stuck rather than lost."
+                    f"Confirmed messages are MISSING: {lost:,} never arrived. The run couldn't "
+                    "empty the queues, so they may be stuck rather than lost."
                 )
             ]
         else:
