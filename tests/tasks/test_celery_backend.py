@@ -14,7 +14,7 @@ import pytest
 from leveret.amqp import spec
 from leveret.broker.publishing.alarm_reserve import RESERVE_BYTES
 from leveret.client.address import parse_url
-from leveret.client.blocking import connect
+from leveret.client.blocking import Channel, connect
 from leveret.task_protocol import clock
 from leveret.tasks.calls.chord_queue import ChordQueue
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
@@ -53,6 +53,14 @@ def bodies(monkeypatch):
     called = []
     monkeypatch.setattr(celery.Signature, "delay", lambda _, values: called.append(values))
     return called
+
+
+@pytest.fixture
+def reads(backend):
+    """The consumers that were started since the stream exists."""
+    backend.get_state("none")
+    with patch.object(Channel, "consume", autospec=True, side_effect=Channel.consume) as consume:
+        yield consume.call_args_list
 
 
 def start_chord(backend, size: int | None) -> None:
@@ -97,10 +105,8 @@ def test_a_waiting_caller_gets_each_state_as_it_is_stored(backend):
         backend.app.AsyncResult("other").get(0.01)
 
 
-def test_waiting_for_a_chain_does_not_poll_its_earlier_tasks(backend, monkeypatch):
+def test_waiting_for_a_chain_does_not_poll_its_earlier_tasks(backend, reads, monkeypatch):
     monkeypatch.setattr(celery_backend, "INTERVAL_S", 0.001)
-    reads, read = [], backend._read
-    monkeypatch.setattr(backend, "_read", lambda ids, **how: reads.append(ids) or read(ids, **how))
     last = backend.app.AsyncResult("last", parent=backend.app.AsyncResult("first"))
     read_counts = []
 
@@ -113,6 +119,16 @@ def test_waiting_for_a_chain_does_not_poll_its_earlier_tasks(backend, monkeypatc
     with pytest.raises(KeyError, match="fox"):
         backend.wait_for_pending(last, 30, on_interval=on_interval)
     assert [1] * 5 == read_counts[:5]
+
+
+def test_a_wait_takes_one_consumer_and_leaves_none(backend, reads, monkeypatch):
+    monkeypatch.setattr(celery_backend, "INTERVAL_S", 0.001)
+
+    meta = backend.wait_for("task", 60, on_interval=lambda: backend.mark_as_done("task", 1))
+
+    with backend._transport._borrow_channel() as channel:
+        stream = channel.declare_queue("celery.results", passive=True)
+    assert (1, 1, 0) == (meta["result"], len(reads), stream.consumer_count)
 
 
 def test_a_group_with_more_tasks_than_one_lookup_takes_is_joined(backend, monkeypatch):
@@ -266,10 +282,8 @@ def test_another_kind_of_broker_is_refused(backend, monkeypatch):
         backend.get_state("task")
 
 
-def test_a_waiting_caller_outlasts_the_deletion_of_the_stream(backend, url, monkeypatch):
+def test_a_waiting_caller_outlasts_the_deletion_of_the_stream(backend, url, reads, monkeypatch):
     monkeypatch.setattr(celery_backend, "INTERVAL_S", 0.001)
-    reads, read = [], backend._read
-    monkeypatch.setattr(backend, "_read", lambda ids, **how: reads.append(ids) or read(ids, **how))
     with connect(url) as connection, connection.channel() as channel:
 
         def on_interval() -> None:

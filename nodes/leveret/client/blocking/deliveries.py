@@ -77,6 +77,13 @@ class Deliveries:
         """
         _cancel_consumer(self._channel, self._core)
 
+    def _cancel_soon(self) -> None:
+        """Like `cancel`, but don't wait for the broker's reply."""
+        with self._connection._lock, self._connection._guard:
+            if not self._core.is_finished:
+                self._channel._core.consumers.cancel(self._core)
+                self._connection._flush()
+
     def __del__(self) -> None:
         if self._core.is_finished or self._has_callback:
             return

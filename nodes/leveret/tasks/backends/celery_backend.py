@@ -28,11 +28,7 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from leveret.client import NotFound, Unroutable
 from leveret.client.core.message import BaseMessage
 from leveret.task_protocol.names import CHORD_STREAM, RESULT_STREAM
-from leveret.task_protocol.results import (
-    FINISHED_ATTEMPT_HEADER,
-    TIMESTAMP_HEADER,
-    state_properties,
-)
+from leveret.task_protocol.results import TIMESTAMP_HEADER, state_properties
 from leveret.tasks import exceptions
 from leveret.tasks.calls.chord_queue import (
     CHORD_STREAM_RETENTION_S,
@@ -54,6 +50,7 @@ from leveret.tasks.endpoint.result_store import (
     EXPIRY_HEADER,
     StoredMessages,
     delete_key,
+    finished_attempt_of,
     read_stored,
     start_index,
 )
@@ -166,20 +163,18 @@ class LeveretBackend(KeyValueStoreBackend):
 
     def _run(self, steps: Callable[[], Operation[T]], stream: str = RESULT_STREAM) -> T:
         """Run an operation that needs `stream`, and create the stream if it is missing."""
-        transport = self._transport
-
-        def with_stream() -> Operation[T]:
-            try:
-                return (yield from steps())
-            except (NotFound, Unroutable):
-                retention_s = self.expires if stream == RESULT_STREAM else CHORD_STREAM_RETENTION_S
-                yield from declare_stream_steps(stream_queue(stream, retention_s))
-            if transport.has_stream_index:
-                yield from start_index(stream)
-            return (yield from steps())
-
         with _celery_errors():
-            return transport.run_on_idle_channel(with_stream)
+            return self._transport.run_on_idle_channel(partial(self._with_stream, steps, stream))
+
+    def _with_stream(self, steps: Callable[[], Operation[T]], stream: str) -> Operation[T]:
+        try:
+            return (yield from steps())
+        except (NotFound, Unroutable):
+            retention_s = self.expires if stream == RESULT_STREAM else CHORD_STREAM_RETENTION_S
+            yield from declare_stream_steps(stream_queue(stream, retention_s))
+        if self._transport.has_stream_index:
+            yield from start_index(stream)
+        return (yield from steps())
 
     # Storing
 
@@ -258,8 +253,8 @@ class LeveretBackend(KeyValueStoreBackend):
             for id_, messages in self._read(failed, newest=False).by_key.items():
                 earlier = map(self._meta_of, messages[:-1])
                 successes = (meta for meta in earlier if meta["status"] == states.SUCCESS)
-                if metas[id_]["status"] == states.RETRY and _attempt_of(messages[-1]) >= 0:
-                    metas[id_] = self._meta_of(max(reversed(messages), key=_attempt_of))
+                if metas[id_]["status"] == states.RETRY and finished_attempt_of(messages[-1]) >= 0:
+                    metas[id_] = self._meta_of(max(reversed(messages), key=finished_attempt_of))
                 metas[id_] = next(successes, metas[id_])
         return metas
 
@@ -298,22 +293,32 @@ class LeveretBackend(KeyValueStoreBackend):
             TimeoutError: Celery's, when `timeout` seconds have passed.
         """
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        wanted = set(ids)
+        wanted, transport = set(ids), self._transport
+        read = partial(read_stored, ids, has_index=transport.has_stream_index, cancels=False)
         while True:
-            stored = self._read(ids, newest=not with_history)
-            for id_, current in self._current_metas(stored).items():
-                if with_history:
-                    earlier = map(self._meta_of, stored.by_key[id_][:-1])
-                    yield from (one for one in earlier if one["status"] not in states.READY_STATES)
-                yield current
+            steps = partial(
+                self._with_stream, partial(read, newest=not with_history), RESULT_STREAM
+            )
             # If the stream is deleted, start again. If the broker is unreachable, that read fails.
-            with suppress(exceptions.OperationalError), self._transport.watch(stored) as receive:
+            with (
+                _celery_errors(),
+                transport.watch(steps) as (stored, receive),
+                suppress(exceptions.OperationalError),
+            ):
+                for id_, current in self._current_metas(stored).items():
+                    earlier = map(self._meta_of, stored.by_key[id_][:-1] if with_history else ())
+                    yield from (one for one in earlier if one["status"] not in states.READY_STATES)
+                    yield current
                 while (remaining_s := deadline - time.monotonic()) > 0:
-                    message = receive(min(remaining_s, INTERVAL_S))
-                    if message is None:
+                    if (message := receive(min(remaining_s, INTERVAL_S))) is None:
                         yield None
-                    elif message.properties.correlation_id in wanted:
-                        yield self._meta_of(message)
+                    elif (id_ := message.properties.correlation_id or "") in wanted:
+                        # A reader of the newest states may have skipped a success.
+                        yield (
+                            self._meta_of(message)
+                            if with_history
+                            else self._current_metas(StoredMessages({id_: [message]}))[id_]
+                        )
             if time.monotonic() >= deadline:
                 raise self.TimeoutError("The operation timed out.")
             with_history = False
@@ -507,12 +512,6 @@ class LeveretBackend(KeyValueStoreBackend):
         except ChordError as error:
             log.exception("Chord %r raised: %r", request.group, error)  # noqa: TRY401 - as in Celery
             self.chord_error_from_stack(maybe_signature(request.chord, app=self.app), error)
-
-
-def _attempt_of(message: BaseMessage) -> int:
-    """Return the number of the attempt that a state of Leveret's worker ends, or else -1."""
-    number = message.headers.get(FINISHED_ATTEMPT_HEADER)
-    return number if isinstance(number, int) else -1
 
 
 def _unfinished_ids(results: Iterable[Any]) -> Iterator[str]:

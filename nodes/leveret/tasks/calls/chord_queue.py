@@ -222,14 +222,13 @@ class ChordQueue:
         return int(queue.message_count)
 
     def _lock(self, prefetch: int) -> Operation[Any]:
-        options = {"exclusive": True, "prefetch": prefetch, "timeout_s": PART_TIMEOUT_S}
-        return (yield CONSUME_STEP, {"queue": self.name, **options})
+        return (yield CONSUME_STEP, {"queue": self.name, "exclusive": True, "prefetch": prefetch})
 
     def _read(self, length: int) -> Operation[tuple[Any, list[Any]]]:
         """Lock the queue, and return the consumer and the messages. They stay unacknowledged."""
         deliveries, messages = (yield from self._lock(prefetch=0)), list[Any]()
         while len(messages) < length:
-            message = yield RECEIVE_STEP, {"deliveries": deliveries}
+            message = yield RECEIVE_STEP, {"deliveries": deliveries, "timeout_s": PART_TIMEOUT_S}
             if message is None:
                 break
             messages.append(message)

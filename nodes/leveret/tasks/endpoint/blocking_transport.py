@@ -434,23 +434,25 @@ class BlockingTransport:
         timeout_s: how long to wait for further states. None reads only what is stored now.
 
         Raises:
-            LongHistory: with `is_poll`, the task has many states.
+            LongHistory: with `is_poll` and no timeout, the task has many states.
             OperationalError: the broker is unreachable.
         """
         deadline = time.monotonic() + (timeout_s or 0)
         read = partial(read_stored, [task_id], has_index=self.has_stream_index)
+        if timeout_s is not None:
+            with self.watch(partial(read, cancels=False)) as (stored, receive):
+                yield from stored.by_key.get(task_id, [])
+                while (message := receive(deadline - time.monotonic())) is not None:
+                    if message.properties.correlation_id == task_id:
+                        yield message
+            return
         poll = partial(poll_stored, [task_id], has_index=self.has_stream_index)
         stored = self.run_on_idle_channel(poll if is_poll else read)
         messages = stored.by_key.get(task_id, [])
         if stored.is_partial:
             raise LongHistory(*messages)
         yield from messages
-        if timeout_s is not None:
-            with self.watch(stored) as receive:
-                while (message := receive(deadline - time.monotonic())) is not None:
-                    if message.properties.correlation_id == task_id:
-                        yield message
-        elif delay_s := result_store_wait_s(task_id):
+        if delay_s := result_store_wait_s(task_id):
             time.sleep(delay_s)
             self.run_on_idle_channel(await_earlier_results)
             yield from self.run_on_idle_channel(read).by_key.get(task_id, [])[len(messages) :]
@@ -468,26 +470,23 @@ class BlockingTransport:
         Raises:
             OperationalError: the broker is unreachable.
         """
-        stored = self.run_on_idle_channel(
-            partial(read_stored, task_ids, has_index=self.has_stream_index)
-        )
-        stored.pass_to(take)
-        on_caught_up()
-        if not until.done():
+        read = partial(read_stored, task_ids, has_index=self.has_stream_index, cancels=False)
+        with self.watch(read, until) as (stored, receive):
+            stored.pass_to(take)
+            on_caught_up()
             wanted = set(task_ids)
-            with self.watch(stored, until) as receive:
-                while (message := receive(inf)) is not None:
-                    if message.properties.correlation_id in wanted:
-                        take(message)
+            while (message := receive(inf)) is not None:
+                if message.properties.correlation_id in wanted:
+                    take(message)
 
     @contextmanager
     def watch(
-        self, stored: StoredMessages, until: Future[None] | None = None
-    ) -> Generator[Callable[[float], BaseMessage | None]]:
-        """Consume the results that follow `stored`. On older nodes, others may be among them.
+        self, read: Callable[[], Operation[StoredMessages]], until: Future[None] | None = None
+    ) -> Generator[tuple[StoredMessages, Callable[[float], BaseMessage | None]]]:
+        """Run a read that leaves its consumers running. Older nodes may send other keys, too.
 
-        The block gets a function that returns the next result, or None after the given seconds
-        or once `until` is done.
+        The block gets the stored results, and a function that returns the next result, or None
+        after the given seconds or once `until` is done.
 
         Raises:
             OperationalError: the broker is unreachable, or has cancelled the consumer.
@@ -514,16 +513,21 @@ class BlockingTransport:
             message.ack()
             inbox.put(message)
 
-        consumers: list[Deliveries] = []
+        def start() -> tuple[StoredMessages, ExitStack]:
+            with ExitStack() as stack:
+                channel = stack.enter_context(self._borrow_channel())
+                return run_steps(read(), channel), stack.pop_all()
+
         if until is not None:
             until.add_done_callback(lambda _: inbox.put(None))
         try:
-            with self._borrow_channel() as channel, ExitStack() as stack:
-                for options in stored.watch_options:
-                    consume = partial(channel.consume, RESULT_STREAM, **options)
-                    consumers.append(stack.enter_context(self._retry_until_quorum(consume)))
-                    consumers[-1].hand_to(on_message, partial(inbox.put, None))
-                yield receive
+            stored, stack = self._retry_until_quorum(start)
+            consumers: list[Deliveries] = stored.consumers
+            with stack:
+                for one in consumers:
+                    stack.callback(one._cancel_soon)
+                    one.hand_to(on_message, partial(inbox.put, None))
+                yield stored, receive
         except ClientError as error:
             raise self._to_operational_error(error) from error
 

@@ -7,7 +7,6 @@ generator.
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
@@ -23,9 +22,9 @@ if TYPE_CHECKING:
 SLEEP_STEP: Final = "sleep"
 """The method name that an operation yields in order to sleep. Its only argument is `seconds`."""
 CONSUME_STEP: Final = "consume"
-"""Starts a consumer. The argument `timeout_s` applies to each `RECEIVE_STEP` that follows."""
+"""Starts a consumer."""
 RECEIVE_STEP: Final = "receive"
-"""Waits for the next message of the consumer `deliveries`. The result is None after the timeout."""
+"""Waits for the next message of the consumer `deliveries`. The result is None after `timeout_s`."""
 _REFUSALS: Final = (ChannelClosed, ConsumerCancelled, PublishRefused, Unroutable)
 OperationStep: TypeAlias = tuple[str | Callable[..., Any], dict[str, Any]]
 T = TypeVar("T")
@@ -53,6 +52,7 @@ def run_steps(steps: Operation[T], channel: blocking.Channel | None = None) -> T
                 time.sleep(options["seconds"])
                 step_outcome = Value(None)
             elif method == RECEIVE_STEP:
+                options["deliveries"]._timeout_s = options["timeout_s"]
                 step_outcome = Value(next(options["deliveries"], None))
             else:
                 step_outcome = Value(_resolve_method(channel, method)(**options))
@@ -63,7 +63,7 @@ def run_steps(steps: Operation[T], channel: blocking.Channel | None = None) -> T
 async def run_steps_async(steps: Operation[T], channel: Channel | None = None) -> T:
     """Run an operation on an async channel, and return its result."""
     step_outcome: Outcome[Any] = Value(None)
-    loop, receive_timeout_s = current_loop(), math.inf
+    loop = current_loop()
     while True:
         try:
             method, options = step_outcome.send(steps)
@@ -76,11 +76,10 @@ async def run_steps_async(steps: Operation[T], channel: Channel | None = None) -
                 step_outcome = Value(None)
             elif method == CONSUME_STEP:
                 assert channel is not None
-                receive_timeout_s = options.pop("timeout_s")
                 step_outcome = Value(await channel.consume(**options).__aenter__())
             elif method == RECEIVE_STEP:
                 step_outcome = Value(None)
-                with loop.cancel_scope(loop.now() + receive_timeout_s):
+                with loop.cancel_scope(loop.now() + options["timeout_s"]):
                     step_outcome = Value(await anext(options["deliveries"], None))
             else:
                 step_outcome = Value(await _resolve_method(channel, method)(**options))

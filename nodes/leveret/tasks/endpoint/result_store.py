@@ -22,7 +22,7 @@ from leveret.task_protocol.states import FAILURE
 from leveret.tasks import states
 
 from .operations import CONSUME_STEP, RECEIVE_STEP, Operation
-from .result_queue import DELETE_HEADER, RESULT_PREFETCH, StreamReadMarkers, filter_arguments
+from .result_queue import DELETE_HEADER, RESULT_PREFETCH, StreamReadMarkers
 
 KEY_ARGUMENT: Final = "x-stream-key"
 NEWEST_ARGUMENT: Final = "x-stream-newest"
@@ -48,8 +48,8 @@ class StoredMessages:
     """The outcome of a read: the messages of each key, oldest first."""
 
     by_key: dict[str, list[BaseMessage]] = field(default_factory=dict)
-    watch_options: list[dict[str, Any]] = field(default_factory=list)
-    """The options of the consumers that receive all later messages of these keys."""
+    consumers: list[Any] = field(default_factory=list)
+    """The consumers that were left running. They receive the later messages of these keys."""
     is_partial: bool = False
     """Whether messages were skipped."""
 
@@ -77,13 +77,6 @@ class StoredMessages:
             for message in self.by_key.popitem()[1]:
                 take(message)
 
-    def add_watch(self, end: BaseMessage, arguments: dict[str, Any]) -> None:
-        """Record how to continue after the end marker `end`."""
-        assert end.offset is not None, "it came from a stream"
-        self.watch_options.append(
-            {"offset": end.offset + 1, "arguments": arguments, "prefetch": RESULT_PREFETCH}
-        )
-
 
 def finished_attempt_of(message: BaseMessage) -> int:
     """Return the number of the attempt that a state ends, or -1."""
@@ -97,14 +90,14 @@ def read_stored(
     has_index: bool,
     newest: bool = False,
     stream: str = RESULT_STREAM,
-    closes_channel: bool = False,
+    cancels: bool = True,
     limit: int | None = None,
 ) -> Operation[StoredMessages]:
     """Read the messages that the broker has confirmed for these keys.
 
     has_index: whether the node knows keyed streams. It refuses them until the whole cluster does.
     newest: only the last message of each key is needed.
-    closes_channel: the caller closes the channel next, which saves the round trip of a cancel.
+    cancels: if False, the caller must cancel the result's `consumers`, or close the channel.
     limit: with an index, give up after this many messages.
 
     Raises:
@@ -116,13 +109,15 @@ def read_stored(
         chunk = list(keys[start : start + KEYS_PER_CONSUMER_MAX])
         if has_index:
             try:
-                yield from _look_up(
-                    stored, stream, chunk, newest=newest, cancels=not closes_channel, limit=limit
-                )
+                deliveries = yield from _look_up(stored, stream, chunk, newest=newest, limit=limit)
             except PreconditionFailed:  # the cluster still has older nodes
                 has_index = False
         if not has_index:
-            yield from _scan(stored, stream, chunk)
+            deliveries = yield from _scan(stored, stream, chunk)
+        if cancels:
+            yield deliveries.cancel, {}
+        else:
+            stored.consumers.append(deliveries)
     return stored
 
 
@@ -146,32 +141,26 @@ def _is_valid_key(key: str) -> bool:
 
 
 def _look_up(
-    stored: StoredMessages,
-    stream: str,
-    keys: list[str],
-    *,
-    newest: bool,
-    cancels: bool = True,
-    limit: int | None = None,
-) -> Operation[None]:
+    stored: StoredMessages, stream: str, keys: list[str], *, newest: bool, limit: int | None = None
+) -> Operation[Any]:
     options = {"arguments": {KEY_ARGUMENT: keys, NEWEST_ARGUMENT: newest}}
     deliveries = yield from _consume(stream, {**options, "prefetch": limit or RESULT_PREFETCH})
     count = 0
     while not (message := (yield from _receive(deliveries))).is_end_marker:
         if (count := count + 1) == limit:
             stored.is_partial = True
-            yield deliveries.cancel, {}
-            return
+            break
         stored.add(message.properties.correlation_id or "", message)
-    if cancels:
-        yield deliveries.cancel, {}
-    stored.add_watch(message, {KEY_ARGUMENT: keys})
+    return deliveries
 
 
-def _scan(stored: StoredMessages, stream: str, keys: list[str]) -> Operation[None]:
+def _scan(stored: StoredMessages, stream: str, keys: list[str]) -> Operation[Any]:
     markers, wanted = StreamReadMarkers(*keys), set(keys)
     yield from _publish_empty(stream, markers.start_properties)
+    deliveries: Any = None
     for options in markers.read_attempts():
+        if deliveries is not None:
+            yield deliveries.cancel, {}
         for key in keys:
             stored.by_key.pop(key, None)
         deliveries = yield from _consume(stream, options)
@@ -179,20 +168,19 @@ def _scan(stored: StoredMessages, stream: str, keys: list[str]) -> Operation[Non
         while not markers.is_end(message := (yield from _receive(deliveries))):
             if (found := message.properties.correlation_id) in wanted:
                 stored.add(found, message)
-        yield deliveries.cancel, {}
-    stored.add_watch(message, filter_arguments(*keys))
+    return deliveries
 
 
 def _consume(stream: str, options: dict[str, Any]) -> Operation[Any]:
-    defaults = {"queue": stream, "prefetch": RESULT_PREFETCH, "timeout_s": READ_TIMEOUT_S}
+    defaults = {"queue": stream, "prefetch": RESULT_PREFETCH}
     return (yield CONSUME_STEP, defaults | options)
 
 
-def _receive(deliveries: Any) -> Operation[BaseMessage]:
-    message: Any = yield RECEIVE_STEP, {"deliveries": deliveries}
+def _receive(deliveries: Any, timeout_s: float = READ_TIMEOUT_S) -> Operation[BaseMessage]:
+    message: Any = yield RECEIVE_STEP, {"deliveries": deliveries, "timeout_s": timeout_s}
     if message is None:
         yield deliveries.cancel, {}
-        raise TimedOut(f"the broker sent no results for {READ_TIMEOUT_S:g} s")
+        raise TimedOut(f"the broker sent no results for {timeout_s:g} s")
     yield message.ack, {}
     received: BaseMessage = message
     return received
@@ -211,14 +199,12 @@ def watch_states(
 ) -> Operation[None]:
     """Pass the stored and all future states of some tasks to `take`, until this is cancelled."""
     assert len(task_ids) <= KEYS_PER_CONSUMER_MAX
-    stored, wanted = (yield from read_stored(task_ids, has_index=has_index)), set(task_ids)
+    stored = yield from read_stored(task_ids, has_index=has_index, cancels=False)
     stored.pass_to(take)
     on_caught_up()
-    if not stored.watch_options:
-        return
-    deliveries = yield from _consume(RESULT_STREAM, stored.watch_options[0] | {"timeout_s": inf})
-    while True:
-        message = yield from _receive(deliveries)
+    wanted = set(task_ids)
+    while stored.consumers:
+        message = yield from _receive(stored.consumers[0], inf)
         if message.body and message.properties.correlation_id in wanted:
             take(message)
 
@@ -226,7 +212,8 @@ def watch_states(
 def start_index(stream: str = RESULT_STREAM) -> Operation[None]:
     """Make the broker index a stream now, so that the first real lookup needn't wait for that."""
     with suppress(PreconditionFailed):  # the cluster still has older nodes
-        yield from _look_up(StoredMessages(), stream, [stream], newest=True)
+        deliveries = yield from _look_up(StoredMessages(), stream, [stream], newest=True)
+        yield deliveries.cancel, {}
 
 
 def await_earlier_results() -> Operation[None]:
@@ -250,14 +237,13 @@ def delete_result(task_id: str, *, has_index: bool, may_be_late: bool) -> Operat
     may_be_late: the worker may have sent the result directly, and not have stored it yet.
     """
     if may_be_late:
-        stored = yield from read_stored([task_id], has_index=has_index, newest=True)
-        if not any(map(_is_final, stored.by_key.get(task_id, ()))):
-            options = stored.watch_options[0] | {"timeout_s": LATE_RESULT_TIMEOUT_S}
-            deliveries = yield from _consume(RESULT_STREAM, options)
-            while (message := (yield RECEIVE_STEP, {"deliveries": deliveries})) is not None:
+        stored = yield from read_stored([task_id], has_index=has_index, cancels=False, newest=True)
+        is_stored = any(map(_is_final, stored.by_key.get(task_id, ())))
+        for deliveries in stored.consumers:
+            options = {"deliveries": deliveries, "timeout_s": LATE_RESULT_TIMEOUT_S}
+            while not is_stored and (message := (yield RECEIVE_STEP, options)) is not None:
                 yield message.ack, {}
-                if message.properties.correlation_id == task_id and _is_final(message):
-                    break
+                is_stored = message.properties.correlation_id == task_id and _is_final(message)
             yield deliveries.cancel, {}
     yield from delete_key(task_id)
 

@@ -112,7 +112,7 @@ class DuplicateFilter:
         def read() -> Operation[StoredMessages]:
             if has_index:  # the previous worker may not have got its confirm
                 yield from await_earlier_results()
-            return (yield from read_stored(sorted(ids), has_index=has_index, closes_channel=True))
+            return (yield from read_stored(sorted(ids), has_index=has_index, cancels=False))
 
         with lookup_channel(self._transport) as channel:
             stored = await run_steps_async(read(), channel)
