@@ -81,6 +81,8 @@ class Group:
     def applied_index(self) -> int:
         return len(self.entries)
 
+    is_current = False
+
     def barrier(self, on_done: Callable[[], None]) -> None:
         self.submit(b"", lambda _: on_done())
 

@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 import trio
 
+from chaos.simulation.network import NetworkConditions
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster
 from leveret.amqp import Method, spec
 from leveret.transport import TransportConfig
@@ -41,3 +42,25 @@ def test_a_request_costs_no_more(
     assert totals["syncs"] == 0
     assert totals["sends"] / REQUESTS <= sends_max
     assert totals["calls"] / REQUESTS <= calls_max
+
+
+def test_a_declaration_takes_one_round_trip_between_nodes() -> None:
+    delay_s = 0.02
+
+    async def main(world: SimulatedCluster) -> set[int]:
+        world.start()
+        await trio.sleep(15)
+        clients = [await open_at(world, node) for node in world.nodes]
+        for client in clients:
+            await client.call(DECLARE, spec.QueueDeclareOk)
+        world.network.conditions = NetworkConditions((delay_s, delay_s), 0)
+        trips = set()
+        for client in clients:
+            start_s = trio.current_time()
+            await client.call(DECLARE, spec.QueueDeclareOk)
+            trips.add(round((trio.current_time() - start_s) / (2 * delay_s)))
+        return trips
+
+    trips, _ = run_simulated_cluster(5, main, nodes=3, transport_config=TransportConfig())
+
+    assert trips == {2}  # The other one is the client's.

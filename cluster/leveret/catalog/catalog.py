@@ -41,6 +41,10 @@ class CatalogGroup(ApplyProgress, Protocol):
     def barrier(self, on_done: Callable[[], None]) -> None:
         """Call `on_done` once this node has applied everything that is committed now."""
 
+    @property
+    def is_current(self) -> bool:
+        """Whether a barrier is needless."""
+
 
 class CatalogError(Exception):
     """Base class for the errors that `Catalog` raises."""
@@ -203,6 +207,11 @@ class Catalog:
     def call_when_current(self, callback: Callable[[], None]) -> None:
         """Like `barrier`, but call back instead of waiting, however long it takes."""
         self._group.barrier(callback)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether a barrier is needless."""
+        return self._group.is_current
 
     @property
     def is_behind(self) -> bool:

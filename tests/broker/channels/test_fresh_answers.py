@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from itertools import cycle
 from random import Random
 
 import pytest
@@ -13,6 +15,8 @@ from leveret.amqp.method import Method
 from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
 from leveret.catalog.apply_tracker import CHANNEL
 from leveret.catalog.commands import DeleteQueue
+from leveret.client import PreconditionFailed, connect
+from leveret.testing import cluster
 from leveret.transport import NodeId
 from tests.broker.node_lab import Client, Lab, lab
 from tests.support.broker.connections import declared
@@ -210,3 +214,18 @@ async def test_a_client_is_answered_when_the_other_nodes_know_too(
 
         node.links.handlers[CHANNEL](NodeId(2), ("reached", node.catalog_group.applied_index))
         assert [answer] == [type(m) for m in await client.hears_methods()]
+
+
+async def test_refused_declarations_do_not_keep_a_queue_from_expiring(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    accepted = []
+    async with cluster() as nodes:
+        for url, expires_ms in zip(cycle(nodes.urls), [5_000] + [6_000] * 12):
+            async with connect(url) as connection, connection.channel() as channel:
+                with suppress(PreconditionFailed):
+                    await channel.declare_queue("q", arguments={"x-expires": expires_ms})
+                    accepted.append(expires_ms)
+            await trio.sleep(1)
+
+    assert 1 < len(accepted) < 13

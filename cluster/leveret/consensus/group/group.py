@@ -163,6 +163,17 @@ class Group(Actor[GroupMessage]):
         self.member.reads.add(on_done)
         self.wake()
 
+    @property
+    def is_current(self) -> bool:
+        """Whether a barrier is needless, because the only voter has applied all commands."""
+        member, engine = self.member, self.member.engine
+        return (
+            engine.is_only_voter
+            and engine.is_ready
+            and engine.applied_index == member.log.last_index
+            and not (member.outbox.pending_bytes or member.connected_nodes)
+        )
+
     def call_after_pending_applied(self, on_done: Callable[[], None]) -> None:
         """Call `on_done` once this node has applied all commands that it has submitted so far."""
         if self.member.outbox.pending_bytes:

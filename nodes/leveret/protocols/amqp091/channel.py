@@ -15,7 +15,7 @@ from leveret.amqp.method import Method
 from leveret.broker.channels.channel import Channel, ReplyWriter
 from leveret.broker.channels.confirms import ConfirmTracker
 from leveret.broker.channels.interfaces import Connection
-from leveret.broker.channels.operations import bindings, consumers, exchanges, queues, requests
+from leveret.broker.channels.operations import bindings, consumers, exchanges, queues
 from leveret.broker.channels.operations.names import no_queue_error
 from leveret.broker.channels.state import Pipeline
 from leveret.broker.channels.transaction import AckOutcome
@@ -30,7 +30,7 @@ from leveret.task_protocol.failures import (
     IS_TAKEN_BACK,
 )
 
-from . import confirmed_acks, direct_reply_to
+from . import confirmed_acks, direct_reply_to, queue_declare
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -259,23 +259,7 @@ class Amqp091Channel(Channel):
         if method.queue.startswith(REPLY_QUEUE):
             return await direct_reply_to.declare(self, method)
         for _ in range(DECLARE_ATTEMPTS_MAX):
-            if method.passive:
-                queue = await queues.declare_queue_passively(self, method.queue, method.arguments)
-                is_new = False
-            else:
-                queue, is_new = await queues.declare_queue(
-                    self,
-                    method.queue,
-                    durable=method.durable,
-                    exclusive=method.exclusive,
-                    auto_delete=method.auto_delete,
-                    arguments=method.arguments,
-                )
-            if is_new or method.nowait:
-                # Counting the messages would start the queue's actors on this node and on the
-                # leader. An idle queue doesn't need them.
-                return spec.QueueDeclareOk(queue=queue.name, message_count=0, consumer_count=0)
-            counts = await requests.fetch_queue_counts(self, queue)
+            queue, counts = await queue_declare.declare_and_count(self, method)
             if counts is not None:
                 return spec.QueueDeclareOk(
                     queue=queue.name, message_count=counts.ready, consumer_count=counts.consumers

@@ -74,11 +74,7 @@ async def _resolve_route(channel: ChannelState, route: Route) -> int:
         await permissions.settle(authorize)
         if route.key.startswith(REPLY_PREFIX):
             return 0  # If the requester doesn't exist, each reply gets the outcome `released`.
-        not_found_error = names.no_queue_error(channel, route.key)
-        queue = await requests.find_or_raise(
-            channel, lambda: names.lookup_queue(channel, route.key), not_found_error
-        )
-        return queue.uid
+        return (await requests.find_queue(channel, route.key)).uid
     if await permissions.settle(authorize) is None:
         await ensure_exchange_exists(channel, route.exchange)
         await permissions.settle(authorize)
@@ -100,10 +96,7 @@ async def attach_outgoing(channel: ChannelState, link: OutgoingLink, attach: Att
     if not isinstance(source, Source) or not isinstance(source.address, str):
         raise Amqp10Error(INVALID_FIELD, "the source of a link must have the address of a queue")
     link.queue = await _resolve_source_queue(channel, link, source, source.address)
-    not_found_error = names.no_queue_error(channel, link.queue)
-    queue = await requests.find_or_raise(
-        channel, lambda: names.lookup_queue(channel, link.queue), not_found_error
-    )
+    queue = await requests.find_queue(channel, link.queue)
     # Check the permission before compiling the filters.
     await names.check_permission(channel, "queue", link.queue, "read")
     link.is_stream = is_stream(queue)

@@ -51,7 +51,7 @@ from .requests import (
     NO_LEADER_TIMEOUT_S,
     REQUEST_TIMEOUT_S,
     change_catalog,
-    find_or_raise,
+    find_queue,
     request_from_leader,
     request_unless_deleted,
 )
@@ -98,9 +98,7 @@ async def consume(
     # A look-up by key waits for the stream's own log, so like basic.get it can skip the catalog's.
     queue = lookup_queue(channel, name) if KEY_ARGUMENT in arguments else None
     if queue is None:
-        queue = await find_or_raise(
-            channel, lambda: lookup_queue(channel, name), no_queue_error(channel, name)
-        )
+        queue = await find_queue(channel, name)
     check_queue_owner(channel, queue)
     if not tag:
         tag = make_consumer_tag(channel)
@@ -291,9 +289,7 @@ async def get_message(
     await check_permission(channel, "queue", name, "read")
     queue = lookup_queue(channel, name)
     if queue is None:
-        queue = await find_or_raise(
-            channel, lambda: lookup_queue(channel, name), no_queue_error(channel, name)
-        )
+        queue = await find_queue(channel, name)
     check_queue_owner(channel, queue)
     if is_stream(queue):
         raise not_supported_error("basic.get", queue)
@@ -309,9 +305,7 @@ async def get_message(
         if channel.is_closed:
             return None
         # This node's catalog may have been outdated, and another queue may have the name now.
-        current = await find_or_raise(
-            channel, lambda: lookup_queue(channel, name), no_queue_error(channel, name)
-        )
+        current = await find_queue(channel, name)
         if current.uid != queue.uid:
             return await get_message(channel, name, no_ack=no_ack)
         got = None

@@ -39,8 +39,8 @@ from .requests import (
     change_catalog,
     ensure_event_exchange,
     find_existing,
-    find_or_raise,
     request_unless_deleted,
+    sync_catalog,
 )
 
 if TYPE_CHECKING:
@@ -56,9 +56,9 @@ async def ensure_exchange_exists(channel: ChannelState, name: str) -> None:
     Raises:
         AmqpError: 404, there is no such exchange; 403, the user may not publish to it.
     """
-    await find_or_raise(
-        channel, lambda: lookup_exchange(channel, name), no_exchange_error(channel.vhost, name)
-    )
+    await sync_catalog(channel)
+    if lookup_exchange(channel, name) is None:
+        raise no_exchange_error(channel.vhost, name)
 
 
 async def declare_exchange_passively(channel: ChannelState, name: str) -> None:

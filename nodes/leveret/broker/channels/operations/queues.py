@@ -21,11 +21,7 @@ from leveret.broker.arguments import (
 )
 from leveret.broker.queues.messages import GetCounts, Purge, QueueFailed, QueueGone
 from leveret.catalog.catalog import ChangeRefused
-from leveret.catalog.commands import (
-    DeclareQueue,
-    DeclareQueueOnPreferredShards,
-    DeleteQueue,
-)
+from leveret.catalog.commands import DeclareQueue, DeclareQueueOnPreferredShards, DeleteQueue
 from leveret.catalog.model import Queue
 
 from .audit import audited
@@ -44,7 +40,7 @@ from .names import (
 from .requests import (
     change_catalog,
     find_existing,
-    find_or_raise,
+    find_queue,
     request_from_leader,
     request_unless_deleted,
     submit_queue_declaration,
@@ -65,9 +61,7 @@ async def declare_queue_passively(
 ) -> Queue:
     """Return an existing queue. If `arguments` has `x-compare`, they must match the queue's."""
     name = strip_newlines(name)
-    queue = await find_or_raise(
-        channel, lambda: lookup_queue(channel, name), no_queue_error(channel, name)
-    )
+    queue = await find_queue(channel, name)
     if arguments.get("x-compare") is True:
         await check_permission(channel, "queue", name, "configure")
         _check_same_arguments(queue, arguments, EQUIVALENCE_KEYS)
@@ -245,9 +239,7 @@ async def purge_queue(channel: ChannelState, name: str) -> int:
     """Delete a queue's ready messages, and return their number."""
     name = resolve_queue_name(channel, name)
     await check_permission(channel, "queue", name, "read")
-    queue = await find_or_raise(
-        channel, lambda: lookup_queue(channel, name), no_queue_error(channel, name)
-    )
+    queue = await find_queue(channel, name)
     check_queue_owner(channel, queue)
     if stream_arguments.is_stream(queue):
         raise stream_arguments.not_supported_error("queue.purge", queue)

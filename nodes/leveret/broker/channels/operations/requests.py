@@ -31,7 +31,7 @@ from leveret.catalog.commands import (
 from leveret.catalog.model import Entity, Queue
 from leveret.task_protocol.histories.records import is_history_queue
 
-from .names import owns_queue
+from .names import lookup_queue, no_queue_error, owns_queue
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -90,15 +90,12 @@ async def ensure_event_exchange(channel: ChannelState, name: str) -> None:
         await change_catalog(channel, declare_event_exchange(name))
 
 
-async def find_or_raise(
-    channel: ChannelState, look_up: Callable[[], _LookupResult | None], error: errors.AmqpError
-) -> _LookupResult:
-    """Bring the local catalog up to date, and return `look_up()` or raise `error`."""
+async def find_queue(channel: ChannelState, name: str) -> Queue:
+    """Bring the local catalog up to date, and return the queue or raise the error 404."""
     await sync_catalog(channel)
-    found = look_up()
-    if found is None:
-        raise error
-    return found
+    if (queue := lookup_queue(channel, name)) is None:
+        raise no_queue_error(channel, name)
+    return queue
 
 
 async def find_existing(
@@ -123,7 +120,7 @@ async def sync_catalog(channel: ChannelState) -> None:
         AmqpError: 506 if no majority is reachable.
     """
     pipeline = channel.pipeline
-    if pipeline is not None and pipeline.has_passed_barrier:
+    if channel.services.catalog.is_current or (pipeline and pipeline.has_passed_barrier):
         return
     await _pass_barrier(channel)
     if pipeline is not None:
@@ -263,11 +260,15 @@ async def request_unless_deleted(
         return None
 
 
-async def fetch_queue_counts(channel: ChannelState, queue: Queue) -> QueueCounts | None:
+async def fetch_queue_counts(
+    channel: ChannelState, queue: Queue, sent: GetCounts | None = None
+) -> QueueCounts | None:
     """Count a declaration as a use of a queue. Return its counts, or None if it was deleted.
 
     If a replicated queue has no leader, return the local replica's count instead of failing. A
     program that declares all its queues at start-up can then still use its other queues.
+
+    sent: the request of the first attempt, if it is on its way already.
 
     Raises:
         AmqpError: 404 if the node of a transient queue doesn't respond.
@@ -275,16 +276,16 @@ async def fetch_queue_counts(channel: ChannelState, queue: Queue) -> QueueCounts
     services = channel.services
     # Double the timeout at each attempt, so that even a slow leader can reply. The timeouts add up
     # to `REQUEST_TIMEOUT_S`.
-    for within_s in (
-        NO_LEADER_TIMEOUT_S,
-        2 * NO_LEADER_TIMEOUT_S,
-        4 * NO_LEADER_TIMEOUT_S,
-        8 * NO_LEADER_TIMEOUT_S,
-    ):
+    for attempt in range(4):
+        within_s = NO_LEADER_TIMEOUT_S * 2**attempt
         try:
+            if sent is not None and not attempt:
+                return await sent.wait_for_reply(within_s)
             return await request_from_leader(
                 channel, queue, GetCounts(is_use=True), within_s=within_s
             )
+        except trio.TooSlowError:
+            pass
         except QueueGone:
             return None
         except errors.AmqpError as error:
