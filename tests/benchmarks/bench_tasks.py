@@ -294,11 +294,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
     parser.add_argument("--count", type=int, default=2000)
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--turns", type=int, help='run only "many" and "one", so often a round')
     parser.add_argument("--only", choices=CONTENDERS, action="append")
     parser.add_argument("--mixed", type=float, nargs="?", const=4.0, metavar="SECONDS")
     options = parser.parse_args()
-    runs = [("many", options.count), ("without", options.count)]
-    runs += [("one", options.count // 10)] * TURNS + [("chords", options.count // 20)]
+    many, one = ("many", options.count), ("one", options.count // 10)
+    runs = [many, ("without", options.count), *[one] * TURNS, ("chords", options.count // 20)]
+    if options.turns:
+        runs = [many, one] * options.turns
     found: dict[tuple[str, str], list[Figures]] = {}
     starts: dict[str, list[float]] = {}
     with ExitStack() as stack:
@@ -338,12 +341,15 @@ def main() -> None:
         values = (*row, statistics.median(starts[name]))
         print(f"{what:8}{name:24}" + "".join(f"{value:11,.1f}" for value in values))
     theirs = [name for name in starts if CONTENDERS[name][0] == CELERY]
-    for ours, name in product([one for one in starts if one not in theirs], theirs):
+    pairs = [*product([one for one in starts if one not in theirs], theirs)]
+    if "celery, RabbitMQ" in theirs:
+        pairs += [(one, "celery, RabbitMQ") for one in theirs if CONTENDERS[one][1] == "leveret"]
+    for ours, name in pairs:
         time_to_result = medians["one", ours].p50 / medians["one", name].p50
         rate = medians["many", ours].rate / medians["many", name].rate
         print(
             f"{ours} beside {name}: {time_to_result:.2f} of the time to a result, "
-            f"{rate:.1f} of the rate"
+            f"{rate:.2f} of the rate"
         )
 
 

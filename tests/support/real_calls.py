@@ -1,0 +1,98 @@
+"""Counts the Python calls of real nodes for lone requests, with trio and the standard library.
+
+Each node keeps its count in a shared file, which is read between the requests. Timers add calls to
+some requests, and to more of them on a busy machine. So each node's lowest decile is taken.
+"""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from statistics import quantiles
+
+from leveret.amqp import Properties
+from leveret.client.blocking import connect
+from tests.support.nodes import LeveretProcess, members, node
+
+REQUESTS = 100
+WAIT_S = 60
+COUNTING_NODE = """
+import mmap, signal, sys
+from leveret.cli.main import main
+
+with open(sys.argv.pop(1), "r+b") as file:
+    calls = memoryview(mmap.mmap(file.fileno(), 8)).cast("Q")
+
+def count(frame, event, argument):
+    calls[0] += 1
+
+signal.signal(signal.SIGUSR1, lambda *_: sys.settrace(count))
+main()
+"""
+
+
+@contextmanager
+def counted_requests(
+    folder: Path, size: int, *, settle_s: float = 0
+) -> Iterator[dict[str, Callable[[], float]]]:
+    """Run `size` nodes, and yield a function for each kind of request that measures its calls.
+
+    settle_s: the time for the leaders to spread, so that the middle node leads the queues.
+    """
+    nodes = members(folder, count=size) if size > 1 else [node(folder)]
+    with ExitStack() as stack:
+        for one in nodes:
+            _counter_of(one).write_bytes(bytes(8))
+            one.arguments[1:3] = ["-c", COUNTING_NODE, str(_counter_of(one))]
+            stack.callback(one.kill)
+            one.launch()
+        for one in nodes:
+            one.wait_ready()
+            one.signal(signal.SIGUSR1)
+        time.sleep(settle_s)
+        publisher, declarer, consumer = (
+            stack.enter_context(connect(nodes[at].urls, timeout_s=WAIT_S)).channel()
+            for at in (0, size // 2, -1)
+        )
+        declarer.declare_queue("empty")
+        declarer.declare_queue("used")
+        deliveries = stack.enter_context(consumer.consume("used", timeout_s=WAIT_S))
+
+        def send_message() -> None:
+            publisher.publish(bytes(1024), "used", properties=Properties(delivery_mode=2))
+            next(deliveries).ack()
+
+        requests = {
+            "empty get": partial(publisher.get, "empty"),
+            "declaration": partial(publisher.declare_queue, "empty"),
+            "lone message": send_message,
+        }
+        yield {name: partial(_calls_of, request, nodes) for name, request in requests.items()}
+
+
+def _counter_of(process: LeveretProcess) -> Path:
+    return process.log.with_suffix(".calls")
+
+
+def _calls_of(request: Callable[[], object], nodes: list[LeveretProcess]) -> float:
+    samples, before = [], _counts_at_rest(nodes)
+    for _ in range(REQUESTS):
+        request()
+        after = _counts_at_rest(nodes)
+        samples.append([new - old for new, old in zip(after, before, strict=True)])
+        before = after
+    return sum(quantiles(of_node, n=10)[0] for of_node in zip(*samples, strict=True))
+
+
+def _counts_at_rest(nodes: list[LeveretProcess]) -> list[int]:
+    """Return the counts once all nodes sleep, because they still work after their reply."""
+    deadline = time.monotonic() + WAIT_S
+    while True:
+        time.sleep(0.002)
+        if not any(") R " in Path(f"/proc/{one.pid}/stat").read_text() for one in nodes):
+            return [memoryview(_counter_of(one).read_bytes()).cast("Q")[0] for one in nodes]
+        assert time.monotonic() < deadline, "a node never rests"
