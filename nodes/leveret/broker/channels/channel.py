@@ -189,32 +189,28 @@ class Channel(ChannelState):
             self._operation = None
 
     async def _run_operation(self, operation: Awaitable[ReplyWriter | None]) -> None:
-        outcome = await self._capture_outcome(operation)
-        if outcome is not None:
-            await self.publish_handler.wait_for_responses()
-        if self._backlog and len(self._backlog) > BURST_STEPS_MAX:
-            await require_task()  # Other clients get a turn between this one's requests.
-        with current_turn().join():
-            tell(self.connection.ref, OperationDone(self, outcome))
-
-    async def _capture_outcome(
-        self, operation: Awaitable[ReplyWriter | None]
-    ) -> ReplyWriter | errors.AmqpError | None:
+        outcome: ReplyWriter | errors.AmqpError | None
         try:
-            return await operation
+            outcome = await operation
         except errors.AmqpError as error:
-            return error
+            outcome = error
         except (ChangeRefused, QueueFailed) as error:
-            return to_amqp_error(error)
+            outcome = to_amqp_error(error)
         except ActorStopped:
-            return errors.connection_forced("the node is stopping")
+            outcome = errors.connection_forced("the node is stopping")
         except Exception:  # A bug should close only this connection, not stop the node.
             log.exception(
                 "an error in Leveret interrupted a client's request, so the node closed the "
                 "client's connection; please report the stack trace",
                 extra={"connection": self.connection.session.name},
             )
-            return errors.internal_error()
+            outcome = errors.internal_error()
+        if outcome is not None:
+            await self.publish_handler.wait_for_responses()
+        if self._backlog and len(self._backlog) > BURST_STEPS_MAX:
+            await require_task()  # Other clients get a turn between this one's requests.
+        with current_turn().join():
+            tell(self.connection.ref, OperationDone(self, outcome))
 
     def on_operation_done(self, outcome: ReplyWriter | errors.AmqpError | None) -> None:
         """Report the outcome of the operation, and continue with the backlog."""

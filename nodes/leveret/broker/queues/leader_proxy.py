@@ -43,6 +43,7 @@ from .replicated.balance import AUTO_ACKNOWLEDGED
 from .replicated.ranges import split_for_peer_message
 
 LeaderRequest = Attach | Cancel | Get | GetCounts | Purge
+_WITHOUT_CONSUMER: Final = (GetCounts, Purge)
 
 REPORT_WORK: Final = 20
 """The microseconds that it takes to report a slow consumer."""
@@ -102,11 +103,9 @@ class LeaderProxy:
 
     def forward_request(self, request: LeaderRequest) -> None:
         """Send a request to the leader. It is resent if the leader changes before replying."""
-        if isinstance(request, GetCounts | Purge):
-            self._send_request(request)
-            return
-        number = request.consumer.number
+        earlier = None
         if isinstance(request, Attach) and request.is_reattach:
+            number = request.consumer.number
             if self._pending_reattach_counts[number] > 1:
                 # Skip this reattach, because a later one is on its way. The later one wouldn't list
                 # the messages delivered in between.
@@ -117,17 +116,15 @@ class LeaderProxy:
             if isinstance(earlier, Attach):
                 earlier.update_from(request)
                 request, earlier = earlier, None
-            self._send_request(request)
-            # Resend it with a new request ID, so that a reply to the old ID is ignored.
-            if earlier is not None:
-                self._send_request(earlier)
-            return
         self._send_request(request)
+        # Resend it with a new request ID, so that a reply to the old ID is ignored.
+        if earlier is not None:
+            self._send_request(earlier)
 
     def _send_request(self, request: LeaderRequest) -> None:
         self._actor_state.last_request_number = number = self._actor_state.last_request_number + 1
         self._pending_requests[number] = request
-        if not isinstance(request, GetCounts | Purge):
+        if not isinstance(request, _WITHOUT_CONSUMER):
             consumer = request.consumer
             if isinstance(request, Attach):
                 self._attachments[consumer.number] = number
@@ -165,7 +162,7 @@ class LeaderProxy:
         buffers, self.read_ahead_buffers = self.read_ahead_buffers, {}
         waiting, self._pending_requests = self._pending_requests, {}
         for number, request in waiting.items():
-            if isinstance(request, GetCounts | Purge):
+            if isinstance(request, _WITHOUT_CONSUMER):
                 if not request.is_withdrawn:
                     self._pending_requests[number] = request
             elif self._request_by_consumer.get(request.consumer.number) == number:
@@ -179,7 +176,7 @@ class LeaderProxy:
             self.unnotified += zip(numbers, map(buffers.get, numbers), strict=True)
             self.notify_consumers()
         for number, request in list(self._pending_requests.items()):
-            if isinstance(request, GetCounts | Purge):
+            if isinstance(request, _WITHOUT_CONSUMER):
                 del self._pending_requests[number]
                 self._send_request(request)
 
@@ -291,11 +288,17 @@ class LeaderProxy:
             holder.pending_get_lease = self._lease if self._lapses.is_watching else None
         del self._pending_requests[request_id]
         if (
-            not isinstance(request, GetCounts | Purge)
+            not isinstance(request, _WITHOUT_CONSUMER)
             and self._request_by_consumer.get(request.consumer.number) == request_id
         ):
             del self._request_by_consumer[request.consumer.number]
         match request, answer:
+            case Get(), protocol.GetEmpty():
+                request.reply(None)
+            case Get(), protocol.GetOk():
+                request.reply(answer)
+            case GetCounts(), protocol.QueueCounts():
+                request.reply(answer)
             case ((Attach() | Cancel()), protocol.Done()):
                 request.reply(None)
             case Attach(), protocol.StreamAttached():
@@ -312,12 +315,6 @@ class LeaderProxy:
                         request.consumer.connection,
                         ConsumerCancelled(self._uid, request.consumer),
                     )
-            case Get(), protocol.GetEmpty():
-                request.reply(None)
-            case Get(), protocol.GetOk():
-                request.reply(answer)
-            case GetCounts(), protocol.QueueCounts():
-                request.reply(answer)
             case Purge(), protocol.Purged():
                 request.reply(answer.count)
 
@@ -433,6 +430,14 @@ class LeaderProxy:
 def _encode_request(request: LeaderRequest, request_id: int) -> Iterator[protocol.ToLeader]:
     """Yield, in order, the protocol messages that send `request` to the leader."""
     match request:
+        case Get():
+            yield protocol.Get(request_id, request.consumer.number, no_ack=False)
+        case GetCounts() if request.matching is not None and request.matching.selector is not None:
+            yield protocol.CountMatches(request_id, request.matching.number)
+        case GetCounts(includes_waiting=True):
+            yield protocol.CountWaiting(request_id)
+        case GetCounts():
+            yield (protocol.GetCounts if request.is_use else protocol.PeekCounts)(request_id)
         case Attach() if request.consumer.stream is not None:
             consumer = request.consumer
             wanted = request.consumer.stream.filter
@@ -482,14 +487,6 @@ def _encode_request(request: LeaderRequest, request_id: int) -> Iterator[protoco
                 yield protocol.EnableReadAhead(consumer.number)
         case Cancel():
             yield protocol.Cancel(request_id, request.consumer.number)
-        case Get():
-            yield protocol.Get(request_id, request.consumer.number, no_ack=False)
-        case GetCounts() if request.matching is not None and request.matching.selector is not None:
-            yield protocol.CountMatches(request_id, request.matching.number)
-        case GetCounts(includes_waiting=True):
-            yield protocol.CountWaiting(request_id)
-        case GetCounts():
-            yield (protocol.GetCounts if request.is_use else protocol.PeekCounts)(request_id)
         case Purge() if request.id:
             yield protocol.PurgeWithId(request_id, request.id)
         case Purge():

@@ -271,10 +271,8 @@ class ExclusiveUseConflict(Exception):
 class QueueRequest(Request[R]):
     """A request that only the queue's leader can answer."""
 
-    def __init__(self) -> None:
-        super().__init__()
-        self.is_withdrawn = False
-        """Whether the caller has stopped waiting, so that the request must not be resent."""
+    is_withdrawn = False
+    """Whether the caller has stopped waiting, so that the request must not be resent."""
 
 
 class Attach(QueueRequest[None]):

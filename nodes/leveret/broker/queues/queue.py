@@ -110,7 +110,9 @@ REPAIR_WAIT_RANGE_S: Final = (0.05, 1.0)
 DEAD_LETTER_WORK: Final = 100
 """The microseconds that a completed dead letter takes, because it publishes the next one."""
 
-_MESSAGES_WITHOUT_FLUSH: Final = frozenset((PublishBatch, Settle, CommandsApplied, PeerMessage))
+_MESSAGES_WITHOUT_FLUSH: Final = frozenset(
+    (PublishBatch, Settle, CommandsApplied, PeerMessage, Get, GetCounts)
+)
 """The messages that need a flush of the leader only in some cases, or never."""
 _ONLY_SETTLED: Final = frozenset((machine.Settled,))
 
@@ -196,8 +198,7 @@ class QueueActor(Actor[QueueMessage]):
             self._context.refresh_features(self.uid)
         if self._features is not self._actor_state.features and not self._is_released:
             self._adopt_features()
-        kind = type(message)
-        if kind not in _MESSAGES_WITHOUT_FLUSH:
+        if type(message) not in _MESSAGES_WITHOUT_FLUSH:
             self._needs_leader_flush = True
         match message:  # The most frequent messages come first.
             case CommandsApplied():
@@ -213,7 +214,7 @@ class QueueActor(Actor[QueueMessage]):
                 if self._leader is not None:
                     self._leader.on_applied(effects)
                 if _ONLY_SETTLED.issuperset(map(type, effects)):
-                    self._on_room_freed()
+                    self._flush_unless_drained()
                 else:
                     self._needs_leader_flush = True
                 if later:
@@ -221,7 +222,7 @@ class QueueActor(Actor[QueueMessage]):
             case PeerMessage():
                 self._on_peer_message(message.node, message.body)
                 if type(message.body) is protocol.ReleaseSettled:
-                    self._on_room_freed()
+                    self._flush_unless_drained()
                 else:
                     self._needs_leader_flush = True
             case DeadLetter() if message.is_completion_for(self.uid):
@@ -247,12 +248,20 @@ class QueueActor(Actor[QueueMessage]):
                     queue_leader.release_acked(self._context.node, message.sequences)
                     # If the ack isn't urgent, no message is waiting for the freed credit.
                     if message.is_urgent:
-                        self._on_room_freed()
+                        self._flush_unless_drained()
                 else:
                     release = protocol.ReleaseSettled(message.sequences)
                     self._send_in_parts(release, is_urgent=message.is_urgent)
                 for number in self._proxy.read_ahead_buffers:
                     self._proxy.deliver_buffered(number, message.sequences)
+            case Get() | GetCounts() | Attach() | Cancel() | Purge():
+                self._flush_unless_drained()
+                if isinstance(message, Attach) and not message.consumer.durability.waits_for_sync:
+                    self._batcher.has_no_sync_consumer = True
+                if self._is_deleted:
+                    message.fail(QueueGone())
+                else:
+                    self._proxy.forward_request(message)
             case ConfirmedSettle():
                 self._settle_confirmed(message)
             case RecoveryTick():
@@ -283,13 +292,6 @@ class QueueActor(Actor[QueueMessage]):
                 self._proxy.return_buffered(message.consumer)
                 self._proxy.read_ahead_buffers.pop(message.consumer, None)
                 self._send_to_leader(message)
-            case Attach() | Get() | Cancel() | GetCounts() | Purge():
-                if isinstance(message, Attach) and not message.consumer.durability.waits_for_sync:
-                    self._batcher.has_no_sync_consumer = True
-                if self._is_deleted:
-                    message.fail(QueueGone())
-                else:
-                    self._proxy.forward_request(message)
             case LeaderAction():
                 self._handle_action(message)
             case Detach():
@@ -333,6 +335,7 @@ class QueueActor(Actor[QueueMessage]):
         if self._leader is not None:
             self._leader.rule_check.features = self._features
             self._leader.set_features(self._features)
+            self._needs_leader_flush = True
 
     def flush(self) -> Coroutine[Any, Any, None] | None:
         """Submit the collected publishes and acks, and deliver ready messages."""
@@ -389,8 +392,8 @@ class QueueActor(Actor[QueueMessage]):
         for message in self.ref.take_if_all(CommandsApplied):
             self.receive(message)
 
-    def _on_room_freed(self) -> None:
-        """Flush after an acknowledgement, unless this node leads and nothing waits for one."""
+    def _flush_unless_drained(self) -> None:
+        """Ask for a flush. An ack, a get or a count leaves a drained leader nothing to do."""
         if self._leader is None or not self._leader.is_drained:
             self._needs_leader_flush = True
 

@@ -161,7 +161,7 @@ class Leader(ABC):
 
     @property
     def is_drained(self) -> bool:
-        """Whether nothing waits for acknowledgements, so that they need no flush."""
+        """Whether no message is ready, and no work waits for a flush."""
         return False
 
     def count_unready(self) -> dict[str, int]:

@@ -82,8 +82,8 @@ class Deliverer:
         dropped: list[int] = []
         for consumer, deliveries in dispatcher.dispatch(self._sender.can_send_to):
             if consumer.no_ack:
-                dropped += [delivery.sequence for delivery in deliveries]
-            self._sender.deliver(consumer, deliveries, partial(self._make_delivery_batch, consumer))
+                dropped += map(_sequence_of, deliveries)
+            self._sender.deliver(consumer, deliveries, partial(self.read_batch, consumer))
             if dispatcher.is_crowded:
                 dispatcher.park_if_busy(consumer)
         if dispatcher.has_more_to_dispatch or (
@@ -154,14 +154,12 @@ class Deliverer:
         for resume in waiting if is_leader else ():
             resume()
 
-    def _make_delivery_batch(
-        self, consumer: Consumer, deliveries: Sequence[Delivery]
-    ) -> DeliveryBatch:
+    def read_batch(self, consumer: Consumer, deliveries: Sequence[Delivery]) -> DeliveryBatch:
         """Return the sequence numbers, redelivered flags and records to send.
 
         Bytes added to the stored messages count toward the consumer's window, too.
         """
-        state, records = self._messages.state, self.read_deliveries(deliveries)
+        state, records = self._messages.state, read_records(self._log, deliveries)
         if (
             self._messages.features.tracks_delivery_count
             or self._messages.groups is not None
@@ -169,24 +167,23 @@ class Deliverer:
             or state.notes
             or self._annotations.recent_notes
         ):
-            stored = sum(delivery.location.size for delivery in deliveries)
+            stored = sum(map(len, records))
+            self._add_headers(deliveries, records)
             consumer.unwritten_bytes += sum(map(len, records)) - stored
-        return (
-            list(map(_sequence_of, deliveries)),
-            list(map(_redelivered_of, deliveries)),
-            records,
-        )
+        return list(map(_sequence_of, deliveries)), list(map(_redelivered_of, deliveries)), records
 
-    def read_deliveries(self, deliveries: Sequence[Delivery]) -> list[bytes | memoryview]:
-        """Read messages from the log, and add annotations, delivery counts and fencing tokens."""
-        state, records = self._messages.state, read_records(self._log, deliveries)
+    def _add_headers(
+        self, deliveries: Sequence[Delivery], records: list[bytes | memoryview]
+    ) -> None:
+        """Add annotations, delivery counts and fencing tokens to `records`."""
+        state = self._messages.state
         if "due" in state.attribute_names:  # A consumer may pass the message on.
             for at, delivery in enumerate(deliveries):
                 if state.attribute("due", delivery.sequence):
                     records[at] = mark_delay_elapsed(records[at])
         if state.notes or self._annotations.recent_notes:
             merged = partial(self._annotations.merge_into, state)
-            records = list(map(merged, map(_sequence_of, deliveries), records))
+            records[:] = list(map(merged, map(_sequence_of, deliveries), records))
         if self._messages.features.tracks_delivery_count:
             for at, delivery in enumerate(deliveries):
                 count = state.requeue_counts.get(delivery.sequence, 0)
@@ -196,4 +193,3 @@ class Deliverer:
                 if groups.is_ordered(delivery.sequence):
                     token = Long(next(self.fencing_tokens))
                     records[at] = with_header(records[at], FENCING_TOKEN_HEADER, token)
-        return records

@@ -39,6 +39,7 @@ class Dispatcher:
     def __init__(self, messages: MessageTracker) -> None:
         self.messages = messages
         self._subscribed: dict[Consumer, None] = {}
+        self.subscribed_count = 0
         self._round_robins: dict[int, OrderedDict[Consumer, None]] = {}
         """The subscribed consumers of each priority, in the order in which they are served."""
         self._priorities: list[int] = []
@@ -73,7 +74,8 @@ class Dispatcher:
                 if left.key != consumer.key and left.newest_delivered > consumer.newest_delivered:
                     consumer.newest_delivered = left.newest_delivered
             self._subscribed[consumer] = None
-            self.is_crowded |= len(self._subscribed) >= PARKING_CONSUMERS_MIN
+            self.subscribed_count = len(self._subscribed)
+            self.is_crowded |= self.subscribed_count >= PARKING_CONSUMERS_MIN
             self._join_round_robin(consumer)
 
     def _join_round_robin(self, consumer: Consumer) -> None:
@@ -106,6 +108,7 @@ class Dispatcher:
             self.unpark(consumer)
             self.messages.unparked.pop(consumer, None)
             del self._subscribed[consumer], self._round_robins[consumer.priority][consumer]
+            self.subscribed_count = len(self._subscribed)
             if not self._round_robins[consumer.priority]:
                 del self._round_robins[consumer.priority]
                 del self._priorities[bisect_left(self._priorities, consumer.priority)]
@@ -121,11 +124,6 @@ class Dispatcher:
         # the earlier ones, too.
         earlier = sorted(self._departed, key=lambda one: one.newest_delivered)
         self._departed = (*earlier[-1:], consumer)
-
-    @property
-    def subscribed_count(self) -> int:
-        """The number of subscribed consumers."""
-        return len(self._subscribed)
 
     @property
     def only_consumer(self) -> Consumer | None:

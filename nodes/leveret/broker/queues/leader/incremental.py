@@ -1,4 +1,4 @@
-"""Helpers that let a queue's leader defer work: in steps, until a commit, or by timer."""
+"""Helpers that let a queue's leader defer work: in steps, or by timer."""
 
 from __future__ import annotations
 
@@ -93,42 +93,6 @@ class StepPacer:
     def _on_admitted(self) -> None:
         self._is_waiting = False
         self._resume()
-
-
-class PendingRequeues:
-    """Tracks uncommitted requeue commands, and the requests that wait for them.
-
-    A requeued message isn't ready until the log has counted the requeue. A client that requeues a
-    message and then calls basic.get must still find it, so that request has to wait.
-    """
-
-    def __init__(self) -> None:
-        self._submitted = 0
-        self._applied = 0
-        self._waiting: list[tuple[int, Callable[[], None]]] = []
-        """Callbacks, each with the number of commands that must be applied first."""
-
-    @property
-    def is_any_pending(self) -> bool:
-        """Whether the log has yet to apply a requeue."""
-        return self._applied < self._submitted
-
-    def on_submitted(self) -> None:
-        """Record that another requeue was submitted to the log."""
-        self._submitted += 1
-
-    def on_applied(self) -> None:
-        """Record that the next requeue was applied, and run the callbacks that waited for it."""
-        self._applied += 1
-        while self._waiting and self._waiting[0][0] <= self._applied:
-            self._waiting.pop(0)[1]()
-
-    def when_applied(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once all requeues submitted so far are applied, possibly at once."""
-        if self._applied == self._submitted:
-            callback()
-        else:
-            self._waiting.append((self._submitted, callback))
 
 
 class TimedPart(Protocol):

@@ -36,7 +36,7 @@ from .consumer import Consumer, ConsumerKey
 from .consumer_timeouts import ConsumerTimeouts
 from .deliverer import Deliverer
 from .dispatch import Dispatcher
-from .incremental import IncrementalWork, PendingRequeues, StepPacer
+from .incremental import IncrementalWork, StepPacer
 from .limits import BURST_MAX, BodySizeMeasurer
 from .read_ahead import ReadAhead
 from .requeue_sample import RequeueSample
@@ -74,9 +74,9 @@ class QueueLeader(Leader):
         "_lapses",
         "_may_read_ahead",
         "_move_labels",
-        "_pending_requeues",
         "_pending_revocations",
         "_read_ahead",
+        "_requeue_waiters",
         "_requeues_before_successor",
         "_resume",
         "_state",
@@ -142,7 +142,8 @@ class QueueLeader(Leader):
         self.incremental_work = IncrementalWork()
         """Long jobs, such as a purge, that run in steps so that other queues aren't blocked."""
         self._step_pacer: StepPacer | None = None
-        self._pending_requeues = PendingRequeues()
+        self._requeue_waiters: list[Callable[[], None]] | None = None
+        """What waits until the log has counted the latest requeue. None if it already has."""
         self._requeues_before_successor = 0
         """The number of pending requeues that the next consumer must wait for."""
         self._claimed_sequences: dict[ConsumerKey, list[int]] = {}
@@ -208,12 +209,13 @@ class QueueLeader(Leader):
 
     @property
     def is_drained(self) -> bool:
-        """Whether nothing waits for acknowledgements, so that they need no flush."""
+        """Whether no message is ready, and no work waits for a flush."""
         messages = self.messages
         return not (
             messages.ready.cursor < self._state.next_sequence
             or messages.ready.returned_heap
             or messages.has_attributes
+            or messages.selections
             or self._features.limit is not None
             or self.incremental_work.pending_jobs
             or self._deliverer.deferred_requests
@@ -430,19 +432,21 @@ class QueueLeader(Leader):
         if delivered and (self._features.tracks_delivery_count or retry is not None):
             taken = self.messages.withdraw_held(consumer, sequences, is_requeue=True)
             if taken:
-                self._pending_requeues.on_submitted()
+                self._requeue_waiters = []
                 self._log.submit(
                     machine.count_requeue(self.uid, to_ranges(taken), retry),
-                    partial(self._on_requeue_applied, taken),
+                    partial(self._on_requeue_applied, taken, self._requeue_waiters),
                 )
                 # A consumer that takes over the whole queue must get these messages first.
                 has_successor = failed and (
                     self._features.single_active_consumer or not self.dispatcher.subscribed_count
                 )
                 # A requeue in several steps must look like a single one.
-                if has_successor or self.incremental_work.pending_jobs:
+                if self._requeue_waiters is not None and (
+                    has_successor or self.incremental_work.pending_jobs
+                ):
                     self._requeues_before_successor += 1
-                    self._pending_requeues.when_applied(self._release_successor)
+                    self._requeue_waiters.append(self._release_successor)
         else:
             self.messages.requeue(consumer, sequences, delivered=delivered)
 
@@ -454,17 +458,33 @@ class QueueLeader(Leader):
     def _release_successor(self) -> None:
         self._requeues_before_successor -= 1
 
-    def _on_requeue_applied(self, sequences: Sequence[int], _: object) -> None:
+    def _on_requeue_applied(
+        self, sequences: Sequence[int], waiters: list[Callable[[], None]], _: object
+    ) -> None:
         """Make requeued messages ready, now that the log has updated their delivery counts.
 
         This is driven by the command's reply rather than its effect. The effect arrives later,
         perhaps after the messages were delivered again.
         """
+
+        def resume_waiters() -> None:
+            if waiters is self._requeue_waiters:
+                self._requeue_waiters = None
+            for resume in waiters:
+                resume()
+
         if self.is_current:
-            self.incremental_work.run(
-                self.settler.finish_requeue, sequences, self._pending_requeues.on_applied
-            )
+            self.incremental_work.run(self.settler.finish_requeue, sequences, resume_waiters)
             self.schedule_flush()
+
+    def _call_when_returned(self, request: Callable[[], None]) -> None:
+        """Call `request` once the requeued and the read-ahead messages are ready again."""
+        if self._requeue_waiters is not None:
+            self._requeue_waiters.append(partial(self._deliverer.call_after_recall, request))
+        elif self._may_read_ahead:
+            self._deliverer.call_after_recall(request)
+        else:
+            request()
 
     def _run_timers(self, now_ms: int) -> None:
         """Run the background work that is due, and set the timer for the next deadline."""
@@ -563,64 +583,62 @@ class QueueLeader(Leader):
 
     def handle_message(self, node: int, message: protocol.ToLeader) -> None:
         """Handle a message from the queue's actor on `node`."""
-        match message:
-            case protocol.DeliveriesWritten():
-                consumer = self.dispatcher.consumers.get((node, message.consumer))
-                if consumer is not None and consumer.attachment == message.attachment:
+        consumer = self.dispatcher.consumers.get((node, getattr(message, "consumer", -1)))
+        match message:  # The most frequent messages come first.
+            case protocol.ReleaseSettled():
+                self.release_acked(node, message.sequences)
+            case protocol.Get():
+                self.polled_ms = self.auto_deleter.last_used_ms = self._log.now_ms()
+                holder = consumer or self._add_get_consumer(node, message)
+                self._call_when_returned(partial(self._handle_get, holder, message.request))
+            case protocol.GetCounts():
+                if type(message) is protocol.GetCounts:
+                    self.auto_deleter.last_used_ms = self._log.now_ms()
+                if self._requeue_waiters is None:
+                    self._handle_count(node, message)
+                else:  # The log replies before it sends its effects, which `ready_count` needs.
+                    count = partial(self._handle_count, node, message)
+                    self._requeue_waiters.append(partial(self.defer_while_busy, count))
+            case protocol.DeliveriesWritten() if consumer:
+                if consumer.attachment == message.attachment:
                     self.dispatcher.on_written(consumer, message.count, message.size_bytes)
                     if node != self._context.node:
                         consumer.scale_window(message.count, message.size_bytes, self._log.now_ms())
-            case protocol.ReleaseSettled():
-                self.release_acked(node, message.sequences)
-            case protocol.Requeue():
-                consumer = self.dispatcher.consumers.get((node, message.consumer))
-                if consumer is not None and isinstance(message, protocol.RequeueInOrder):
-                    consumer.deferred_requeues += message.sequences
-                    self._read_ahead.recall_before_requeue(consumer, message)
-                    self._deliverer.call_after_recall(partial(self._requeue_deferred, consumer))
-                elif consumer is not None and isinstance(message, protocol.Release):
-                    release = partial(self.messages.release, consumer, marks=message.delivered)
-                    self.incremental_work.run(release, message.sequences)
-                elif consumer is not None:
-                    requeue = partial(self._requeue, consumer, delivered=message.delivered)
-                    self.incremental_work.run(requeue, message.sequences)
-            case protocol.SeenByClient():
-                consumer = self.dispatcher.consumers.get((node, message.consumer))
-                if consumer is not None:
-                    if (seen := consumer.seen_by_client) is None:
-                        seen = consumer.seen_by_client = set()
-                    self.incremental_work.run(seen.update, message.sequences)
-            case protocol.Reject():
-                consumer = self.dispatcher.consumers.get((node, message.consumer))
-                if consumer is not None:
-                    self.incremental_work.run(
-                        partial(self.settler.reject, consumer), message.sequences
-                    )
+            case protocol.RequeueInOrder() if consumer:
+                consumer.deferred_requeues += message.sequences
+                self._read_ahead.recall_before_requeue(consumer, message)
+                self._deliverer.call_after_recall(partial(self._requeue_deferred, consumer))
+            case protocol.Release() if consumer:
+                release = partial(self.messages.release, consumer, marks=message.delivered)
+                self.incremental_work.run(release, message.sequences)
+            case protocol.Requeue() if consumer:
+                requeue = partial(self._requeue, consumer, delivered=message.delivered)
+                self.incremental_work.run(requeue, message.sequences)
+            case protocol.SeenByClient() if consumer:
+                if (seen := consumer.seen_by_client) is None:
+                    seen = consumer.seen_by_client = set()
+                self.incremental_work.run(seen.update, message.sequences)
+            case protocol.Reject() if consumer:
+                self.incremental_work.run(partial(self.settler.reject, consumer), message.sequences)
             case protocol.RecentlyRejected():
                 self.incremental_work.run(self.settler.reject_ready, message.sequences)
             case protocol.Annotate():
                 self.incremental_work.run(partial(self._annotate, node, message), message.sequences)
             case protocol.ClaimHeld():
-                self._claimed_sequences.setdefault((node, message.consumer), []).extend(
-                    message.sequences
-                )
-            case protocol.AdjustPrefetch():
-                consumer = self.dispatcher.consumers.get((node, message.consumer))
-                if consumer is not None:
-                    consumer.prefetch, consumer.paused = message.prefetch, message.paused
-                    self.dispatcher.unpark(consumer)
-                    # The channel now has a channel-wide prefetch limit, which rules out read-ahead.
-                    consumer.reads_ahead = False
-            case protocol.EnableReadAhead():
-                consumer = self.dispatcher.consumers.get((node, message.consumer))
-                if consumer is not None:
-                    consumer.reads_ahead = node != self._context.node
-                    self._may_read_ahead |= consumer.reads_ahead
+                claimed = self._claimed_sequences.setdefault((node, message.consumer), [])
+                claimed += message.sequences
+            case protocol.AdjustPrefetch() if consumer:
+                consumer.prefetch, consumer.paused = message.prefetch, message.paused
+                self.dispatcher.unpark(consumer)
+                # The channel now has a channel-wide prefetch limit, which rules out read-ahead.
+                consumer.reads_ahead = False
+            case protocol.EnableReadAhead() if consumer:
+                consumer.reads_ahead = node != self._context.node
+                self._may_read_ahead |= consumer.reads_ahead
             case protocol.Detach():
                 self._claimed_sequences.pop((node, message.consumer), None)
-                self._remove_consumer(self.dispatcher.consumers.get((node, message.consumer)))
+                self._remove_consumer(consumer)
             case protocol.Cancel():
-                consumer = self.dispatcher.consumers.get((node, message.consumer))
                 subscribed_before = self.dispatcher.subscribed_count
                 if consumer is not None:
                     self.dispatcher.unsubscribe(consumer)
@@ -634,13 +652,6 @@ class QueueLeader(Leader):
                 self.auto_deleter.on_consumers_changed()
                 self.messages.now_ms = self.auto_deleter.last_used_ms
                 self._attach_consumer(node, message)
-            case protocol.Get():
-                self.polled_ms = self.auto_deleter.last_used_ms = self._log.now_ms()
-                holder = self._basic_get_consumer(node, message)
-                take = partial(self._handle_get, holder, message.request)
-                self._pending_requeues.when_applied(
-                    partial(self._deliverer.call_after_recall, take)
-                )
             case protocol.KnownConsumers():
                 known = self.dispatcher.reattaching[node] = set(message.consumers)
                 for key in [
@@ -652,20 +663,9 @@ class QueueLeader(Leader):
                         self._remove_consumer(consumer)
             case protocol.UndeliveredFrom() if message.term == self.trusted_handoff_term:
                 self.messages.ready.lower_watermark(message.first_undelivered)
-            case protocol.GetCounts():
-                if type(message) is protocol.GetCounts:
-                    self.auto_deleter.last_used_ms = self._log.now_ms()
-                count = partial(self._handle_count, node, message)
-                if self._pending_requeues.is_any_pending:
-                    # The log replies before it sends its effects, which `ready_count` needs.
-                    count = partial(self.defer_while_busy, count)
-                self._pending_requeues.when_applied(count)
             case protocol.Purge():
                 self.auto_deleter.last_used_ms = self._log.now_ms()
-                purge = partial(self._purge, node, message)
-                self._pending_requeues.when_applied(
-                    partial(self._deliverer.call_after_recall, purge)
-                )
+                self._call_when_returned(partial(self._purge, node, message))
 
     def _attach_consumer(self, node: int, message: protocol.Attach) -> None:
         key = node, message.consumer
@@ -732,12 +732,12 @@ class QueueLeader(Leader):
         # The reply renews a lease, so it must wait if another node may lead.
         barrier = self._lapse_barrier
         is_in_doubt = barrier is not None and barrier.must_wait(self._resume)
-        if not is_in_doubt:
+        if not (is_in_doubt or self.is_drained):
             self._dispatch_before_request()
         if is_in_doubt or self._is_count_too_high:
             self._deliverer.deferred_requests.append(partial(self._handle_count, node, message))
             return
-        ready = self.ready_count + self._read_ahead.buffered_count
+        ready = self.ready_count + (self._read_ahead.buffered_count if self._may_read_ahead else 0)
         if isinstance(message, protocol.CountWaiting):
             ready += len(self.messages.timers.delayed) + self.dead_letterer.waiting_count
         elif isinstance(message, protocol.CountMatches):
@@ -754,32 +754,29 @@ class QueueLeader(Leader):
         counts = protocol.QueueCounts(ready, self.unacked, self.dispatcher.subscribed_count)
         self._sender.send_reply(node, message.request, counts)
 
-    def _basic_get_consumer(self, node: int, get: protocol.Get) -> Consumer:
-        """Return the pseudo-consumer that holds a channel's basic.get messages."""
+    def _add_get_consumer(self, node: int, get: protocol.Get) -> Consumer:
+        """Add the pseudo-consumer that holds a channel's basic.get messages."""
         key, no_ack = (node, get.consumer), get.no_ack
-        holder = self.dispatcher.consumers.get(key)
-        if holder is None:
-            holder = Consumer(
-                key, prefetch=0, no_ack=no_ack, exclusive=False, attachment=get.request
-            )
-            self.dispatcher.add_consumer(holder, is_subscribed=False)
-            if not no_ack:
-                self._timeouts.add_consumer(holder, self._log.now_ms())
+        holder = Consumer(key, prefetch=0, no_ack=no_ack, exclusive=False, attachment=get.request)
+        self.dispatcher.add_consumer(holder, is_subscribed=False)
+        if not no_ack:
+            self._timeouts.add_consumer(holder, self.polled_ms)
         return holder
 
     def _handle_get(self, holder: Consumer, request: int, *, awaits_acks: bool = True) -> None:
         key, no_ack = holder.key, holder.no_ack
         if self.dispatcher.consumers.get(key) is not holder:
             return  # The channel closed or reattached while this request was waiting.
-        self._dispatch_before_request()
+        if not (is_drained := self.is_drained):
+            self._dispatch_before_request()
         if self.is_busy:
             self._deliverer.deferred_requests.append(partial(self._handle_get, holder, request))
-            return
-        delivery = None if self._state.is_paused else self.messages.order.next_for_get()
-        if delivery is not None:
+        elif is_drained:
+            self._sender.send_reply(key[0], request, protocol.GetEmpty())
+        elif not self._state.is_paused and (delivery := self.messages.order.next_for_get()):
             delivery = self.messages.assign(holder, delivery)
-            self.dispatcher.on_written(holder, 1, delivery.location.size)
-            (record,) = self._deliverer.read_deliveries((delivery,))
+            _, _, (record,) = self._deliverer.read_batch(holder, (delivery,))
+            self.dispatcher.on_written(holder, 1, len(record))
             # Drop the message only after reading it, because a log may discard it at once.
             if no_ack:
                 self.settler.drop((delivery.sequence,), AUTO_ACKNOWLEDGED)

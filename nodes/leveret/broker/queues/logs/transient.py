@@ -101,7 +101,9 @@ class LocalTransientLog:
         self._entries[self._index] = command = bytes(command)
         self.entry_bytes += len(command)
         reply = self._machine.apply(self._index, self.now_ms(), command, 0)
-        if len(self._entries) >= self._sweep_at_entries or self._is_sweep_worth_it():
+        if len(self._entries) >= self._sweep_at_entries or (
+            self.entry_bytes >= SWEEP_SLACK_BYTES and self._is_sweep_worth_it()
+        ):
             self._sweep_dead_entries()
         if self._spilled is not None:
             self._spilled.reclaim()

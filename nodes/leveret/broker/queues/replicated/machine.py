@@ -83,6 +83,7 @@ from operator import ne, sub
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import msgpack
+import msgspec
 
 from leveret.actors.pacing import Steps, run_at_once
 from leveret.broker.queues.features import DelayedRetry, LengthLimit
@@ -165,91 +166,56 @@ _pack: Final = msgpack.Packer().pack
 """The MessagePack encoder for all commands. It is shared, because creating one is slow."""
 
 
-class Enqueued:
+class Effect(msgspec.Struct):
+    """A change to queue `uid` that its leader has to act on."""
+
+    uid: int
+
+
+class Enqueued(Effect):
     """The effect of appending `count` messages, starting at sequence number `first`."""
 
-    __slots__ = ("count", "first", "uid")
-
-    def __init__(self, uid: int, first: int, count: int) -> None:
-        self.uid, self.first, self.count = uid, first, count
+    first: int
+    count: int
 
 
-class Settled:
+class Settled(Effect):
     """The effect of removing the messages in `ranges`."""
 
-    __slots__ = ("ranges", "uid")
-
-    def __init__(self, uid: int, ranges: list[Range]) -> None:
-        self.uid, self.ranges = uid, ranges
+    ranges: list[Range]
 
 
-class WatermarkAdvanced:
+class WatermarkAdvanced(Effect):
     """The effect of advancing the delivery watermark.
 
     Messages below `sequence` may be delivered.
     """
 
-    __slots__ = ("sequence", "uid")
-
-    def __init__(self, uid: int, sequence: int) -> None:
-        self.uid, self.sequence = uid, sequence
+    sequence: int
 
 
-class RequeueCounted:
+class RequeueCounted(Effect):
     """The effect of incrementing the delivery counts of the messages in `ranges`."""
 
-    __slots__ = ("ranges", "uid")
-
-    def __init__(self, uid: int, ranges: list[Range]) -> None:
-        self.uid, self.ranges = uid, ranges
+    ranges: list[Range]
 
 
-class PauseChanged:
+class PauseChanged(Effect):
     """The effect of pausing or resuming a queue's deliveries."""
 
-    __slots__ = ("uid",)
 
-    def __init__(self, uid: int) -> None:
-        self.uid = uid
-
-
-class GroupPauseChanged:
+class GroupPauseChanged(Effect):
     """The effect of pausing or resuming the message group `name`."""
 
-    __slots__ = ("name", "uid")
-
-    def __init__(self, uid: int, name: bytes) -> None:
-        self.uid, self.name = uid, name
+    name: bytes
 
 
-class RoomChanged:
+class RoomChanged(Effect):
     """The effect of recording the body sizes of more messages, or of setting the intake."""
 
-    __slots__ = ("uid",)
 
-    def __init__(self, uid: int) -> None:
-        self.uid = uid
-
-
-class ConsumerGroupChanged:
+class ConsumerGroupChanged(Effect):
     """The effect of a change to one of a stream's consumer groups."""
-
-    __slots__ = ("uid",)
-
-    def __init__(self, uid: int) -> None:
-        self.uid = uid
-
-
-Effect = (
-    Enqueued
-    | Settled
-    | WatermarkAdvanced
-    | RequeueCounted
-    | PauseChanged
-    | GroupPauseChanged
-    | RoomChanged
-    | ConsumerGroupChanged
-)
 
 
 def full_reply(accepted_count: int) -> tuple[str, int]:

@@ -19,7 +19,7 @@ from bisect import bisect_left, bisect_right
 from functools import partial
 from heapq import merge
 from itertools import accumulate, compress, islice, starmap
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, cast
 
 from .admission import Intake, Presumed
@@ -135,9 +135,6 @@ class MessageBlock:
         self.removed_flags: bytearray | None = None
         self.attributes: AttributeColumns = {}
         self.live_count = 0
-
-    def __len__(self) -> int:
-        return len(self.sizes)
 
     def append(
         self, entry: int, offsets: list[int], sizes: array[int], attributes: AttributeColumns
@@ -522,7 +519,7 @@ class QueueState:
             return last.first_sequence
         entry: int | None = None
         for block in reversed(self._blocks):
-            for at in reversed(range(len(block))):
+            for at in reversed(range(len(block.sizes))):
                 if block.removed_flags is not None and block.removed_flags[at]:
                     continue
                 if entry is None:
@@ -553,7 +550,7 @@ class QueueState:
         column = block.attributes.get(name)
         if column is None:
             column = block.attributes[name] = array(ATTRIBUTE_TYPECODES[name])
-            column.extend((0,) * len(block))
+            column.extend((0,) * len(block.sizes))
         column[sequence - block.first_sequence] = value
         self.attribute_names.add(name)
 
@@ -608,7 +605,7 @@ class QueueState:
         for block_index in range(position, len(self._blocks)):
             block = self._blocks[block_index]
             start = max(sequence - block.first_sequence, 0)
-            for at in range(start, len(block)):
+            for at in range(start, len(block.sizes)):
                 if block.removed_flags is None or not block.removed_flags[at]:
                     yield (
                         block.first_sequence + at,
@@ -640,7 +637,7 @@ class QueueState:
             column = block.attributes.get("body")
             if column is not None and 0 not in column:
                 continue
-            for at in range(max(sequence - block.first_sequence, 0), len(block)):
+            for at in range(max(sequence - block.first_sequence, 0), len(block.sizes)):
                 if (column is None or not column[at]) and not (
                     block.removed_flags and block.removed_flags[at]
                 ):
@@ -658,7 +655,7 @@ class QueueState:
             column = block.attributes.get("body")
             if column is None:
                 column = block.attributes["body"] = array(
-                    ATTRIBUTE_TYPECODES["body"], (0,) * len(block)
+                    ATTRIBUTE_TYPECODES["body"], (0,) * len(block.sizes)
                 )
                 self.attribute_names.add("body")
             if not column[sequence - block.first_sequence]:
@@ -675,7 +672,7 @@ class QueueState:
             if index < block.live_count:
                 alive = (
                     at
-                    for at in range(len(block))
+                    for at in range(len(block.sizes))
                     if not (block.removed_flags and block.removed_flags[at])
                 )
                 return block.first_sequence + next(islice(alive, index, None))
@@ -685,10 +682,10 @@ class QueueState:
     def live_count_from(self, sequence: int) -> int:
         """Return the number of live messages from `sequence` on."""
         position = max(bisect_right(self._block_first_sequences, sequence) - 1, 0)
-        count = sum(block.live_count for block in self._blocks[position:])
+        count: int = sum(map(attrgetter("live_count"), self._blocks[position:]))
         if position < len(self._blocks):
             block = self._blocks[position]
-            before = min(max(sequence - block.first_sequence, 0), len(block))
+            before = min(max(sequence - block.first_sequence, 0), len(block.sizes))
             count -= (
                 before if block.removed_flags is None else block.removed_flags.count(0, 0, before)
             )
@@ -704,7 +701,7 @@ class QueueState:
                 break
             at, stop = (
                 max(low - block.first_sequence, 0),
-                min(high - block.first_sequence + 1, len(block)),
+                min(high - block.first_sequence + 1, len(block.sizes)),
             )
             while at < stop:
                 end = stop
@@ -892,7 +889,7 @@ def _block_to_wire(block: MessageBlock) -> list[object]:
         block.entries.tobytes(),
         block.offsets.tobytes(),
         block.sizes.tobytes(),
-        None if block.live_count == len(block) else bytes(block.removed_flags or b""),
+        None if block.live_count == len(block.sizes) else bytes(block.removed_flags or b""),
     ]
     if block.attributes:
         wire.append({name: block.attributes[name].tobytes() for name in sorted(block.attributes)})
@@ -911,7 +908,7 @@ def _block_from_wire(
     block.entries.frombytes(entries)
     block.offsets.frombytes(offsets)
     block.sizes.frombytes(sizes)
-    block.live_count = len(block)
+    block.live_count = len(block.sizes)
     if dead is not None:
         block.removed_flags = bytearray(dead)
         block.live_count = block.removed_flags.count(0)
