@@ -378,13 +378,12 @@ class EnqueueBatcher:
         leader: the queue's leader object if this node leads the queue, otherwise None.
         """
         pending = self._actor_state.pending_removals
-        outcome, *_ = pending
-        sequences, rest = pending[outcome][:STEP_MESSAGES_MAX], pending[outcome][STEP_MESSAGES_MAX:]
-        del pending[outcome]
+        sequences = pending.pop(outcome := next(iter(pending)))
         if pending:
             self.submit_removals(leader)
-        if rest:
-            pending[outcome] = rest
+        if len(sequences) > STEP_MESSAGES_MAX:
+            pending[outcome] = sequences[STEP_MESSAGES_MAX:]
+            del sequences[STEP_MESSAGES_MAX:]
             tell(self._ref, ResumeWork())
         if not sequences:
             return
@@ -401,7 +400,8 @@ class EnqueueBatcher:
             self.start_counting()
 
         # No client waits for this. If it is lost with this node, the messages are redelivered.
-        on_removed = (lambda _: None) if leader is None else leader.track_removal(sequences)
+        has_limit = self.features.limit or self.features.publish_limit
+        on_removed = leader.track_removal(sequences) if leader and has_limit else lambda _: None
         command = machine.settle(
             self._uid, to_ranges(sequences), "", outcome if self.is_counting else 0
         )

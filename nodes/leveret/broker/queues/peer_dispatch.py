@@ -68,7 +68,7 @@ class QueuePeerDispatcher:
         if ref is None and uid >= self._catalog.model.next_queue_uid:
             # The sender's catalog is ahead of ours.
             self._early_messages.setdefault(uid, []).append((node, payload))
-        elif isinstance(message, protocol.ApplyCommand | protocol.CommandApplied):
+        elif isinstance(message, (protocol.ApplyCommand, protocol.CommandApplied)):
             self._logs.on_peer_message(node, uid, message)
         elif ref is not None and message is not None:
             if self._link_changes:

@@ -221,10 +221,6 @@ class QueueActor(Actor[QueueMessage]):
                     raise EndBatch
             case PeerMessage():
                 self._on_peer_message(message.node, message.body)
-                if type(message.body) is protocol.ReleaseSettled:
-                    self._flush_unless_drained()
-                else:
-                    self._needs_leader_flush = True
             case DeadLetter() if message.is_completion_for(self.uid):
                 sender = None if self._leader is None else self._leader.dead_letterer
                 complete_dead_letter(
@@ -501,6 +497,15 @@ class QueueActor(Actor[QueueMessage]):
         match body:
             case protocol.Deliver():
                 self._proxy.on_deliver(body)
+                return
+            case protocol.ReleaseSettled():
+                self._handle_as_leader(node, body)
+                self._flush_unless_drained()
+                return
+            case protocol.Get() | protocol.GetCounts():
+                self._flush_unless_drained()  # A get may take the last message.
+                self._handle_as_leader(node, body)
+                return
             case protocol.Reply():
                 self._proxy.on_reply(body.request, body.answer)
             case protocol.Resync():
@@ -525,6 +530,7 @@ class QueueActor(Actor[QueueMessage]):
                     self._proxy.fail_all(QueueFailed(body.reason))
             case _:
                 self._handle_as_leader(node, body)
+        self._needs_leader_flush = True
 
     def _on_deleted(self) -> None:
         """Handle the queue's deletion: complete all publishes and cancel all consumers."""

@@ -11,7 +11,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from itertools import takewhile
-from operator import attrgetter, is_not, sub
+from operator import is_not
 from typing import Final
 
 from leveret.actors.pacing import STEP_BYTES_MAX
@@ -28,9 +28,6 @@ size."""
 PARKING_CONSUMERS_MIN: Final = 64
 """Once a queue has this many consumers, those without credit are parked, so that a round doesn't
 grow with the number of busy consumers."""
-
-_window_bytes_of: Final = attrgetter("window_bytes")
-_unwritten_bytes_of: Final = attrgetter("unwritten_bytes")
 
 
 class Dispatcher:
@@ -238,12 +235,13 @@ class Dispatcher:
         while rotation and self._left_bytes > 0 and ready.cursor < messages.state.next_sequence:
             # The batch is so small that nobody can exceed a limit before its last message.
             step, half_bytes = len(rotation), self._left_bytes // 2
-            count_max = step * min(map(credits_left.__getitem__, rotation))
-            windows = map(_window_bytes_of, rotation)
-            room_bytes = min(map(sub, windows, map(_unwritten_bytes_of, rotation)))
-            batch = messages.order.take_fresh_batch(
-                min(count_max, half_bytes // MESSAGE_COST_BYTES or 1), min(room_bytes, half_bytes)
-            )
+            count_max, bytes_max = half_bytes // MESSAGE_COST_BYTES or 1, half_bytes
+            for consumer in rotation:
+                if (count := step * credits_left[consumer]) < count_max:
+                    count_max = count
+                if (room_bytes := consumer.window_bytes - consumer.unwritten_bytes) < bytes_max:
+                    bytes_max = room_bytes
+            batch = messages.order.take_fresh_batch(count_max, bytes_max)
             if not batch:
                 break
             is_anybody_full = False

@@ -162,7 +162,7 @@ PURGE_COUNTS_MAX: Final = 8
 """How many purges a queue remembers. Those that removed nothing don't count."""
 
 _HEAD_LENGTH = struct.Struct("<I")
-_pack: Final = msgpack.Packer().pack
+_pack: Final[Callable[[object], bytes]] = msgpack.Packer().pack
 """The MessagePack encoder for all commands. It is shared, because creating one is slow."""
 
 
@@ -484,7 +484,7 @@ def record_body_sizes(uid: int, first: int, sizes: array[int]) -> bytes:
 
 def _encode_command(head: tuple[object, ...], outcome: int = 0) -> bytes:
     packed = _pack(head + (outcome,) if outcome else head)  # noqa: RUF005 - faster
-    return bytes(_HEAD_LENGTH.pack(len(packed)) + packed)
+    return _HEAD_LENGTH.pack(len(packed)) + packed
 
 
 _Origin = tuple[int, int, int]
