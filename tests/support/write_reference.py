@@ -21,7 +21,7 @@ CALLS = {
     "Cluster": "overview history nodes cluster logs rebalance cluster-name version feature-flags",
     "Queues": "queues dead-letters delayed",
     "Exchanges and bindings": "exchanges bindings",
-    "Clients": "connections channels consumers",
+    "Clients": "connections channels consumers stream",
     "Virtual hosts, users and permissions": (
         "vhosts vhost-limits whoami users user-limits permissions topic-permissions auth"
     ),
@@ -29,7 +29,9 @@ CALLS = {
         "policies operator-policies policy-matches parameters processors global-parameters"
     ),
     "Shovels and federation": "links shovels federation-links",
-    "Tasks": "tasks",
+    "Tasks": "tasks failed-calls",
+    "Workflows": "workflows workflow-runs workflow-batches",
+    "Problems and their causes": "problems drops trace audit",
     "Definitions": "definitions all-configuration",
     "Health checks": "health healthchecks aliveness-test",
     "Empty lists": "extensions deprecated-features",
@@ -45,7 +47,7 @@ overview parameters permissions policies port-listener protection protocol-liste
 quorum reached-target-cluster-size ready-to-serve-clients rebalance relative shovels source status
 topic-permissions used user-limits username users version vhost-limits vhosts virtual-hosts whoami
 with-data without-permissions
-sessions vhost restart state down
+sessions vhost restart state down stream publishers tracking
 """.split()  # noqa: SIM905 - easier to read
 """The words in RabbitMQ's paths. A call with any other word exists only in Leveret."""
 METHODS = ("GET", "PUT", "POST", "DELETE")
