@@ -33,7 +33,7 @@ from chaos.simulation.upgrades import agreed_formats
 from chaos.simulation.world import SimulatedCluster, wait_until
 from leveret.amqp import spec
 from leveret.consensus import NEWEST_FORMAT
-from leveret.management.operations import policies
+from leveret.management.operations.configuration import policies
 from leveret.management.operations.queues import actions, listing, message_groups
 from leveret.management.operations.table import OperationError
 from leveret.transport import NodeId

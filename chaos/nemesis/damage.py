@@ -15,7 +15,7 @@ from chaos.nemesis.fault import FaultTarget
 from leveret.cli.control_client import call_node
 from leveret.cli.exits import CommandError
 from leveret.cli.local.faults import FaultNotApplicable
-from leveret.management.operations.repair import ClusterScrubStatus
+from leveret.management.operations.cluster.repair import ClusterScrubStatus
 
 SCRUB_TIMEOUT_S: Final = 60.0
 

@@ -20,7 +20,7 @@ from chaos.simulation.client import ChannelClosed, ConfirmTracker, ConnectionLos
 from chaos.simulation.workload import SimulatedClients
 from leveret.amqp import ContentReceived, Event, MethodReceived, spec
 from leveret.amqp.fields import Table
-from leveret.management.operations import policies
+from leveret.management.operations.configuration import policies
 from leveret.management.operations.table import OperationError
 from leveret.transport import NodeId
 

@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
 from leveret.management.control_socket import LINE_BYTES_MAX
-from leveret.management.operations.definitions import ImportResult
+from leveret.management.operations.configuration.definitions import ImportResult
 from leveret.node.definitions import files as definition_files
 from tests.cli.canned_node import canned_node, recording_node
 

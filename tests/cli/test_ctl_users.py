@@ -10,12 +10,12 @@ import pytest
 from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
+from leveret.management.operations.accounts.limits import UserLimitsInfo
+from leveret.management.operations.accounts.topic_permissions import TopicPermissionInfo
+from leveret.management.operations.accounts.users import PermissionInfo, UserInfo
 from leveret.management.operations.catalog_access import ChangeOutcome
-from leveret.management.operations.limits import UserLimitsInfo
+from leveret.management.operations.configuration.virtual_hosts import VirtualHostInfo
 from leveret.management.operations.table import OperationError
-from leveret.management.operations.topic_permissions import TopicPermissionInfo
-from leveret.management.operations.users import PermissionInfo, UserInfo
-from leveret.management.operations.virtual_hosts import VirtualHostInfo
 from tests.cli.canned_node import canned_node, recording_node
 
 CREATED = ChangeOutcome(outcome="created")

@@ -12,7 +12,7 @@ import pytest
 
 from leveret.cli.control_client import call_node_blocking
 from leveret.cli.exits import OperationFailed
-from leveret.management.operations.definitions import ImportResult
+from leveret.management.operations.configuration.definitions import ImportResult
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
 from leveret.node.definitions.files import read_definitions

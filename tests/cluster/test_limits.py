@@ -9,8 +9,8 @@ import pytest
 
 from leveret.cli.control_client import call_node_blocking
 from leveret.cli.exits import OperationFailed
-from leveret.management.operations.limits import UserLimitsInfo, VirtualHostLimitsInfo
-from leveret.management.operations.virtual_hosts import VirtualHostInfo
+from leveret.management.operations.accounts.limits import UserLimitsInfo, VirtualHostLimitsInfo
+from leveret.management.operations.configuration.virtual_hosts import VirtualHostInfo
 from tests.cluster.conftest import Cluster
 from tests.support.cluster.ctl import data_of
 from tests.support.cluster.users import EVERYTHING, client, do, parameters

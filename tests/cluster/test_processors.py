@@ -9,7 +9,7 @@ import pika
 
 from leveret.cli.control_client import call_node_blocking
 from leveret.management.operations.catalog_access import ChangeOutcome
-from leveret.management.operations.processors import ProcessorInfo
+from leveret.management.operations.forwarding.processors import ProcessorInfo
 from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Cluster
 from tests.support.cluster.ctl import data_of

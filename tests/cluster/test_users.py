@@ -9,8 +9,8 @@ import pytest
 
 from leveret.cli.control_client import call_node_blocking
 from leveret.cli.exits import OperationFailed
-from leveret.management.operations.users import PermissionInfo, UserInfo
-from leveret.management.operations.virtual_hosts import VirtualHostInfo
+from leveret.management.operations.accounts.users import PermissionInfo, UserInfo
+from leveret.management.operations.configuration.virtual_hosts import VirtualHostInfo
 from tests.cluster.conftest import Cluster, NodeMaker
 from tests.support.cluster.ctl import data_of
 from tests.support.cluster.users import EVERYTHING, WITHIN_S, client, do, parameters

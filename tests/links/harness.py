@@ -11,7 +11,7 @@ from typing import Any
 import trio
 
 from leveret.client import connect
-from leveret.management.operations.links import LinkInfo
+from leveret.management.operations.forwarding.links import LinkInfo
 from leveret.node.members.force_new_cluster import request_force_new_cluster
 from tests.processors.harness import END_WITHIN_S, Lab
 from tests.support.http_api import managed

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from leveret.client import ClientError, connect
-from leveret.management.operations import clients
+from leveret.management.operations.connections import clients
 from tests.support.http_api import Api, managed
 
 
@@ -271,7 +271,7 @@ async def test_a_body_that_is_too_long_is_refused(autojump_clock) -> None:
 async def test_a_bug_is_a_500_in_json_and_a_line_in_the_log(
     autojump_clock, monkeypatch, caplog
 ) -> None:
-    monkeypatch.setattr("leveret.management.operations.virtual_hosts.Rows", None)
+    monkeypatch.setattr("leveret.management.operations.configuration.virtual_hosts.Rows", None)
     async with managed() as here:
         answer = await here.api.call("GET", "/api/vhosts")
         next_one = await here.api.call("GET", "/api/whoami")

@@ -8,8 +8,8 @@ import trio
 
 from leveret.client import connect
 from leveret.management.operations.http_call import ApiCall
-from leveret.management.operations.overview import ClusterHistory, ClusterSample
-from leveret.management.operations.rates import NodeSample
+from leveret.management.operations.monitoring.overview import ClusterHistory, ClusterSample
+from leveret.management.operations.sampling.rates import NodeSample
 from leveret.management.operations.table import OperationTable
 from tests.support.http_api import managed
 

@@ -11,7 +11,8 @@ import trio
 
 from leveret.client import connect
 from leveret.management.http import paging
-from leveret.management.operations import clients, exchanges
+from leveret.management.operations.connections import clients
+from leveret.management.operations.routing import exchanges
 from tests.support.http_api import Api, managed
 
 

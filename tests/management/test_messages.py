@@ -110,7 +110,7 @@ async def test_messages_stay_held_when_the_leader_dies_during_a_call(
 
 async def test_a_call_gets_no_more_than_memory_is_meant_for(autojump_clock, monkeypatch) -> None:
     monkeypatch.setattr(
-        "leveret.management.operations.publishing.GET_BYTES_MAX", 2 * len("hare") + 1
+        "leveret.management.operations.routing.publishing.GET_BYTES_MAX", 2 * len("hare") + 1
     )
     async with managed() as here:
         await fill(here.api, 5)

@@ -12,7 +12,7 @@ from chaos.simulation.client import ChannelClosed, ConnectionLost
 from chaos.simulation.mutations import mutated
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import Ack, spec
-from leveret.management.operations.repair import repair, scrub
+from leveret.management.operations.cluster.repair import repair, scrub
 from leveret.node.repair.losses import Losses
 from leveret.node.repair.offline import CannotRepair, repair_folder
 from leveret.storage.end_marker import JournalEnd

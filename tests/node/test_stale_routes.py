@@ -14,7 +14,7 @@ from chaos.simulation.client import ChannelClosed, ConnectionLost
 from chaos.simulation.world import SMALL_TRANSPORT_CONFIG, SimulatedCluster, run_simulated_cluster
 from leveret.amqp import Ack, ContentReceived, MethodReceived, spec
 from leveret.consensus.replicas.replicas import LOG_CHANNEL_PREFIX
-from leveret.management.operations.policies import set_policy
+from leveret.management.operations.configuration.policies import set_policy
 from leveret.transport import NodeId
 from leveret.transport.relay import RELAY_CHANNEL
 from tests.support.node.freezing import PatientClient, client_of, freeze, play

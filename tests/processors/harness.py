@@ -10,7 +10,7 @@ import trio
 
 from leveret.client import Connection, Message, connect
 from leveret.management.operations.catalog_access import ChangeOutcome
-from leveret.management.operations.processors import ProcessorInfo
+from leveret.management.operations.forwarding.processors import ProcessorInfo
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.table import SUPERUSER

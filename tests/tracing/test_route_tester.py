@@ -104,7 +104,9 @@ async def test_the_cost_of_a_comparison_does_not_grow_with_the_message(
         calls.append(calls_of(lambda: find_near_misses(*arguments)))
         return find_near_misses(*arguments)
 
-    monkeypatch.setattr("leveret.management.operations.explain_route.find_near_misses", counted)
+    monkeypatch.setattr(
+        "leveret.management.operations.routing.explain_route.find_near_misses", counted
+    )
     for size in (1, 99):
         route = await ask(kind, [("q", *binding(n)) for n in range(100)], **message(size))
         assert len(route.fields["misses"]) == NEAR_MISSES_MAX

@@ -13,7 +13,7 @@ from functools import partial
 import trio
 
 from leveret.management.control_socket import ControlServer
-from leveret.management.operations.application import (
+from leveret.management.operations.cluster.application import (
     add_shutdown_operation,
     stopped_node_operations,
 )

@@ -41,17 +41,20 @@ from leveret.consensus import Replicas, SafetyViolation
 from leveret.links.manager import LinkManager
 from leveret.management.amqp10_management import handle_management_request
 from leveret.management.control_socket import ControlServer
-from leveret.management.operations.application import add_app_operations, add_shutdown_operation
-from leveret.management.operations.audit import OperationAuditor
+from leveret.management.operations.cluster.application import (
+    add_app_operations,
+    add_shutdown_operation,
+)
 from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.depths import local_depths
+from leveret.management.operations.monitoring.audit import OperationAuditor
 from leveret.management.operations.operation import register_operations
 from leveret.management.operations.problem_state import ProblemState
 from leveret.management.operations.problems.listing import watch_problems
-from leveret.management.operations.queue_history import QueueStatsHistory
-from leveret.management.operations.rates import NodeRateMeter, RateTracker
 from leveret.management.operations.registry import OPERATIONS
+from leveret.management.operations.sampling.depths import local_depths
+from leveret.management.operations.sampling.queue_history import QueueStatsHistory
+from leveret.management.operations.sampling.rates import NodeRateMeter, RateTracker
 from leveret.management.operations.table import OperationTable
 from leveret.management.operations.task_index import StepTaskIndex
 from leveret.management.operations.workflows.watchdog import RunWatchdog

@@ -7,7 +7,7 @@ import pytest
 from leveret.catalog import CatalogMachine
 from leveret.catalog import commands as c
 from leveret.catalog.model import CatalogModel, PasswordHash
-from leveret.management.operations import policies
+from leveret.management.operations.configuration import policies
 from leveret.management.operations.table import OperationError
 
 NESTED = r"^(\w+[.]?)+-dlq$"

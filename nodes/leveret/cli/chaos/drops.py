@@ -7,9 +7,9 @@ from pathlib import Path
 
 from leveret.broker.queues.drops import Drop
 from leveret.cli.control_client import call_node
-from leveret.management.operations.exchanges import ExchangeInfo
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
+from leveret.management.operations.routing.exchanges import ExchangeInfo
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.task_protocol.names import is_bookkeeping
 

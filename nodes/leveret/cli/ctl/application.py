@@ -11,7 +11,7 @@ import trio
 from leveret.cli.control_client import call_node
 from leveret.cli.ctl.target import CtlTarget, pass_target
 from leveret.cli.exits import NodeUnreachable, OperationFailed
-from leveret.management.operations.application import ApplicationState
+from leveret.management.operations.cluster.application import ApplicationState
 
 SUBJECT: Final = "Nodes and cluster"
 STATE_CHANGE_TIMEOUT_S: Final = 60.0

@@ -12,7 +12,7 @@ import msgspec
 
 from leveret.cli.ctl.target import CtlTarget, custom_command, json_text, print_json
 from leveret.cli.exits import BadConfiguration, OperationFailed
-from leveret.management.operations.definitions import (
+from leveret.management.operations.configuration.definitions import (
     ImportResult,
     export_definitions,
     import_definitions,

@@ -14,7 +14,7 @@ from leveret.cli.ctl.tables import print_cluster_status
 from leveret.cli.ctl.target import CtlTarget, custom_command, pass_target
 from leveret.cli.exits import NodeUnreachable, OperationFailed
 from leveret.cli.node_discovery import is_running
-from leveret.management.operations.application import ApplicationState
+from leveret.management.operations.cluster.application import ApplicationState
 from leveret.management.operations.cluster.node import status
 from leveret.management.operations.cluster.status import cluster_status as status_of_cluster
 

@@ -10,17 +10,17 @@ import msgspec
 from leveret.cli.ctl.target import CtlTarget, custom_command
 from leveret.cli.exits import OperationFailed
 from leveret.links import LINK_COMPONENTS
-from leveret.management.operations import global_parameters
-from leveret.management.operations.definitions import export_definitions
-from leveret.management.operations.limits import (
+from leveret.management.operations.accounts.limits import (
     clear_vhost_limits,
     list_vhost_limits,
     set_vhost_limits,
 )
-from leveret.management.operations.links import clear_link_parameter, set_link_parameter
-from leveret.management.operations.parameters import COMPONENTS
-from leveret.management.operations.policies import clear_policy, set_policy
-from leveret.management.operations.processors import clear_processor, set_processor
+from leveret.management.operations.configuration import global_parameters
+from leveret.management.operations.configuration.definitions import export_definitions
+from leveret.management.operations.configuration.parameters import COMPONENTS
+from leveret.management.operations.configuration.policies import clear_policy, set_policy
+from leveret.management.operations.forwarding.links import clear_link_parameter, set_link_parameter
+from leveret.management.operations.forwarding.processors import clear_processor, set_processor
 from leveret.node.definitions.policies import OPERATOR_POLICY, VHOST_LIMITS
 from leveret.processors import PARAMETER_COMPONENT as PROCESSOR
 

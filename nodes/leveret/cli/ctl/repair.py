@@ -22,8 +22,8 @@ from leveret.cli.exits import DataUnusable, NodeUnreachable, OperationFailed
 from leveret.cli.formatting import format_bytes
 from leveret.cli.node_discovery import find_node, is_running, only_data_folder
 from leveret.cli.output import echo_escaped
-from leveret.management.operations import repair as operations
-from leveret.management.operations.repair import ClusterScrubStatus, ScrubStatus
+from leveret.management.operations.cluster import repair as operations
+from leveret.management.operations.cluster.repair import ClusterScrubStatus, ScrubStatus
 from leveret.node.escaping import escape_invisible
 from leveret.node.repair.losses import Losses
 from leveret.node.repair.offline import CannotRepair, repair_folder

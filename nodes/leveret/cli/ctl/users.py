@@ -9,9 +9,13 @@ import click
 
 from leveret.cli.ctl.target import CtlTarget, custom_command
 from leveret.cli.exits import OperationFailed
-from leveret.management.operations.clients import ClosedCount, close_connection, list_clients
-from leveret.management.operations.users import set_permissions
-from leveret.management.operations.virtual_hosts import list_vhosts
+from leveret.management.operations.accounts.users import set_permissions
+from leveret.management.operations.configuration.virtual_hosts import list_vhosts
+from leveret.management.operations.connections.clients import (
+    ClosedCount,
+    close_connection,
+    list_clients,
+)
 
 SUBJECT: Final = "Users and permissions"
 

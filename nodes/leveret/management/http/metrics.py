@@ -19,12 +19,12 @@ from starlette.responses import Response
 
 from leveret.broker.clients.counters import BODY_SIZE_BUCKETS
 from leveret.links.status import LinkStatus
+from leveret.management.operations.cluster.repair import ScrubStatus, scrub_status
 from leveret.management.operations.http_call import ApiCall
-from leveret.management.operations.overview import NodeDetails, describe_local_node
+from leveret.management.operations.monitoring.overview import NodeDetails, describe_local_node
 from leveret.management.operations.problems.listing import local_problems
 from leveret.management.operations.queues.counts import QueueCountsReport, count_local_queues
 from leveret.management.operations.queues.message_groups import largest_local_groups
-from leveret.management.operations.repair import ScrubStatus, scrub_status
 from leveret.management.operations.replies import LocalGroupStatus, Totals
 from leveret.management.operations.stats import DELIVERY_STATS, net_count
 from leveret.management.operations.workflows.runs import run_counts_by_state

@@ -29,8 +29,8 @@ from leveret.management.operations.http_call import (
     check_json_size,
 )
 from leveret.management.operations.operation import operation
-from leveret.management.operations.publishing import publish, publish_as_caller
 from leveret.management.operations.queues.listing import list_queues
+from leveret.management.operations.routing.publishing import publish, publish_as_caller
 from leveret.management.operations.rows import JsonObject, pick_fields
 from leveret.management.operations.table import OperationError, current_principal
 from leveret.task_protocol import states

@@ -32,9 +32,9 @@ if TYPE_CHECKING:
 
     from .cluster_rpc import ClusterRpc
     from .problem_state import ProblemState
-    from .queue_history import QueueStatsHistory
-    from .rates import NodeRateMeter, RateTracker
     from .replies import NodePhase
+    from .sampling.queue_history import QueueStatsHistory
+    from .sampling.rates import NodeRateMeter, RateTracker
     from .task_index import StepTaskIndex
 
 

@@ -7,8 +7,8 @@ from typing import Final
 
 from .http_call import bad_request
 from .number_validation import is_whole_number
-from .rates import HISTORY_INTERVAL_MS
 from .rows import JsonObject
+from .sampling.rates import HISTORY_INTERVAL_MS
 
 DELIVERY_STATS: Final[Mapping[str, tuple[str, ...]]] = {
     "ack": ("acknowledged",),

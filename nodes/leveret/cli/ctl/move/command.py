@@ -16,9 +16,9 @@ from leveret.cli.ctl.tables import new_console, new_table
 from leveret.cli.ctl.target import CtlTarget, custom_command, flag_option
 from leveret.cli.exits import BadConfiguration
 from leveret.client.errors import ClientError
-from leveret.management.operations.links import set_link_parameter
+from leveret.management.operations.configuration.virtual_hosts import list_vhosts
+from leveret.management.operations.forwarding.links import set_link_parameter
 from leveret.management.operations.queues.listing import list_queues
-from leveret.management.operations.virtual_hosts import list_vhosts
 
 from .cautions import find_cautions
 from .definitions import DefinitionCopier

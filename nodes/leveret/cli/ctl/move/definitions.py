@@ -10,7 +10,7 @@ from leveret.broker.global_parameters import CLUSTER_SPECIFIC_NAMES
 from leveret.cli.ctl.definitions import import_file_contents
 from leveret.links import LINK_COMPONENTS
 from leveret.links.plan import PURPOSE_ARGUMENT
-from leveret.management.operations.definitions import export_definitions
+from leveret.management.operations.configuration.definitions import export_definitions
 from leveret.node.definitions.files import decode_definitions
 from leveret.node.definitions.policies import VHOST_LIMITS
 from leveret.node.escaping import escape_invisible

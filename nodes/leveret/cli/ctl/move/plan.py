@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, Literal
 import msgspec
 import xxhash
 
-from leveret.management.operations.move_plan import read_move_plan, write_move_plan
+from leveret.management.operations.forwarding.move_plan import read_move_plan, write_move_plan
 
 if TYPE_CHECKING:
     from leveret.cli.ctl.target import CtlTarget

@@ -15,7 +15,8 @@ from leveret.cli.exits import OperationFailed
 from leveret.client.errors import ClientError
 from leveret.links import SHOVEL
 from leveret.links.plan import PURPOSE_ARGUMENT
-from leveret.management.operations.links import (
+from leveret.management.operations.configuration.virtual_hosts import list_vhosts
+from leveret.management.operations.forwarding.links import (
     LinkInfo,
     delete_shovel,
     list_links,
@@ -28,7 +29,6 @@ from leveret.management.operations.queues.listing import (
     list_queues,
 )
 from leveret.management.operations.queues.traffic import list_traffic
-from leveret.management.operations.virtual_hosts import list_vhosts
 
 from .rabbitmq import SHOVEL_PREFIX, QueueCounts, RabbitMq
 from .ties import Json, QueueKey, find_groups

@@ -19,12 +19,12 @@ from leveret.consensus import GroupStatus
 from leveret.management.operations.access_rules import MANAGEMENT, MONITORING
 from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.depths import led_totals, local_depths
 from leveret.management.operations.http_call import ApiCall, HttpReply, bad_request
 from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.operation import operation
 from leveret.management.operations.replies import LocalGroupStatus, MemberLag, NodePhase, NodeStatus
 from leveret.management.operations.rows import JsonObject
+from leveret.management.operations.sampling.depths import led_totals, local_depths
 from leveret.management.operations.table import OperationError
 from leveret.node.configuration.units import WATERMARK
 from leveret.node.recent_log import LogEvent, recent_events

@@ -16,9 +16,9 @@ from leveret.catalog.placement import DOMAIN_KINDS, failure_domains
 from leveret.management.operations.cluster.lookup import blocked_moves_reason
 from leveret.management.operations.cluster.node import DAY_MS, node_name
 from leveret.management.operations.cluster.outages import stopped_groups, voters_by_reach
+from leveret.management.operations.cluster.repair import scrub_status
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.problem_state import Problem
-from leveret.management.operations.repair import scrub_status
 from leveret.node.members.force_new_cluster import ForceNewCluster
 from leveret.transport.listener import is_loopback
 

@@ -20,7 +20,6 @@ from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.model import Queue
 from leveret.consensus.entries import payload_timestamp
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.failure_records import header_text
 from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.problem_state import OldestMessage, Problem
 from leveret.management.operations.queues.contents import sample_contents
@@ -29,6 +28,7 @@ from leveret.storage import StorageError
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 
 from .drops import note_queue_drops
+from .failure_records import header_text
 from .stalls import ABSENCE_MAX_MS, AGE_MAX_MS, scheduler_problems, stall_problems, track_progress
 
 SKIPPED_MAX: Final = 1_000

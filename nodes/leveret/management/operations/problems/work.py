@@ -7,9 +7,12 @@ from collections.abc import Iterator
 from leveret.actors import paced
 from leveret.links import LINK_COMPONENTS
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.links import link_info, list_local_links
+from leveret.management.operations.forwarding.links import link_info, list_local_links
+from leveret.management.operations.forwarding.processors import (
+    list_local_processors,
+    processor_info,
+)
 from leveret.management.operations.problem_state import Problem
-from leveret.management.operations.processors import list_local_processors, processor_info
 from leveret.management.operations.workflows.runs import run_counts_by_state
 from leveret.processors import PARAMETER_COMPONENT
 from leveret.transport import Format

@@ -30,9 +30,9 @@ from leveret.management.operations.catalog_access import (
     change_catalog,
     read_catalog_requiring,
 )
-from leveret.management.operations.clients import consumers_of
 from leveret.management.operations.cluster.status import cluster_status
 from leveret.management.operations.cluster_wide import call_all_nodes
+from leveret.management.operations.connections.clients import consumers_of
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.direct_channel import direct_channel
 from leveret.management.operations.http_call import EMPTY_TABLE, ApiCall, bad_request, not_found
@@ -44,21 +44,6 @@ from leveret.management.operations.operation import (
     columns_argument,
     operation,
 )
-from leveret.management.operations.queue_history import QueueSample
-from leveret.management.operations.queues.counts import (
-    QueueCountsReport,
-    QueueSortKey,
-    count_local_messages,
-    count_local_queues,
-    select_queues,
-    sum_counts_by_vhost,
-)
-from leveret.management.operations.queues.leaders import (
-    ask_queue_actor,
-    find_queue,
-    queue_not_found,
-)
-from leveret.management.operations.rates import HISTORY_INTERVAL_MS
 from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.rows import (
     JsonObject,
@@ -69,6 +54,8 @@ from leveret.management.operations.rows import (
     pick_fields,
     rows_by_vhost,
 )
+from leveret.management.operations.sampling.queue_history import QueueSample
+from leveret.management.operations.sampling.rates import HISTORY_INTERVAL_MS
 from leveret.management.operations.stats import (
     DELIVERY_STATS,
     HISTORY_PARAMETERS,
@@ -80,6 +67,19 @@ from leveret.management.operations.table import OperationError
 from leveret.node.definitions.json_tables import arguments_as_json
 from leveret.transport import NodeId
 
+from .counts import (
+    QueueCountsReport,
+    QueueSortKey,
+    count_local_messages,
+    count_local_queues,
+    select_queues,
+    sum_counts_by_vhost,
+)
+from .leaders import (
+    ask_queue_actor,
+    find_queue,
+    queue_not_found,
+)
 from .traffic import QueueTimeSeries, QueueTraffic, get_queue_history, list_traffic
 
 SUBJECT: Final = "Queues, exchanges and clients"

@@ -1,0 +1,1 @@
+"""Operations on virtual hosts, definitions, policies and parameters."""

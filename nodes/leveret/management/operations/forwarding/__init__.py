@@ -1,0 +1,1 @@
+"""Operations on shovels, federation, processors and the move from RabbitMQ."""

@@ -1,0 +1,293 @@
+"""Operations that list the failed calls of tasks, and run them again or discard them."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated, Any, Final, Literal
+
+import click
+import msgspec
+import trio
+
+from leveret.actors import paced
+from leveret.broker.queues.actions.search import SearchStep
+from leveret.broker.stream_arguments import is_stream
+from leveret.management.operations.access_rules import QueueAccess, VhostAccess, may_use_queue
+from leveret.management.operations.bulk import (
+    BATCH_TIME_LIMIT_S,
+    BULK_OPTIONS,
+    BatchLimit,
+    BatchResult,
+    Cursor,
+    batch_request,
+    confirm_and_apply,
+    repeat_through_failover,
+)
+from leveret.management.operations.catalog_access import read_catalog_requiring
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
+from leveret.management.operations.problems.failure_records import (
+    FailedCall,
+    FailureFilter,
+    FailureGroup,
+    FailureMatcher,
+)
+from leveret.management.operations.queues.actions import discard_local_messages, move_local_messages
+from leveret.management.operations.queues.leaders import (
+    call_queue_leader,
+    find_queue,
+    run_as_leader,
+)
+from leveret.management.operations.rows import format_utc_time
+from leveret.management.operations.table import OperationError, Principal
+from leveret.management.operations.tracing.search import CRITERION_LENGTH_MAX, parse_quantity
+from leveret.node.configuration.units import SECONDS
+from leveret.task_protocol.bulk import BATCH_MAX, Selection
+from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX, failed_queue_name
+
+SUBJECT: Final = "Failed tasks"
+ENDPOINT: Final = "/api/failed-calls/{vhost}/{queue}"
+DETAILS_MAX: Final = 100
+GROUPS_PER_BATCH_MAX: Final = 200
+_QUEUE_OPTION: Final = click.Option(["--queue"], metavar="QUEUE", help="Only calls of this queue.")
+
+
+class FailedQueue(msgspec.Struct, frozen=True):
+    """A task queue in which calls have failed."""
+
+    vhost: str
+    queue: str
+
+
+class FailureBatch(BatchResult, kw_only=True):
+    """One batch of failed calls. Only a count has `groups` and `calls`."""
+
+    groups: list[FailureGroup] = msgspec.field(default_factory=list)
+    calls: list[FailedCall] = msgspec.field(default_factory=list)
+
+
+class _FailedCallAccess(QueueAccess):
+    def check(self, context: NodeContext, principal: Principal, arguments: Any) -> None:  # noqa: ANN401
+        super().check(context, principal, arguments)
+        if arguments.action == "rerun":
+            QueueAccess(queue="write").check(context, principal, arguments)
+
+
+@operation(access=VhostAccess(), http="GET /api/failed-calls/{vhost}")
+async def list_failed_queues(context: NodeContext, vhost: str) -> list[FailedQueue]:
+    """List the queues in which calls of tasks have failed, and which you may read."""
+    model = await read_catalog_requiring(context, vhost=vhost)
+    return [
+        FailedQueue(vhost, queue.name.removeprefix(FAILED_QUEUE_PREFIX))
+        async for queue in paced(list(model.queues(vhost)))
+        if context.services.system_queues.get(queue.uid) == "failed"
+        and await may_use_queue(context, vhost, queue.name, "read")
+    ]
+
+
+@operation(access=_FailedCallAccess(queue="read"), http=f"GET {ENDPOINT}")
+async def failed_calls(
+    context: NodeContext,
+    vhost: VhostArgument,
+    queue: str,
+    *,
+    task: Annotated[str, Option("Only calls of this task.", metavar="NAME")] = "",
+    error: Annotated[str, Option("Only this type of error.", metavar="NAME")] = "",
+    text: Annotated[str, Option("Text in the arguments, the error or the ID.")] = "",
+    newer_than: Annotated[str, Option("For example 2h.", metavar="AGE")] = "",
+    older_than: Annotated[str, Option("For example 10min.", metavar="AGE")] = "",
+    details: Annotated[int, msgspec.Meta(ge=0, le=DETAILS_MAX)] = 0,
+    action: Literal["count", "rerun", "discard"] = "count",
+    cursor: str = "",
+    limit: BatchLimit = BATCH_MAX,
+) -> FailureBatch:
+    """Count a [batch](../guides/failed-tasks.md#over-http) of failed calls, by task and error."""
+    if len(text) > CRITERION_LENGTH_MAX:
+        raise OperationError("refused", f"text can have at most {CRITERION_LENGTH_MAX} characters")
+    wanted = FailureFilter(
+        task,
+        error,
+        text.strip(),
+        parse_quantity("newer_than", newer_than, SECONDS.parse),
+        parse_quantity("older_than", older_than, SECONDS.parse),
+    )
+    model = await read_catalog_requiring(context, vhost=vhost)
+    source = model.queue(vhost, failed_queue_name(queue))
+    if source is None:
+        await find_queue(context, vhost, queue)  # a misspelled name is an error
+        return FailureBatch()
+    destination = None
+    if action == "rerun":
+        if (target := model.queue(vhost, queue)) is None:  # it must not stop the other queues
+            return FailureBatch(
+                skipped=f"The calls of the queue {queue!r} were skipped, because it no longer "
+                "exists. Declare it again, or discard them."
+            )
+        if is_stream(target):
+            return FailureBatch(
+                skipped=f"The messages of the stream {queue!r} were skipped, because all its "
+                f"readers would get them again. Consume the queue {source.name!r} instead."
+            )
+        destination = target.uid
+    select = partial(
+        call_queue_leader,
+        context,
+        source,
+        select_local_failures,
+        queue=queue,
+        wanted=msgspec.to_builtins(wanted),
+        cursor=cursor,
+        details=details,
+        limit=0 if action == "count" else limit,
+    )
+    (batch, sequences), _ = await repeat_through_failover(select)
+    if sequences:
+        remove = partial(call_queue_leader, context, source, remove_local_failures)
+        changed, was_repeated = await repeat_through_failover(
+            partial(remove, sequences=sequences, destination=destination)
+        )
+        batch.changed = len(sequences) if was_repeated else changed
+    return batch
+
+
+failed_calls.variant(
+    "rerun_failed_calls",
+    text="Send a batch of failed calls to their queue again.",
+    http=f"POST {ENDPOINT}/rerun",
+    action="rerun",
+)
+failed_calls.variant(
+    "discard_failed_calls",
+    text="Delete a batch of failed calls.",
+    http=f"POST {ENDPOINT}/discard",
+    action="discard",
+)
+
+
+@operation(name="node select_failures")
+async def select_local_failures(
+    context: NodeContext,
+    uid: int,
+    queue: str,
+    wanted: FailureFilter,
+    cursor: str,
+    details: int = 0,
+    limit: int = 0,
+) -> tuple[FailureBatch, list[int]]:
+    """Group the next failed calls or, with a `limit`, return their sequence numbers."""
+    after, until, now_ms = Cursor.parse(cursor) if cursor else (0, None, context.services.now_ms())
+    matcher = FailureMatcher(queue, wanted, now_ms, details)
+    sequences: list[int] = []
+    deadline_s = trio.current_time() + BATCH_TIME_LIMIT_S
+    while True:
+        search = SearchStep(
+            matcher, after=after, until=until, count=0, body_bytes=0, is_replicated=True
+        )
+        step = await run_as_leader(context, uid, search)
+        after, until = step.last, step.until
+        sequences += step.sequences
+        if 0 < limit <= len(sequences):
+            del sequences[limit:]
+            after = sequences[-1]
+            break
+        is_large = len(matcher.groups) >= GROUPS_PER_BATCH_MAX
+        if after >= until or is_large or trio.current_time() >= deadline_s:
+            break
+        await trio.lowlevel.checkpoint()
+    batch = FailureBatch(matched=len(sequences))
+    Cursor(after, until, now_ms).describe(batch, after)
+    if limit:
+        return batch, sequences
+    batch.groups, batch.calls = list(matcher.groups.values()), matcher.calls
+    return batch, []
+
+
+@operation(name="node remove_failures")
+async def remove_local_failures(
+    context: NodeContext, uid: int, sequences: list[int], destination: int | None
+) -> int:
+    """Move or delete those of these calls that are still kept, and return their number."""
+    total = 0
+    while sequences:
+        if destination is None:
+            count = (await discard_local_messages(context, uid, sequences)).messages
+        else:
+            moved = await move_local_messages(
+                context, uid, destination, len(sequences), sequences=sequences
+            )
+            if moved.end == "full":
+                raise OperationError(
+                    "refused",
+                    "the queue is full, so the remaining calls stay where they are",
+                    remedy="try again with a lower rate",
+                )
+            count = moved.messages
+        total += count
+        state = context.services.queue_state(uid)
+        sequences = [] if state is None else list(filter(state.is_live, sequences))
+        if sequences and not count:
+            raise OperationError(
+                "unavailable",
+                "a consumer or another operator holds some of the failed calls",
+                remedy="try again when they are done",
+            )
+    return total
+
+
+def _select(target: CommandTarget, vhost: str, queue: str | None, **filters: object) -> Selection:
+    queues = [queue] if queue else [r.queue for r in target.invoke(list_failed_queues, vhost=vhost)]
+    return Selection(
+        batch_request(target, failed_calls, vhost=vhost, queue=one, **filters) for one in queues
+    )
+
+
+@failed_calls.command(
+    _QUEUE_OPTION,
+    click.Option(
+        ["--details"],
+        type=click.IntRange(0, DETAILS_MAX),
+        default=0,
+        metavar="N",
+        help="Show the first N calls instead of the groups.",
+    ),
+)
+def list_failed_calls(target: CommandTarget, **filters: Any) -> None:  # noqa: ANN401 - click's
+    """List the failed calls of tasks, grouped by task and error.
+
+    Examples:
+      leveret ctl list_failed_calls --newer-than 2h
+      leveret ctl list_failed_calls --task shop.mail --details 5 --json
+    """
+    selection = _select(target, **filters)
+    if filters["details"]:
+        short = "id", "task", "args", "kwargs", "error", "message"
+        columns = FailedCall.__struct_fields__ if target.as_json else short
+        target.print_table(selection.calls[: filters["details"]], columns)
+        return
+    rows = [
+        group | {end: format_utc_time(group[f"{end}_ms"]) for end in ("first", "last")}
+        for group in selection.groups
+    ]
+    target.print_table(rows, ("count", "task", "error", "queue", "first", "last", "message"))
+
+
+@failed_calls.command(_QUEUE_OPTION, *BULK_OPTIONS)
+def rerun_failed_calls(target: CommandTarget, rate: int, **filters: Any) -> None:  # noqa: ANN401
+    """Send failed calls to their queues again, each exactly once.
+
+    Examples:
+      leveret ctl rerun_failed_calls --task shop.mail --error ConnectionError --rate 50
+    """
+    selection = _select(target, **filters)
+    confirm_and_apply(target, selection, "rerun", rate, "failed calls", "sent again")
+
+
+@failed_calls.command(_QUEUE_OPTION, *BULK_OPTIONS)
+def discard_failed_calls(target: CommandTarget, rate: int, **filters: Any) -> None:  # noqa: ANN401
+    """Delete failed calls, so that they can't be run again.
+
+    Examples:
+      leveret ctl discard_failed_calls --older-than 48h
+    """
+    selection = _select(target, **filters)
+    confirm_and_apply(target, selection, "discard", rate, "failed calls", "discarded")

@@ -1,0 +1,1 @@
+"""Operations on exchanges and bindings, and for trying a route."""

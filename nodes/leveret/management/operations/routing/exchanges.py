@@ -1,0 +1,536 @@
+"""Exchanges and bindings: listing, declaring and deleting them.
+
+In a path of the HTTP API, a binding is identified by its `properties_key`, which consists of its
+routing key and a digest of its arguments.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from operator import attrgetter
+from typing import Any, Final, cast
+from urllib.parse import quote, quote_plus, unquote, unquote_plus
+
+import msgspec
+
+from leveret.actors import paced
+from leveret.amqp.fields import encode_table
+from leveret.broker.arguments import decode_arguments
+from leveret.broker.exchange import ExchangeBalance
+from leveret.catalog.model import Binding, CatalogModel, DestinationKind, Exchange, Queue
+from leveret.management.operations.access_rules import MANAGEMENT, VHOST_CONTENTS_ACCESS
+from leveret.management.operations.catalog_access import ChangeOutcome, read_catalog_requiring
+from leveret.management.operations.cluster_wide import call_all_nodes
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.direct_channel import direct_channel
+from leveret.management.operations.http_call import EMPTY_TABLE, ApiCall, HttpReply, not_found
+from leveret.management.operations.operation import VhostFilter, operation
+from leveret.management.operations.queues.counts import entities_in_vhosts, select_queues
+from leveret.management.operations.queues.listing import (
+    RPC_TIMEOUT_S,
+    full_name,
+    get_queue_info,
+    policy_name,
+)
+from leveret.management.operations.rows import (
+    JsonObject,
+    Rows,
+    VhostRows,
+    find_row,
+    join_vhosts,
+    map_cooperatively,
+    pick_fields,
+    rows_by_vhost,
+)
+from leveret.node.definitions.json_tables import arguments_as_json
+from leveret.transport import NodeId
+
+SUBJECT: Final = "Queues, exchanges and clients"
+DEFAULT_EXCHANGE: Final = "amq.default"
+"""The name that paths use for the default exchange, whose real name is empty."""
+EMPTY_PROPERTIES_KEY: Final = "~"
+"""The `properties_key` of a binding that has no routing key and no arguments."""
+BINDINGS_PATH: Final = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}"
+ExchangeKey = tuple[str, str]
+"""An exchange's virtual host and name."""
+BindingFields = tuple[str, str, str, str, dict[str, Any]]
+"""The source, the kind and name of the destination, the routing key, and the arguments."""
+
+
+class ExchangeInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """An exchange. The fields are named after rabbitmqctl's columns."""
+
+    name: str
+    type: str
+    durable: bool
+    auto_delete: bool
+    internal: bool
+    arguments: dict[str, object]
+    policy: str | None
+    vhost: str
+    flow: ExchangeTraffic | None = None
+    """The traffic summed over all nodes; None if there was none, or it wasn't requested."""
+    balance: ExchangeBalance | None = None
+
+
+class ExchangeTraffic(msgspec.Struct, frozen=True, array_like=True):
+    """The counts and rates of an exchange's incoming, routed and unroutable messages.
+
+    The totals count from each node's start. The rates are recent values per second.
+    """
+
+    vhost: str
+    name: str
+    publish_in: int
+    publish_out: int
+    unroutable: int
+    publish_in_rate: float
+    publish_out_rate: float
+    unroutable_rate: float
+    returned: int = 0
+
+
+class BindingInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A binding. The fields are named after rabbitmqctl's columns."""
+
+    source_name: str
+    source_kind: str
+    destination_name: str
+    destination_kind: str
+    routing_key: str
+    arguments: dict[str, object]
+    vhost: str
+
+
+@operation(name="node count_exchanges")
+async def count_local_exchanges(
+    context: NodeContext, vhost: str | None = None, keys: list[ExchangeKey] | None = None
+) -> list[ExchangeTraffic]:
+    """Return this node's traffic counts for each exchange, or only for those in `keys`."""
+    flows = context.exchange_rates
+    routing_states = context.directory.routing_states
+    flows.prune(routing_states.__contains__)
+    replies = []
+    for exchange in _select_exchanges(context.catalog.model, vhost, keys):
+        routing_state = routing_states.get(key := full_name(exchange))
+        if routing_state is not None and routing_state.publish_in:
+            counts = routing_state.publish_in, routing_state.publish_out, routing_state.unroutable
+            in_rate, out_rate, unroutable_rate = flows.sample(key, *counts)
+            rates = in_rate, out_rate, unroutable_rate
+            replies.append(ExchangeTraffic(*key, *counts, *rates, routing_state.returned))
+    return replies
+
+
+def _select_exchanges(
+    model: CatalogModel, vhost: str | None, keys: Sequence[ExchangeKey] | None
+) -> list[Exchange]:
+    if keys is None:
+        return entities_in_vhosts(model, vhost, model.exchanges)
+    return [exchange for key in keys if (exchange := model.exchange(*key)) is not None]
+
+
+def _balance_of(flow: ExchangeTraffic | None) -> ExchangeBalance:
+    if flow is None:
+        return ExchangeBalance()
+    return ExchangeBalance.of(flow.publish_in, flow.unroutable, flow.returned)
+
+
+def _sum_by_exchange(traffic: Iterable[ExchangeTraffic]) -> dict[tuple[str, str], ExchangeTraffic]:
+    """Add up the traffic that the nodes reported for each exchange."""
+    sums: dict[tuple[str, str], ExchangeTraffic] = {}
+    for flow in traffic:
+        key, *counts = (flow.vhost, flow.name), *msgspec.structs.astuple(flow)[2:]
+        known = sums.get(key)
+        if known is not None:
+            others = msgspec.structs.astuple(known)[2:]
+            counts = [one + other for one, other in zip(counts, others, strict=True)]
+        sums[key] = ExchangeTraffic(*key, *counts)
+    return sums
+
+
+@operation(access=VHOST_CONTENTS_ACCESS, columns=("name", "type"), selectable_columns=True)
+async def list_exchanges(
+    context: NodeContext,
+    vhost: VhostFilter = None,
+    *,
+    counts: bool = False,
+    keys: list[ExchangeKey] | None = None,
+) -> list[ExchangeInfo]:
+    """List exchanges.
+
+    Columns: name type durable auto_delete internal arguments policy vhost
+
+    Examples:
+      leveret ctl list_exchanges
+      leveret ctl list_exchanges -p shop name type arguments
+    """
+    model = await read_catalog_requiring(context, vhost=vhost)
+    flows: dict[tuple[str, str], ExchangeTraffic] = {}
+    if counts:
+
+        async def fallback(node: NodeId) -> list[ExchangeTraffic]:
+            return await context.rpc.call(
+                node, count_local_exchanges, timeout_s=RPC_TIMEOUT_S, vhost=vhost
+            )
+
+        replies, _ = await call_all_nodes(
+            context,
+            count_local_exchanges,
+            timeout_s=RPC_TIMEOUT_S,
+            fallback=fallback,
+            vhost=vhost,
+            keys=keys,
+        )
+        flows = _sum_by_exchange(flow for of_node in replies.values() for flow in of_node)
+    return [
+        ExchangeInfo(
+            name=exchange.name,
+            type=exchange.type,
+            durable=exchange.durable,
+            auto_delete=exchange.auto_delete,
+            internal=exchange.internal,
+            arguments=arguments_as_json(exchange.arguments),
+            policy=policy_name(context.services.policies.for_exchange(exchange)),
+            vhost=exchange.vhost,
+            flow=flows.get(full_name(exchange)),
+            balance=_balance_of(flows.get(full_name(exchange))) if counts else None,
+        )
+        async for exchange in paced(sorted(_select_exchanges(model, vhost, keys), key=full_name))
+    ]
+
+
+@operation(access=VHOST_CONTENTS_ACCESS)
+async def sorted_exchanges(
+    context: NodeContext, vhost: str | None = None
+) -> list[VhostRows[Exchange]]:
+    """Return the exchanges as the catalog stores them, by virtual host and name."""
+    model = await read_catalog_requiring(context, vhost=vhost)
+    return await rows_by_vhost(model, vhost, model.sorted_exchanges)
+
+
+class _ExchangeRows(Rows[Exchange]):
+    """A list of exchanges. Only those in the response are described."""
+
+    cheap_fields: Mapping[str, Callable[[Exchange], object]] = {
+        name: attrgetter(name) for name in ("name", "vhost", "type")
+    }
+
+    def __init__(self, call: ApiCall, rows: Sequence[Exchange]) -> None:
+        super().__init__(rows)
+        self._call = call
+
+    async def render(self, rows: Sequence[Exchange]) -> list[JsonObject]:
+        keys, vhost = list(map(full_name, rows)), self._call.path_params.get("vhost")
+        infos = await self._call.invoke(list_exchanges, vhost=vhost, counts=True, keys=keys)
+        found = {(one.vhost, one.name): one for one in infos}
+        return [_exchange_json(found[key]) for key in keys if key in found]
+
+
+@list_exchanges.route("GET /api/exchanges", "GET /api/exchanges/{vhost}")
+async def show_exchanges(call: ApiCall, vhost: str | None = None) -> object:
+    """List exchanges."""
+    return _ExchangeRows(call, join_vhosts(await call.invoke(sorted_exchanges, vhost=vhost)))
+
+
+@list_exchanges.route("GET /api/exchanges/{vhost}/{exchange}")
+async def show_exchange(call: ApiCall, vhost: str, exchange: str) -> JsonObject:
+    """Show an exchange."""
+    return _exchange_json(await find_exchange(call, vhost, exchange))
+
+
+@operation(access=VHOST_CONTENTS_ACCESS, http="PUT /api/exchanges/{vhost}/{exchange}")
+async def declare_exchange(
+    context: NodeContext,
+    vhost: str,
+    exchange: str,
+    type: str = "direct",  # noqa: A002 - RabbitMQ's name
+    *,
+    durable: bool = False,
+    auto_delete: bool = False,
+    internal: bool = False,
+    arguments: dict[str, Any] = EMPTY_TABLE,
+) -> ChangeOutcome:
+    """Declare an exchange."""
+    is_new = (await read_catalog_requiring(context, vhost=vhost)).exchange(vhost, exchange) is None
+    async with direct_channel(context, vhost) as channel:
+        await channel.declare_exchange(
+            exchange, type, arguments, durable=durable, auto_delete=auto_delete, internal=internal
+        )
+    return ChangeOutcome(outcome="created" if is_new else "exists")
+
+
+@operation(access=MANAGEMENT)
+async def delete_exchange(
+    context: NodeContext, vhost: str, exchange: str, *, if_unused: bool = False
+) -> None:
+    """Delete an exchange, if it exists."""
+    async with direct_channel(context, vhost) as channel:
+        await channel.delete_exchange(exchange, if_unused=if_unused)
+
+
+@delete_exchange.route("DELETE /api/exchanges/{vhost}/{exchange}")
+async def remove_exchange(call: ApiCall, vhost: str, exchange: str) -> None:
+    """Delete an exchange. With `if-unused=true`, the call fails if the exchange has bindings."""
+    await find_exchange(call, vhost, exchange)
+    if_unused = call.query.get("if-unused") == "true"
+    await call.invoke(delete_exchange, vhost=vhost, exchange=exchange, if_unused=if_unused)
+
+
+async def find_exchange(call: ApiCall, vhost: str, exchange: str) -> ExchangeInfo:
+    """Return the exchange with the name given in a URL path.
+
+    Raises:
+        HttpError: the exchange doesn't exist.
+    """
+    name = exchange_name_from_path(exchange)
+    rows = await call.invoke(list_exchanges, vhost=vhost, counts=True, keys=[(vhost, name)])
+    return find_row(rows, name)
+
+
+def exchange_name_from_path(exchange: str) -> str:
+    """Convert `amq.default` in a path to the default exchange's empty name."""
+    return "" if exchange == DEFAULT_EXCHANGE else exchange
+
+
+def _exchange_json(exchange: ExchangeInfo) -> JsonObject:
+    flow = exchange.flow or ExchangeTraffic("", "", 0, 0, 0, 0.0, 0.0, 0.0)
+    return {
+        **pick_fields(exchange, "name", "vhost", "type", "durable", "auto_delete", "internal"),
+        **pick_fields(exchange, "arguments", "policy"),
+        "balance": msgspec.to_builtins(exchange.balance),
+        "message_stats": {
+            "publish_in": flow.publish_in,
+            "publish_in_details": {"rate": flow.publish_in_rate},
+            "publish_out": flow.publish_out,
+            "publish_out_details": {"rate": flow.publish_out_rate},
+            "drop_unroutable": flow.unroutable,
+            "drop_unroutable_details": {"rate": flow.unroutable_rate},
+        },
+    }
+
+
+@operation(
+    access=VHOST_CONTENTS_ACCESS,
+    columns=BindingInfo.__struct_fields__[:-1],
+    selectable_columns=True,
+)
+async def list_bindings(context: NodeContext, vhost: VhostFilter = None) -> list[BindingInfo]:
+    """List bindings, including those of the default exchange.
+
+    Columns: source_name source_kind destination_name destination_kind routing_key arguments vhost
+
+    Examples:
+      leveret ctl list_bindings
+      leveret ctl list_bindings -q source_name routing_key destination_name
+    """
+    return await map_cooperatively(
+        join_vhosts(await select_bindings(context, vhost)), _binding_info
+    )
+
+
+@operation(access=VHOST_CONTENTS_ACCESS)
+async def select_bindings(
+    context: NodeContext,
+    vhost: str | None = None,
+    source: str | None = None,
+    destination: tuple[DestinationKind, str] | None = None,
+) -> list[VhostRows[Binding | Queue]]:
+    """Return bindings as the catalog stores them. A queue stands for its default binding."""
+    model = await read_catalog_requiring(context, vhost=vhost)
+
+    def selected(where: str) -> list[Binding | Queue]:
+        queues: Sequence[Queue] = ()
+        if destination is not None:
+            kind, name = destination
+            queues = select_queues(model, where, [name] if kind == "queue" and not source else [])
+            made = [
+                one for one in model.bindings_to(where, kind, name) if source in {None, one.source}
+            ]
+        elif source:
+            made = list(model.bindings_from(where, source))
+        else:
+            return [
+                *model.sorted_queues(where),
+                *(() if source == "" else model.sorted_bindings(where)),
+            ]
+        return [*queues, *sorted(made, key=attrgetter("source", "destination", "routing_key"))]
+
+    return await rows_by_vhost(model, vhost, selected)
+
+
+def _binding_info(binding: Binding | Queue) -> BindingInfo:
+    if isinstance(binding, Queue):
+        binding = Binding(binding.vhost, "", "queue", binding.name, binding.name, encode_table({}))
+    return BindingInfo(
+        source_name=binding.source,
+        source_kind="exchange",
+        destination_name=binding.destination,
+        destination_kind=binding.kind,
+        routing_key=binding.routing_key,
+        arguments=arguments_as_json(binding.arguments),
+        vhost=binding.vhost,
+    )
+
+
+@select_bindings.route("GET /api/bindings", "GET /api/bindings/{vhost}")
+async def show_bindings(call: ApiCall, vhost: str | None = None) -> object:
+    """List bindings, including those of the default exchange."""
+    return await _matching_bindings(call, vhost)
+
+
+@select_bindings.route("GET /api/exchanges/{vhost}/{exchange}/bindings/source")
+async def show_bindings_from(call: ApiCall, vhost: str, exchange: str) -> object:
+    """List the bindings that lead from an exchange to queues and other exchanges."""
+    name = (await find_exchange(call, vhost, exchange)).name
+    return await _matching_bindings(call, vhost, source_name=name)
+
+
+@select_bindings.route("GET /api/exchanges/{vhost}/{exchange}/bindings/destination")
+async def show_bindings_to_exchange(call: ApiCall, vhost: str, exchange: str) -> object:
+    """List the bindings that lead to an exchange."""
+    name = (await find_exchange(call, vhost, exchange)).name
+    return await _matching_bindings(call, vhost, destination_kind="exchange", destination_name=name)
+
+
+@select_bindings.route("GET /api/queues/{vhost}/{queue}/bindings")
+async def show_bindings_to_queue(call: ApiCall, vhost: str, queue: str) -> object:
+    """List the bindings of a queue."""
+    await get_queue_info(call, vhost, queue)
+    return await _matching_bindings(call, vhost, destination_kind="queue", destination_name=queue)
+
+
+@select_bindings.route(f"GET {BINDINGS_PATH}")
+async def show_bindings_between(call: ApiCall, vhost: str) -> object:
+    """List the bindings that route messages from the exchange SOURCE to DESTINATION.
+
+    KIND is `q` if DESTINATION is a queue, and `e` if it is an exchange.
+    """
+    return await _matching_bindings(call, vhost, **_binding_ends_from_path(call))
+
+
+@operation(access=MANAGEMENT)
+async def bind(context: NodeContext, vhost: str, binding: BindingFields) -> None:
+    """Bind a queue or an exchange to an exchange."""
+    async with direct_channel(context, vhost) as channel:
+        await channel.bind(*await _as_stored(context, vhost, binding))
+
+
+@bind.route(f"POST {BINDINGS_PATH}")
+async def add_binding(
+    call: ApiCall, vhost: str, routing_key: str = "", arguments: dict[str, Any] = EMPTY_TABLE
+) -> HttpReply:
+    """Add a binding."""
+    source, kind, destination = _binding_ends_from_path(call).values()
+    await call.invoke(
+        bind, vhost=vhost, binding=(source, kind, destination, routing_key, arguments)
+    )
+    key = quote(_properties_key(routing_key, arguments), safe="")
+    return HttpReply(201, headers={"location": f"{quote(destination, safe='')}/{key}"})
+
+
+@select_bindings.route(f"GET {BINDINGS_PATH}/{{key}}")
+async def show_binding(call: ApiCall, vhost: str, key: str) -> JsonObject:
+    """Show a binding. KEY is the binding's `properties_key`."""
+    return _binding_json(await _find_binding(call, vhost, key))
+
+
+@operation(access=MANAGEMENT)
+async def unbind(context: NodeContext, vhost: str, binding: BindingFields) -> None:
+    """Delete a binding, if it exists."""
+    async with direct_channel(context, vhost) as channel:
+        await channel.bind(*await _as_stored(context, vhost, binding), unbind=True)
+
+
+async def _as_stored(context: NodeContext, vhost: str, binding: BindingFields) -> BindingFields:
+    """Give an existing binding its stored arguments, because JSON lacks AMQP's types."""
+    source, kind, destination, routing_key, arguments = binding
+    existing = context.catalog.model.bindings_to(vhost, cast("DestinationKind", kind), destination)
+    async for one in paced(list(existing) if arguments else []):
+        is_same = (one.source, one.routing_key) == (source, routing_key)
+        if is_same and (shown := arguments_as_json(one.arguments)) == arguments:
+            if _properties_key("", shown) != _properties_key("", arguments):
+                continue  # Only Python takes 1 for true.
+            return source, kind, destination, routing_key, dict(decode_arguments(one.arguments))
+    return binding
+
+
+@unbind.route(f"DELETE {BINDINGS_PATH}/{{key}}")
+async def remove_binding(call: ApiCall, vhost: str, key: str) -> None:
+    """Delete a binding."""
+    found = await _find_binding(call, vhost, key)
+    source, kind, destination = _binding_ends_from_path(call).values()
+    await call.invoke(
+        unbind, vhost=vhost, binding=(source, kind, destination, found.routing_key, found.arguments)
+    )
+
+
+async def _matching_bindings(
+    call: ApiCall,
+    vhost: str | None,
+    source_name: str | None = None,
+    destination_kind: str = "",
+    destination_name: str = "",
+) -> Rows[Binding | Queue]:
+    """Return the bindings with the given ends. Only those in the response are converted."""
+    kind = cast("DestinationKind", destination_kind)
+    destination = (kind, destination_name) if destination_kind else None
+    rows = await call.invoke(
+        select_bindings, vhost=vhost, source=source_name, destination=destination
+    )
+    return Rows(join_vhosts(rows), lambda one: _binding_json(_binding_info(one)), lambda _: "")
+
+
+async def _find_binding(call: ApiCall, vhost: str, properties_key: str) -> BindingInfo:
+    found = await _matching_bindings(call, vhost, **_binding_ends_from_path(call))
+    infos = paced(map(_binding_info, found.rows))
+    keys = {_properties_key(one.routing_key, one.arguments): one async for one in infos}
+    if properties_key in keys:
+        return keys[properties_key]
+    async for key, one in paced(keys.items()):
+        # Some tools don't URL-encode the key before they put it into the path.
+        if properties_key in {unquote_plus(key), unquote(key)}:
+            return one
+    raise not_found()
+
+
+def _binding_ends_from_path(call: ApiCall) -> dict[str, str]:
+    """Return the binding's source and destination, as given in the URL path."""
+    kind = {"q": "queue", "e": "exchange"}.get(call.path_params["kind"])
+    if kind is None:
+        raise not_found()
+    return {
+        "source_name": exchange_name_from_path(call.path_params["source"]),
+        "destination_kind": kind,
+        "destination_name": call.path_params["destination"],
+    }
+
+
+def _properties_key(routing_key: str, arguments: Mapping[str, object]) -> str:
+    """Return a binding's `properties_key`, before it is URL-encoded for a path.
+
+    For bindings without arguments this must match RabbitMQ, because tools compute the key
+    themselves.
+    """
+    quoted = quote_plus(routing_key).replace("~", "%7E")
+    if not arguments:
+        return quoted or EMPTY_PROPERTIES_KEY
+    try:
+        data = msgspec.json.encode(arguments, order="deterministic")
+    except UnicodeEncodeError:  # client-supplied bytes that aren't UTF-8
+        data = json.dumps(arguments, sort_keys=True).encode()
+    digest = hashlib.blake2b(data, digest_size=8).hexdigest()
+    return f"{quoted}{EMPTY_PROPERTIES_KEY}{digest}"
+
+
+def _binding_json(binding: BindingInfo) -> JsonObject:
+    return {
+        "source": binding.source_name,
+        "vhost": binding.vhost,
+        "destination": binding.destination_name,
+        "destination_type": binding.destination_kind,
+        "routing_key": binding.routing_key,
+        "arguments": binding.arguments,
+        "properties_key": _properties_key(binding.routing_key, binding.arguments),
+    }

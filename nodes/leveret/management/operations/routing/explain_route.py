@@ -1,0 +1,227 @@
+"""The `explain_route` operation, which shows how a message would be routed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Annotated, Any, Final, Literal
+
+import click
+import msgspec
+from msgspec.structs import asdict
+
+from leveret.amqp.errors import AmqpError
+from leveret.amqp.fields import SHORTSTR_MAX
+from leveret.broker.arguments import decode_arguments
+from leveret.broker.channels.publish_handler import check_cc_keys
+from leveret.broker.routing.explain import RoutingHop, describe_routes, explain_routing
+from leveret.broker.routing.near_misses import RoutedMessage, find_near_misses
+from leveret.broker.routing.router import RouterRegistry
+from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS
+from leveret.management.operations.catalog_access import read_catalog_requiring
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.http_call import EMPTY_TABLE, ApiCall
+from leveret.management.operations.operation import (
+    CommandTarget,
+    OptionalArgument,
+    VhostArgument,
+    operation,
+)
+from leveret.management.operations.queues.leaders import queue_not_found
+from leveret.management.operations.table import OperationError
+from leveret.node.definitions.json_tables import arguments_as_json
+
+from .exchanges import find_exchange
+
+SUBJECT: Final = "Messages"
+
+
+class RouteStepInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """One routing step: a binding, the default exchange or an alternate exchange."""
+
+    source: str
+    source_type: str
+    destination: str
+    destination_type: Literal["queue", "exchange"]
+    by: Literal["binding", "name", "alternate"]
+    """How the message took this step: through a "binding", by the queue's "name" on the default
+    exchange, or to the "alternate" exchange because no binding matched."""
+    routing_key: str
+    arguments: dict[str, Any]
+
+
+class MissedBindingInfo(RouteStepInfo, frozen=True, kw_only=True):
+    """A binding that the message doesn't follow, and why not."""
+
+    reason: str
+
+
+class RouteExplanation(msgspec.Struct, frozen=True, kw_only=True):
+    """The queues that would get a message, and all routing steps that lead to them."""
+
+    queues: list[str]
+    ways: list[RouteStepInfo]
+    misses: list[MissedBindingInfo] = []
+    """The bindings that come closest to matching."""
+    verdict: str = ""
+    """A one-sentence summary of the result."""
+
+
+@operation(access=VHOST_CONTENTS_ACCESS)
+async def explain_route(
+    context: NodeContext,
+    vhost: VhostArgument,
+    exchange: str,
+    routing_key: Annotated[str, OptionalArgument()] = "",
+    headers: dict[str, Any] | None = None,
+    queue: str = "",
+) -> RouteExplanation:
+    """Show which queues a message would reach, and why. Nothing is published.
+
+    The command also shows the bindings that almost match. If you expect the message in a certain
+    queue, name it with --queue. The default exchange is called "" or amq.default.
+
+    Examples:
+      leveret ctl explain_route shop order.paid
+      leveret ctl explain_route shop order.paid --queue invoices
+      leveret ctl explain_route by-region --headers '{"region": "north"}'
+    """
+    if len(routing_key.encode(errors="replace")) > SHORTSTR_MAX:
+        raise OperationError("refused", f"a routing key can have at most {SHORTSTR_MAX} bytes")
+    model = await read_catalog_requiring(context, vhost=vhost)
+    alternate = context.services.policies.alternate_exchange
+    routers = RouterRegistry(model, decode=decode_arguments, alternate=alternate)
+    start = routers.router(vhost, "" if exchange == "amq.default" else exchange)
+    if start is None:
+        raise OperationError(
+            "not_found",
+            f'exchange "{exchange}" does not exist',
+            remedy="see `leveret ctl list_exchanges`",
+        )
+    cc_keys = _cc_keys(headers or {})
+    found = explain_routing(
+        routers, start, routing_key, headers or {}, alternate=alternate, cc_keys=cc_keys
+    )
+    ways = [
+        way
+        for way in found
+        if way.kind == "exchange" or model.queue(vhost, way.destination) is not None
+    ]
+    queues = {way.destination for way in ways if way.kind == "queue"}
+    if queue and model.queue(vhost, queue) is None:
+        raise queue_not_found(vhost, queue)
+    missed = []
+    if queue not in queues:
+        message = RoutedMessage(routing_key, headers or {})
+        missed = find_near_misses(model, start.exchange, ways, message, queue, decode_arguments)
+    return RouteExplanation(
+        queues=sorted(queues),
+        ways=[_step_info(way) for way in ways],
+        misses=[
+            MissedBindingInfo(**asdict(_step_info(way)), reason=reason) for way, reason in missed
+        ],
+        verdict=_summarize_routing(
+            start.exchange.name, describe_routes(ways, decode_arguments), missed, queue
+        ),
+    )
+
+
+@explain_route.route("POST /api/exchanges/{vhost}/{exchange}/route")
+async def show_route(
+    call: ApiCall,
+    vhost: str,
+    exchange: str,
+    routing_key: str = "",
+    headers: dict[str, Any] = EMPTY_TABLE,
+    queue: str = "",
+) -> RouteExplanation:
+    """Show which queues a message would reach, and why. Set `queue` to ask about one queue."""
+    name = (await find_exchange(call, vhost, exchange)).name
+    return await call.invoke(
+        explain_route,
+        vhost=vhost,
+        exchange=name,
+        routing_key=routing_key,
+        headers=headers,
+        queue=queue,
+    )
+
+
+def _cc_keys(headers: Mapping[str, object]) -> list[str]:
+    """Return the routing keys in the headers CC and BCC."""
+    keys: list[str] = []
+    for name in ("CC", "BCC"):
+        value = headers.get(name)
+        if not isinstance(value, list | None):
+            raise OperationError(
+                "refused", f'the header {name} must be a list of routing keys, such as ["audit"]'
+            )
+        keys += (key for key in value or () if isinstance(key, str))
+    try:
+        check_cc_keys(tuple(keys))
+    except AmqpError as error:
+        raise OperationError("refused", str(error)) from None
+    if any(len(key.encode(errors="replace")) > SHORTSTR_MAX for key in keys):
+        raise OperationError("refused", f"a routing key can have at most {SHORTSTR_MAX} bytes")
+    return keys
+
+
+def _summarize_routing(
+    exchange: str, reached: Mapping[str, str], missed: Sequence[tuple[RoutingHop, str]], queue: str
+) -> str:
+    if queue in reached:
+        return f'The message would reach "{queue}", through {reached[queue]}.'
+    if reached and not queue:
+        return f"The message would reach {len(reached)} queue{'s' if len(reached) > 1 else ''}."
+    outcome = f'would not reach "{queue}"' if queue else "would reach no queue"
+    if missed:
+        way, reason = missed[0]
+        binding = f'from "{way.exchange.name}" to "{way.destination}"'
+        return f"The message {outcome}. The closest binding is the one {binding}, but {reason}."
+    if not exchange:
+        return f"The message {outcome}, because the routing key must be the queue's name."
+    to = "this queue" if queue else "a queue"
+    return f'The message {outcome}, because no binding leads from "{exchange}" to {to}.'
+
+
+def _step_info(hop: RoutingHop) -> RouteStepInfo:
+    binding = hop.binding
+    by: Literal["binding", "name", "alternate"] = "binding"
+    if binding is None:
+        by = "name" if hop.exchange.name == "" else "alternate"
+    return RouteStepInfo(
+        source=hop.exchange.name,
+        source_type=hop.exchange.type,
+        destination=hop.destination,
+        destination_type=hop.kind,
+        by=by,
+        routing_key=binding.routing_key if binding is not None else "",
+        arguments=arguments_as_json(binding.arguments) if binding is not None else {},
+    )
+
+
+@explain_route.command(
+    click.Option(["--headers"], default="{}", metavar="JSON", help="The message's headers."),
+    click.Option(
+        ["--queue"], default="", metavar="QUEUE", help="The queue in which you expect it."
+    ),
+)
+def _print_route(target: CommandTarget, headers: str, **message: Any) -> None:  # noqa: ANN401 - click's signature
+    try:
+        table = msgspec.json.decode(headers, type=dict[str, Any])
+    except msgspec.DecodeError as error:
+        raise click.UsageError(f"--headers must be a JSON object: {error}") from None
+    route = target.invoke(explain_route, headers=table, **message)
+    target.print_lines(route, _route_lines(route))
+
+
+def _route_lines(route: RouteExplanation) -> Iterator[str]:
+    for way in (*route.ways, *route.misses):
+        line = f'"{way.source}" -> {way.destination_type} "{way.destination}"'
+        if isinstance(way, MissedBindingInfo):
+            yield f"no   {line}: {way.reason}"
+        elif way.by == "binding":
+            arguments = f" {msgspec.json.encode(way.arguments).decode()}" if way.arguments else ""
+            yield f'yes  {line}: the binding "{way.routing_key}"{arguments}'
+        else:
+            yield f"yes  {line}: {'its name' if way.by == 'name' else 'the alternate exchange'}"
+    yield route.verdict

@@ -1,0 +1,206 @@
+"""Publishing and getting single messages. This is for debugging, not for regular traffic."""
+
+from __future__ import annotations
+
+import base64
+import math
+from contextlib import suppress
+from typing import Any, Final, Literal
+
+import msgspec
+
+from leveret.actors import paced
+from leveret.amqp import Properties
+from leveret.amqp.definitions import PROPERTIES
+from leveret.amqp.delivery import Record
+from leveret.amqp.json_tables import table_to_json
+from leveret.broker.channels.in_process import PublishOutcome
+from leveret.broker.channels.transaction import AckOutcome
+from leveret.broker.queues.protocol import GetOk
+from leveret.management.operations.access_rules import MANAGEMENT
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.direct_channel import check_vhost_access, direct_channel
+from leveret.management.operations.http_call import BODY_BYTES_MAX, ApiCall, bad_request
+from leveret.management.operations.operation import operation
+from leveret.management.operations.rows import JsonObject
+from leveret.management.operations.table import OperationError
+
+from .exchanges import exchange_name_from_path
+
+GET_MESSAGES_MAX: Final = 1000
+"""The maximum number of messages that one request can get."""
+GET_BYTES_MAX: Final = BODY_BYTES_MAX
+"""A request stops getting messages at this total size, because they are held in memory."""
+HEADER_EXPANSION_FACTOR: Final = 32
+"""The factor by which a message's headers can grow in memory when they are decoded. It applies only
+to the part beyond the first KiB."""
+REQUIRED_PUBLISH_FIELDS: Final = ("routing_key", "properties", "payload", "payload_encoding")
+
+
+AckMode = Literal[
+    "ack_requeue_true", "ack_requeue_false", "reject_requeue_true", "reject_requeue_false"
+]
+Encoding = Literal["auto", "base64"]
+_PROPERTY_TYPES: Final[dict[str, Any]] = {"shortstr": str, "table": dict[str, Any]}
+_PROPERTY_FIELDS: Final = {name: _PROPERTY_TYPES.get(kind, int) for name, kind in PROPERTIES}
+_PROPERTY_FIELDS["expiration"] = str | int
+_Properties = msgspec.defstruct(
+    "_Properties", [(name, kind | None, None) for name, kind in _PROPERTY_FIELDS.items()]
+)
+
+
+@operation(access=MANAGEMENT)
+async def publish(
+    context: NodeContext, vhost: str, exchange: str, routing_key: str, header: bytes, body: bytes
+) -> PublishOutcome:
+    """Publish a message, and wait for its confirm. `header` contains the encoded properties."""
+    async with direct_channel(context, vhost) as channel:
+        return await channel.publish_content(exchange, routing_key, header, body, mandatory=True)
+
+
+async def publish_as_caller(
+    call: ApiCall, exchange: str, routing_key: str, properties: Properties, body: bytes
+) -> PublishOutcome:
+    """Publish a message as the request's user, in the virtual host given in the URL path."""
+    try:
+        header = properties.encode(len(body))
+    except (TypeError, ValueError):
+        for name, value in _properties_to_dict(
+            properties
+        ).items():  # find the property that is at fault
+            try:
+                Properties(**{name: value}).encode(0)
+            except (TypeError, ValueError) as error:
+                raise bad_request(f"the property {name} cannot be {value!r}: {error}") from None
+        raise
+    route = {"vhost": call.path_params["vhost"], "exchange": exchange, "routing_key": routing_key}
+    return await call.invoke(publish, **route, header=header, body=body)
+
+
+@publish.route("POST /api/exchanges/{vhost}/{exchange}/publish")
+async def publish_json(call: ApiCall, vhost: str, exchange: str) -> JsonObject:
+    """Publish a message, and report whether the message was routed to a queue.
+
+    Request fields: `routing_key`, `properties`, `payload`, `payload_encoding`. The encoding is
+    `string` or `base64`.
+    """
+    # Refuse before the body is read.
+    await check_vhost_access(call.context, call.principal.subject, vhost)
+    given = await call.parse_body(dict[str, Any], BODY_BYTES_MAX)
+    missing = [
+        f"{{key_missing,{name}}}" for name in REQUIRED_PUBLISH_FIELDS if given.get(name) is None
+    ]
+    if missing:
+        raise bad_request(f"[{','.join(missing)}]")
+    properties = _parse_properties(given["properties"])
+    body = _decode_payload(given["payload"], given["payload_encoding"])
+    key = str(given["routing_key"])
+    outcome = await publish_as_caller(
+        call, exchange_name_from_path(exchange), key, properties, body
+    )
+    if outcome == "refused":
+        raise bad_request("rejected Unable to publish message. Check queue limits.")
+    return {"routed": outcome == "routed"}
+
+
+@operation(access=MANAGEMENT, http="POST /api/queues/{vhost}/{queue}/get")
+async def get_messages(
+    context: NodeContext,
+    vhost: str,
+    queue: str,
+    count: int = 1,
+    encoding: Encoding = "auto",
+    ackmode: AckMode | None = None,
+    *,
+    requeue: bool = True,
+    truncate: int | None = None,
+) -> list[JsonObject]:
+    """Get messages from a queue. `ackmode` says whether they are removed or put back."""
+    if not 0 <= count <= GET_MESSAGES_MAX:
+        raise OperationError("refused", f"count must be 0 to {GET_MESSAGES_MAX}, not {count}")
+    # `requeue` is the field that RabbitMQ used before 3.7.
+    mode = ackmode or f"ack_requeue_{str(requeue).lower()}"
+    end: AckOutcome = (
+        "requeue" if mode.endswith("true") else "ack" if mode.startswith("ack") else "reject"
+    )
+    messages: list[GetOk] = []
+    size_bytes = 0
+    async with direct_channel(context, vhost) as channel:
+        while len(messages) < count and size_bytes < GET_BYTES_MAX:
+            got = await channel.get(queue)
+            if got is None:
+                break
+            messages.append(got)
+            record = Record(got.record)
+            size_bytes += record.body_size + HEADER_EXPANSION_FACTOR * max(
+                len(record.header) - 1024, 0
+            )
+        if messages:
+            channel.settle_all(end)
+    return [_message_json(got, encoding, truncate) async for got in paced(messages)]
+
+
+@operation(access=MANAGEMENT, http="GET /api/aliveness-test/{vhost}")
+async def check_aliveness(context: NodeContext, vhost: str) -> dict[str, str]:
+    """Check that the node reaches a majority, and that no alarm blocks publishers."""
+    async with direct_channel(context, vhost) as channel:
+        await context.catalog.barrier(math.inf)
+        await channel.wait_while_blocked(is_publisher=True)
+    return {"status": "ok"}
+
+
+def _parse_properties(raw_properties: object) -> Properties:
+    """Parse a message's properties from a request body.
+
+    RabbitMQ's tools send an empty list if there are no properties.
+    """
+    try:
+        fields = msgspec.structs.asdict(
+            msgspec.convert(raw_properties or {}, _Properties, strict=False)
+        )
+    except msgspec.ValidationError as error:
+        raise bad_request(f"properties: {error}") from None
+    if fields["expiration"] is not None:
+        fields["expiration"] = str(fields["expiration"])
+    return Properties(**fields)
+
+
+def _decode_payload(payload: object, encoding: object) -> bytes:
+    if not isinstance(payload, str):
+        raise bad_request("payload_not_string")
+    if encoding == "string":
+        return payload.encode()
+    if encoding != "base64":
+        raise bad_request(f"{{unsupported_encoding,{encoding}}}")
+    try:
+        return base64.b64decode(payload, validate=True)
+    except ValueError as error:
+        raise bad_request(f"payload is not valid base64: {error}") from None
+
+
+def _message_json(get_ok: GetOk, requested_encoding: Encoding, truncate: int | None) -> JsonObject:
+    message = Record(get_ok.record)
+    body, properties = message.body, _properties_to_dict(Properties.decode(message.header))
+    if "headers" in properties:
+        properties["headers"] = table_to_json(properties["headers"])
+    data = body if truncate is None else body[: max(truncate, 0)]
+    encoding, payload = "base64", base64.b64encode(data).decode()
+    if requested_encoding == "auto":
+        with suppress(UnicodeDecodeError):
+            encoding, payload = "string", data.decode()
+    return {
+        "payload_bytes": len(body),
+        "redelivered": get_ok.redelivered,
+        "exchange": message.exchange,
+        "routing_key": message.routing_key,
+        "message_count": get_ok.ready,
+        "properties": properties,
+        "payload": payload,
+        "payload_encoding": encoding,
+    }
+
+
+def _properties_to_dict(properties: Properties) -> JsonObject:
+    return {
+        name: value for name, _ in PROPERTIES if (value := getattr(properties, name)) is not None
+    }
