@@ -158,6 +158,17 @@ def test_the_pages_name_only_source_files_and_folders_that_exist() -> None:
     assert {"syncobj.py"} == missing, "only PySyncObj's own file is not ours"
 
 
+def test_the_stops_of_a_message_are_methods_that_exist() -> None:
+    page = (ROOT / "docs/explanation/how-a-message-travels.md").read_text(encoding="utf-8")
+    files = [*ROOT.glob("cluster/**/*.py"), *ROOT.glob("nodes/leveret/broker/**/*.py")]
+    classes = "".join(file.read_text(encoding="utf-8") for file in files).split("\nclass ")
+    stops = re.findall(r"`([A-Z]\w+)\.(\w+)`", page)
+    assert stops
+    for owner, method in stops:
+        found = [one for one in classes if one.startswith((f"{owner}:", f"{owner}("))]
+        assert any(f" def {method}(" in one for one in found), (owner, method)
+
+
 def test_nothing_is_installed_by_a_name_that_is_not_published() -> None:
     deployment = [one for one in (ROOT / "docs/examples/deploy").rglob("*") if one.is_file()]
     files = [*PAGES, *(ROOT / "nodes").rglob("*.py"), *deployment]

@@ -1,4 +1,4 @@
-"""What a queue's actor gets from its node."""
+"""The services that a queue's actor gets from its node."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 class RoutingExchange(Protocol):
-    """What the verifier needs of an exchange's `RoutingState`."""
+    """The part of an exchange's `RoutingState` that the verifier uses."""
 
     vhost: str
 
