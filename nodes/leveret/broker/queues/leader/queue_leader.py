@@ -143,7 +143,7 @@ class QueueLeader(Leader):
         """Long jobs, such as a purge, that run in steps so that other queues aren't blocked."""
         self._step_pacer: StepPacer | None = None
         self._requeue_waiters: list[Callable[[], None]] | None = None
-        """What waits until the log has counted the latest requeue. None if it already has."""
+        """The callbacks that wait for the latest requeue, or None once the log has counted it."""
         self._requeues_before_successor = 0
         """The number of pending requeues that the next consumer must wait for."""
         self._claimed_sequences: dict[ConsumerKey, list[int]] = {}

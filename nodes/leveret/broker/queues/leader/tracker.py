@@ -288,7 +288,8 @@ class MessageTracker:
         Take expired ones out of delivery and return them.
         """
         expired, timers = [], self.timers
-        for sequence, has_expired in timers.fire(now_ms, STEP_MESSAGES_MAX):
+        fired = timers.fire(now_ms, STEP_MESSAGES_MAX) if self.state.attribute_names else ()
+        for sequence, has_expired in fired:
             if not has_expired:
                 self._end_delay(sequence, now_ms)
             elif self.is_ready(sequence):
