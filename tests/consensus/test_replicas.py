@@ -419,24 +419,6 @@ async def test_what_waits_for_company_is_in_the_log_before_another_one_leads(
         assert b"nobody waits for it" in successor.book.lines
 
 
-async def test_room_waits_until_enough_is_applied(autojump_clock: trio.testing.MockClock) -> None:
-    config = ReplicasConfig(group=GroupConfig(pending_bytes_high=1000), balance_interval_s=1e6)
-    async with world(config=config) as it:
-        leader = await it.leader()
-        it.net.isolate(leader.node)
-        await leader.group.wait_for_room()
-        work = Submitter()
-        work.submit(leader, 200)
-        with pytest.raises(trio.TooSlowError):
-            with trio.fail_after(5):
-                await leader.group.wait_for_room()
-
-        it.net.connect(*ALL)
-        with trio.fail_after(10):
-            await leader.group.wait_for_room()
-        assert leader.group.pending_bytes <= 500
-
-
 @pytest.mark.parametrize("snapshot_entries", [5, 1000])
 async def test_a_command_at_which_the_machine_raises_is_put_aside_by_all(
     snapshot_entries: int, autojump_clock: trio.testing.MockClock

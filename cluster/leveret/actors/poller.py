@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 import outcome
 import trio
 
-from leveret.actors.pacing import BURST_STEPS_MAX, CHEAP_WORK_S, SLICE_S
+from leveret.actors.pacing import BURST_STEPS_MAX, SLICE_S
 from leveret.actors.turn import current_turn
 
 if TYPE_CHECKING:
@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 SOCKETS_PER_TURN_MAX: Final = 128
 """The maximum number of sockets that share a turn. The others are first in the next turn."""
 POLLS_MAX: Final = 8
-"""Timers and other tasks run after this many polls, or after `CHEAP_WORK_S`."""
+POLLING_MAX_S: Final = 0.002
+"""Timers and other tasks run after this many polls, or after this time."""
 
 
 class PolledReader(Protocol):
@@ -131,7 +132,7 @@ class Poller:
                     continue  # Deferring is cheap. Get past a burst, to the clients behind it.
                 if (
                     poll_count >= POLLS_MAX
-                    or polled_s > started_s + CHEAP_WORK_S
+                    or polled_s > started_s + POLLING_MAX_S
                     or self._turn.waking_count
                 ):
                     break

@@ -51,6 +51,7 @@ class Turn:
     """
 
     __slots__ = (
+        "_clock",
         "_end_callbacks",
         "_message_count",
         "_now_s",
@@ -71,6 +72,7 @@ class Turn:
         self.deferred_actors: OrderedDict[RunnableActor, None] = OrderedDict()
         self.background_actors: OrderedDict[RunnableActor, None] = OrderedDict()
         self._end_callbacks: dict[Callable[[], None], None] = {}
+        self._clock = trio.lowlevel.current_clock()
         self._now_s: float | None = None
         self._message_count = 0
 
@@ -115,10 +117,8 @@ class Turn:
 
     def now_s(self) -> float:
         """Return trio's current time. The time is cached until the actors yield to the loop."""
-        if not self.is_running:
-            return trio.current_time()
-        if self._now_s is None:
-            self._now_s = trio.current_time()
+        if self._now_s is None or not self.is_running:
+            self._now_s = self._clock.current_time()
         return self._now_s
 
     def call_at_end(self, callback: Callable[[], None]) -> bool:

@@ -43,7 +43,6 @@ class GroupConfig:
 
     entries_in_flight_max: the maximum number of entries that are proposed but not yet applied.
     resend_timeout_s: submissions are resent if none of them was applied for this long.
-    pending_bytes_high: above this many pending bytes, `wait_for_room` waits.
     snapshot_entries, snapshot_bytes: take a snapshot after this many applied entries or bytes,
         whichever comes first.
     """
@@ -51,7 +50,6 @@ class GroupConfig:
     engine: EngineConfig = field(default_factory=EngineConfig)
     entries_in_flight_max: int = 4
     resend_timeout_s: float = 1.0
-    pending_bytes_high: int = 16 * 1024 * 1024
     snapshot_entries: int = 50_000
     snapshot_bytes: int = 256 * 1024 * 1024
 

@@ -302,28 +302,24 @@ class _RealAppendFile:
         self._path = path
         self._syncer = syncer
         self._descriptors = descriptors
-        self._size = size
+        self.size = size
         # The folder must be synced for an existing file too, because its creator may have crashed
         # before doing so.
         self._is_name_durable = False
 
-    @property
-    def size(self) -> int:
-        return self._size
-
     def write(self, buffers: Sequence[bytes]) -> None:
         started_s = monotonic()
-        size = _write_all(self._fd, buffers, self._size)
-        self._size += size
+        size = _write_all(self._fd, buffers, self.size)
+        self.size += size
         self._blocked_time.add(started_s, size)
 
     async def write_in_thread(self, make_buffers: Callable[[], Sequence[bytes]]) -> None:
         # With its own limiter, the write never queues behind other work for threads.
         size = await trio.to_thread.run_sync(
-            lambda: _write_all(self._fd, make_buffers(), self._size),
+            lambda: _write_all(self._fd, make_buffers(), self.size),
             limiter=trio.CapacityLimiter(1),
         )
-        self._size += size
+        self.size += size
 
     async def sync(self) -> None:
         await _sync(self._syncer, self._fd, self._path)
@@ -345,11 +341,11 @@ class _RealAppendFile:
 
     def prefill_zeros(self, size: int) -> None:
         with suppress(OSError):  # If the disk is full, the real write will report it.
-            _write_all(self._fd, [bytes(size)], self._size)
+            _write_all(self._fd, [bytes(size)], self.size)
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self._fd, size)
-        self._size = size
+        self.size = size
 
     def close(self) -> None:
         self._descriptors.close(self._fd)

@@ -136,15 +136,12 @@ def decode_body(
     Raises:
         FrameError: the body isn't a valid MessagePack `[channel, payload]`, or exceeds a limit.
     """
-    size = len(body)
-    items_max = min(CONTAINER_ITEMS_MAX, size)
+    items_max = min(CONTAINER_ITEMS_MAX, len(body))
     try:
         message = msgpack.unpackb(
             body,
             use_list=False,
             strict_map_key=False,
-            max_str_len=size,
-            max_bin_len=size,
             max_array_len=items_max,
             max_map_len=items_max,
             max_ext_len=0,

@@ -285,7 +285,7 @@ class Link:
             self._batch_bytes = batch_bytes
         if is_urgent:
             self._has_queued_since_tick = True
-            if self._idle_writer and not self._turn.call_at_end(self._write_now):
+            if not self._turn.call_at_end(self._write_now):
                 self._idle_writer.unpark()
         queued_bytes = self._batch_bytes + self._fragment_bytes + self._sending_bytes
         if queued_bytes > config.queue_limit_bytes:

@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from leveret.actors import current_turn
+
 from .config import TransportConfig
 from .dialler import Dialler
 from .errors import HandshakeRefused, OutdatedFolder, TransportError
@@ -443,8 +445,9 @@ class Peers:
             await trio.sleep(tick_interval_s(self.config))
             self.announce_state()
             has_majority = self.has_responsive_majority
-            for link in list(self._links.values()):
-                link.tick(has_majority=has_majority)
+            with current_turn():  # It writes the keepalives without waking each link's task.
+                for link in list(self._links.values()):
+                    link.tick(has_majority=has_majority)
             self._relays.announce_links()
             self._dialler.tick(nursery)
             self._update_overdue()

@@ -30,6 +30,7 @@ from leveret.node.configuration.sections import NodeConfig
 from leveret.node.configuration.sources import Flag
 from leveret.node.endpoints import Endpoints
 from leveret.node.logs import set_up_logging
+from leveret.node.machine.clock import MonotonicClock
 from leveret.node.machine.folder import FolderUnusable, extra_process_numbers, lock_folder
 from leveret.node.members.membership import read_membership_at
 from leveret.node.recent_log import install_recent_log_handler
@@ -289,7 +290,7 @@ def run_until_signal(
 
     try:
         with nullcontext() if is_child else lock_folder(config.node.data_dir):
-            trio.run(serve)
+            trio.run(serve, clock=MonotonicClock())
     except FolderUnusable as error:
         raise DataUnusable(str(error)) from error
     except Exception as error:

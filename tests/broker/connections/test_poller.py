@@ -131,7 +131,7 @@ async def test_a_link_does_not_queue_behind_clients(monkeypatch: pytest.MonkeyPa
     assert turns_before == [1]
 
 
-@pytest.mark.parametrize(("cost_s", "reads"), [(0, poller_module.POLLS_MAX), (0.002, 1)])
+@pytest.mark.parametrize(("cost_s", "reads"), [(0, poller_module.POLLS_MAX), (0.003, 1)])
 async def test_endless_input_shares_wake_ups_but_lets_other_tasks_run(
     mock_clock: MockClock, cost_s: float, reads: int
 ) -> None:

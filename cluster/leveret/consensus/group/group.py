@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple
 
+import msgspec
+
 from leveret.actors import Actor
 from leveret.consensus.config import COMMAND_BYTES_MAX
 from leveret.consensus.durability import Durability
@@ -38,7 +40,7 @@ from leveret.storage import EntryView
 from leveret.transport import NodeId
 
 
-class PeerMessage(NamedTuple):
+class PeerMessage(msgspec.Struct, frozen=True):
     """A Raft message from another node."""
 
     sender: NodeId
@@ -185,12 +187,6 @@ class Group(Actor[GroupMessage]):
         """Submit an empty command, and call `on_done` once this node has applied it."""
         self.member.outbox.add(b"", lambda _: on_done())
         self.wake()
-
-    async def wait_for_room(self) -> None:
-        """Wait while too many bytes are pending. Actors must not call this."""
-        member = self.member
-        while member.outbox.pending_bytes > member.config.pending_bytes_high:
-            await member.blocked_submitters.park()
 
     def read_entry(self, index: int, *, skip_cache: bool = False) -> EntryView:
         """Return the payload of the log entry at `index`.

@@ -12,8 +12,6 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
-import trio
-
 from leveret.actors.pacing import STEPS_BETWEEN_CLOCK_READS, Steps, run_at_once, run_paced
 from leveret.consensus.config import GroupConfig
 from leveret.consensus.disk_space import DiskSpace
@@ -106,7 +104,6 @@ class RaftMember:
         "_sync_progress",
         "applied_listeners",
         "applier",
-        "blocked_submitters",
         "clock",
         "config",
         "connected_nodes",
@@ -186,8 +183,6 @@ class RaftMember:
         """The group's leader and members, if this node isn't a member."""
         self.is_leaving = False
         self._paused_in_term: int | None = None
-        self.blocked_submitters = trio.lowlevel.ParkingLot()
-        """The tasks that wait until fewer submitted bytes are pending."""
         self.role_listeners: list[Callable[[], None]] = []
         self.applied_listeners: list[Callable[[], None]] = []
         self._notified_role: tuple[int, NodeId | None, bool] = (0, None, False)
@@ -565,11 +560,6 @@ class RaftMember:
                 listener()
         if self.reads.has_work:
             self.reads.release_readers(INDEX_MAX if self.is_remote else applied_index)
-        if (
-            self.blocked_submitters
-            and self.outbox.pending_bytes <= self.config.pending_bytes_high // 2
-        ):
-            self.blocked_submitters.unpark_all()
         if has_new_entries and (
             (self.outbox.pending_bytes and self.outbox.can_make_batch)
             or (self.submissions.proposals.size_bytes and not self.holds_proposals)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from random import Random
@@ -404,19 +405,9 @@ class Replicas:
         for heartbeat in payload:
             parsed = self._parse_message(sender, heartbeat)
             if parsed is not None and isinstance(parsed[1], Heartbeat | HeartbeatResponse):
-                self._deliver_heartbeat(parsed[0], sender, parsed[1])
+                with suppress(ActorStopped):
+                    parsed[0].receive_heartbeat(sender, parsed[1])
         self._is_batching_heartbeats = False
-
-    def _deliver_heartbeat(
-        self, group: Group, sender: NodeId, heartbeat: Heartbeat | HeartbeatResponse
-    ) -> None:
-        try:
-            group.receive_heartbeat(sender, heartbeat)
-        except ActorStopped:
-            log.debug(
-                "ignored a heartbeat, because its Raft group has stopped on this node",
-                extra={"group": group.group_id},
-            )
 
     def _receive_coalesced_heartbeat(self, sender: NodeId, payload: object) -> None:
         if not self._is_running:
@@ -453,11 +444,7 @@ class Replicas:
         try:
             group.ref.tell(message)
         except ActorStopped:
-            # This node is stopping, so its peers will treat it as down.
-            log.debug(
-                "ignored a message, because its Raft group has stopped on this node",
-                extra={"group": group.group_id},
-            )
+            return  # This node is stopping, so its peers will treat it as down.
 
     def _on_durable(self) -> None:
         for group_id in sorted(self._heartbeats.active_groups):
@@ -467,44 +454,45 @@ class Replicas:
             try:
                 group.on_durable()
             except ActorStopped:
-                log.debug(
-                    "ignored a wake-up, because its Raft group has stopped on this node",
-                    extra={"group": group.group_id},
-                )
+                continue
 
     # Tasks.
 
     async def _run_ticks(self) -> None:
         for tick in count():
             now_s = trio.current_time()
-            for node in self._peers.take_active_nodes(now_s):
-                self._heartbeats.on_activity(node, now_s)
-            members, draining = self._cluster_members(), self.draining_nodes
-            if (members, draining) != self._last_cluster_state:
-                self._last_cluster_state = members, draining
-                self._memberships.clear()
-                self._reannounce_leaders()
-            if tick % PLACEMENT_CHECK_TICKS == 0 or not self._memberships:
-                self._unquiesce_moved_groups()
-            self._throttle.changing_groups.clear()
-            self._is_batching_heartbeats = True
-            active_groups = sorted(self._heartbeats.active_groups)
-            self._snapshotter.dirty_groups.update(active_groups)
-            for group_id in active_groups:
-                self._tick_group(self.groups[group_id], members)
-            self._is_batching_heartbeats = False
-            self._throttle.tick(now_s)
-            heartbeats, self._heartbeat_batches = self._heartbeat_batches, {}
-            for node, batch in heartbeats.items():
-                self._peers.send(node, HEARTBEAT_BATCH_CHANNEL, tuple(batch))
-            for node, heartbeat in self._heartbeats.tick(now_s):
-                self._peers.send(node, COALESCED_HEARTBEAT_CHANNEL, heartbeat)
-            self._balancer.tick(now_s)
+            with current_turn():
+                self._tick(tick, now_s)
             await trio.sleep(self._config.tick_s)
             if trio.current_time() - now_s > 2 * self._config.tick_s:
                 # This node was held up, so it must read its links before it blames its peers.
                 for _ in range(READ_ITERATIONS):
                     await trio.lowlevel.checkpoint()
+
+    def _tick(self, tick: int, now_s: float) -> None:
+        for node in self._peers.take_active_nodes(now_s):
+            self._heartbeats.on_activity(node, now_s)
+        members, draining = self._cluster_members(), self.draining_nodes
+        if (members, draining) != self._last_cluster_state:
+            self._last_cluster_state = members, draining
+            self._memberships.clear()
+            self._reannounce_leaders()
+        if tick % PLACEMENT_CHECK_TICKS == 0 or not self._memberships:
+            self._unquiesce_moved_groups()
+        self._throttle.changing_groups.clear()
+        self._is_batching_heartbeats = True
+        active_groups = sorted(self._heartbeats.active_groups)
+        self._snapshotter.dirty_groups.update(active_groups)
+        for group_id in active_groups:
+            self._tick_group(self.groups[group_id], members)
+        self._is_batching_heartbeats = False
+        self._throttle.tick(now_s)
+        heartbeats, self._heartbeat_batches = self._heartbeat_batches, {}
+        for node, batch in heartbeats.items():
+            self._peers.send(node, HEARTBEAT_BATCH_CHANNEL, tuple(batch))
+        for node, heartbeat in self._heartbeats.tick(now_s):
+            self._peers.send(node, COALESCED_HEARTBEAT_CHANNEL, heartbeat)
+        self._balancer.tick(now_s)
 
     def _reannounce_leaders(self) -> None:
         """Announce this node's leadership to the non-members again.
