@@ -17,13 +17,10 @@ from tests.support.real_calls import counted_requests
 
 
 def main() -> None:
-    for size, settle_s in (1, 0), (3, 8):
-        with (
-            TemporaryDirectory() as folder,
-            counted_requests(Path(folder), size, settle_s=settle_s) as requests,
-        ):
+    for size in 1, 3:
+        with TemporaryDirectory() as folder, counted_requests(Path(folder), size) as requests:
             for name, measure in requests.items():
-                print(f"nodes: {size}, {name}:", *(f"{measure():,.0f}" for _ in range(3)))
+                print(f"nodes: {size}, {name}:", round(measure() or 0) or "the machine is too busy")
 
 
 if __name__ == "__main__":

@@ -1,12 +1,13 @@
 """Counts the Python calls of real nodes for lone requests, with trio and the standard library.
 
 Each node keeps its count in a shared file, which is read between the requests. Timers add calls to
-some requests, and to more of them on a busy machine. So each node's lowest decile is taken.
+some requests, and to all slow ones. So only quick requests count, with each node's lowest decile.
 """
 
 from __future__ import annotations
 
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -18,7 +19,11 @@ from leveret.amqp import Properties
 from leveret.client.blocking import connect
 from tests.support.nodes import LeveretProcess, members, node
 
-REQUESTS = 100
+REQUESTS = 50
+QUICK_S = 0.025
+MEASURE_WITHIN_S = 8
+SPREAD_S = 8
+"""The time for the leaders to spread, so that the middle node leads the queues."""
 WAIT_S = 60
 COUNTING_NODE = """
 import mmap, signal, sys
@@ -36,12 +41,10 @@ main()
 
 
 @contextmanager
-def counted_requests(
-    folder: Path, size: int, *, settle_s: float = 0
-) -> Iterator[dict[str, Callable[[], float]]]:
+def counted_requests(folder: Path, size: int) -> Iterator[dict[str, Callable[[], float | None]]]:
     """Run `size` nodes, and yield a function for each kind of request that measures its calls.
 
-    settle_s: the time for the leaders to spread, so that the middle node leads the queues.
+    It returns None if the machine is too busy.
     """
     nodes = members(folder, count=size) if size > 1 else [node(folder)]
     with ExitStack() as stack:
@@ -53,7 +56,7 @@ def counted_requests(
         for one in nodes:
             one.wait_ready()
             one.signal(signal.SIGUSR1)
-        time.sleep(settle_s)
+        time.sleep(SPREAD_S * (size > 1))
         publisher, declarer, consumer = (
             stack.enter_context(connect(nodes[at].urls, timeout_s=WAIT_S)).channel()
             for at in (0, size // 2, -1)
@@ -78,21 +81,26 @@ def _counter_of(process: LeveretProcess) -> Path:
     return process.log.with_suffix(".calls")
 
 
-def _calls_of(request: Callable[[], object], nodes: list[LeveretProcess]) -> float:
-    samples, before = [], _counts_at_rest(nodes)
-    for _ in range(REQUESTS):
+def _calls_of(request: Callable[[], object], nodes: list[LeveretProcess]) -> float | None:
+    samples, deadline = [], time.monotonic() + MEASURE_WITHIN_S
+    while len(samples) < REQUESTS:
+        if (start_s := time.monotonic()) > deadline:
+            return None
+        before = _counts(nodes)
         request()
-        after = _counts_at_rest(nodes)
-        samples.append([new - old for new, old in zip(after, before, strict=True)])
-        before = after
+        # The nodes still work after their reply.
+        time.sleep(0.002)
+        while any(map(_is_working, nodes)) and time.monotonic() < start_s + QUICK_S:
+            time.sleep(0.001)
+        calls = [new - old for new, old in zip(_counts(nodes), before, strict=True)]
+        if time.monotonic() < start_s + QUICK_S:
+            samples.append(calls)
     return sum(quantiles(of_node, n=10)[0] for of_node in zip(*samples, strict=True))
 
 
-def _counts_at_rest(nodes: list[LeveretProcess]) -> list[int]:
-    """Return the counts once all nodes sleep, because they still work after their reply."""
-    deadline = time.monotonic() + WAIT_S
-    while True:
-        time.sleep(0.002)
-        if not any(") R " in Path(f"/proc/{one.pid}/stat").read_text() for one in nodes):
-            return [memoryview(_counter_of(one).read_bytes()).cast("Q")[0] for one in nodes]
-        assert time.monotonic() < deadline, "a node never rests"
+def _counts(nodes: list[LeveretProcess]) -> list[int]:
+    return [int.from_bytes(_counter_of(one).read_bytes(), sys.byteorder) for one in nodes]
+
+
+def _is_working(process: LeveretProcess) -> bool:
+    return ") R " in Path(f"/proc/{process.pid}/stat").read_text()

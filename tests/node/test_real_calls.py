@@ -1,0 +1,29 @@
+"""The budgets for lone requests on real nodes. They leave room for an extra wake-up."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.real_calls import counted_requests
+
+BUDGETS = {
+    1: {"empty get": 220, "declaration": 265, "lone message": 520},
+    3: {"empty get": 420, "declaration": 770, "lone message": 1_600},
+}
+ATTEMPTS = 3
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+@pytest.mark.parametrize("size", BUDGETS)
+def test_a_lone_request_costs_real_nodes_no_more(size: int, tmp_path: Path) -> None:
+    with counted_requests(tmp_path, size) as requests:
+        for name, budget in BUDGETS[size].items():
+            for _ in range(ATTEMPTS):  # An election or a hand-over may spoil one.
+                if (calls := requests[name]()) is None:
+                    pytest.skip("the machine is too busy to tell requests from idle work")
+                if calls <= budget:
+                    break
+            assert 0 < calls <= budget, name
