@@ -219,17 +219,16 @@ class Replicas:
 
         Call this only if no other node has data of the cluster. It is safe to repeat after a crash.
         """
-        for group in self.groups:
-            if not group.configuration.voters:
-                group.member.bootstrap()
-                self._tell_group(group, TICK)  # the only voter campaigns immediately
+        with current_turn().join():  # The groups' first entries and votes share a sync.
+            for group in self.groups:
+                self.bootstrap_group(group.group_id)
 
     def bootstrap_group(self, group_id: int) -> None:
         """Create a group that exists on no node, with this node as its only member."""
         group = self.groups[group_id]
         if not group.configuration.voters:
             group.member.bootstrap()
-            self._tell_group(group, TICK)
+            self._tell_group(group, TICK)  # the only voter campaigns immediately
 
     def are_voters(self, nodes: Collection[NodeId]) -> bool:
         """Return whether `nodes` are voters in every group in which they should be.
