@@ -11,8 +11,8 @@ from pika.adapters.blocking_connection import BlockingChannel
 
 from leveret.broker.channels.ack_handler import AckHandler
 from leveret.broker.channels.channel import Channel
-from leveret.broker.channels.operations import queues
 from leveret.broker.clients.flow_control import FlowControl
+from leveret.protocols.amqp091 import queue_declare
 from leveret.protocols.amqp091.channel import Amqp091Channel
 from leveret.testing import blocking
 
@@ -20,7 +20,7 @@ PLACES = {
     "a method": [(Channel, "publish")],
     "a flush": [(AckHandler, "flush_acks")],
     "a method, and then the clean-up": [(Channel, "publish"), (Channel, "close")],
-    "an operation": [(queues, "declare_queue")],
+    "an operation": [(queue_declare, "declare_queue")],
     "the reader": [(FlowControl, "is_readable")],
     "a task": [(Channel, "wait_idle")],
 }
