@@ -98,7 +98,7 @@ class LapseCounter:
 
 @dataclass(slots=True)
 class _Grant:
-    """What one peer has granted to this node. At most one request is on its way."""
+    """A lease that one peer has granted to this node. At most one request is on its way."""
 
     ends_s: float = -math.inf
     asked_s: float | None = None

@@ -1,4 +1,4 @@
-"""What the async and blocking consumers share: options, counters, and the choice of an outcome.
+"""The base of the async and blocking consumers: options, counters, and the choice of an outcome.
 
 `outcomes` describes the outcomes. The subclasses only run handlers, and wait.
 """

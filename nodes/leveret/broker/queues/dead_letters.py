@@ -143,7 +143,7 @@ class DeadLetter(PublishBatch):
 
     @property
     def fate(self) -> Fate:
-        """What became of a completed dead letter that leaves its queue."""
+        """The fate of a completed dead letter that leaves its queue."""
         if self.stored_in_queues:
             return "forwarded"
         if self.is_refused:

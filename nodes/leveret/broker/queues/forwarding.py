@@ -1,4 +1,4 @@
-"""What a queue does with the messages of dead-lettering queues, processors, links and moves.
+"""Admits to a queue the messages of dead-lettering queues, processors, links and moves.
 
 These senders keep a refused message and repeat it. The log decides what fits, so each attempt would
 write the whole message to every replica. The gate answers the attempts that can't change anything.
@@ -58,7 +58,7 @@ class ForwardingGate:
         self._undecided: PublishBatch | None = None
         """A batch of the command that the log may yet refuse. Later ones wait for that."""
         self._confirmed = DeduplicationTable()
-        """What this queue has stored, but another queue may have refused. The replica's own table
+        """Messages stored here, which another queue may have refused. The replica's own table
         isn't enough for a confirm, because it includes entries that aren't committed."""
 
     def judge(

@@ -74,7 +74,7 @@ class LeaderRecovery:
         self._ref = ref
         self.awaited_nodes = set(nodes)
         self.unreported_nodes = set(context.known_nodes())
-        """The nodes that may have deliveries of which the new leader doesn't know."""
+        """The nodes that may have deliveries that the new leader doesn't know about."""
         self._asked_nodes = set(self.awaited_nodes)
         self._responded_nodes: set[int] = set()
         self._is_planned_handoff = False

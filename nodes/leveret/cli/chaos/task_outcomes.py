@@ -1,4 +1,4 @@
-"""What became of the tasks that a worker received, according to its monitoring events.
+"""The outcomes of the tasks that a worker received, according to its monitoring events.
 
 An acknowledgement doesn't tell: workers acknowledge failed tasks too, and some do so at the start.
 """

@@ -24,7 +24,7 @@ _ORDINARY_ERRORS: Final = (
     *(ClientError, StopIteration, TypeError, ValueError),
     *(AttributeError, OverflowError, struct.error),
 )
-"""What the client itself raises, for example for an argument that can't be encoded."""
+"""The client's own errors, for example for an argument that can't be encoded."""
 
 T = TypeVar("T")
 

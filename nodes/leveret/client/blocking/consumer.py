@@ -57,7 +57,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
     def _set_up(self) -> None:
         check_sync(self._handler, "the handler", USE_ASYNC_ADVICE)
         self._events: SimpleQueue[_PendingRetry | int | BaseException | None] = SimpleQueue()
-        """What `run` waits for: a failed message, more prefetch, an error, or None from `stop`."""
+        """Events for `run`: a failed message, more prefetch, an error, or None from `stop`."""
 
     def run(self) -> None:
         """Handle messages until `stop`, or until an exception such as `KeyboardInterrupt`.

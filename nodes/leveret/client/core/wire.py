@@ -31,7 +31,7 @@ class Wire:
         self.lock: AbstractContextManager[object] = nullcontext()
         """The lock that the blocking client holds whenever it calls the core."""
         self.guard: AbstractContextManager[object, None] = nullcontext()
-        """What the blocking client's callers enter under the lock, in case they are interrupted."""
+        """The blocking client's callers enter this under the lock, in case they are interrupted."""
         self.protocol = ClientConnection()
         self.failure: ClientError | None = None
         """The error that has made the transport unusable, if any."""

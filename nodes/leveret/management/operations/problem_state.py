@@ -61,7 +61,7 @@ class FlowSample(NamedTuple):
 
 @dataclass(slots=True)
 class Progress:
-    """What the searches have seen of a queue that this node leads. A time of 0 means never."""
+    """The searches' observations of a queue that this node leads. A time of 0 means never."""
 
     first_seen_ms: int
     latest: FlowSample
