@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
-import requests
 import trio
+import urllib3
 from prometheus_client.parser import text_string_to_metric_families
 
 from leveret.client import ClientError, Properties, connect
@@ -88,9 +88,11 @@ class _RabbitMqApi(Api):
     async def call(self, method: str, path: str, body: object = None, **query: Any) -> Answer:
         port = self._api_port if path.startswith("/api") else self._metrics_port
         url = f"http://127.0.0.1:{port}{path}"
-        send = partial(requests.request, json=body, params=query, auth=("guest",) * 2, timeout=60)
-        reply = await trio.to_thread.run_sync(send, method, url)
-        return Answer(reply.status_code, dict(reply.headers), reply.content)
+        url += f"?{urlencode(query, doseq=True)}" if query else ""
+        headers = urllib3.make_headers(basic_auth="guest:guest")
+        with urllib3.PoolManager(headers=headers, timeout=60, retries=False) as pool:
+            reply = await trio.to_thread.run_sync(partial(pool.request, method, url, json=body))
+        return Answer(reply.status, dict(reply.headers), reply.data)
 
 
 @asynccontextmanager
