@@ -37,7 +37,7 @@ class ConnectionOutput:
         """on_synced: called when `held` output may be ready for the next `send`."""
         self._session = context.session
         self._stream = stream = context.stream
-        self._tcp = stream if isinstance(stream, TcpStream) and stream.descriptor else None
+        self._tcp = stream if isinstance(stream, TcpStream) else None
         self._barrier = context.services.sync_barrier
         self._on_synced = on_synced
         self._turn = current_turn()
