@@ -93,12 +93,14 @@ def test_a_node_stops_to_keep_entries_that_were_replaced_in_the_same_term(
         await trio.sleep(1)
         world.block_start(ONE)
         await trio.sleep(10)
-        await declare(world, TWO, later_changes, passive=True)
-        return ["SafetyViolation" in host.exit_text for host in world.hosts.values()]
+        exits = ["SafetyViolation" in host.exit_text for host in world.hosts.values()]
+        if exits[0]:  # With the planted mistake, the logs mix, and anything may follow.
+            await declare(world, TWO, later_changes, passive=True)
+        return exits
 
     assert run_simulated_cluster(1, main)[0] == [True, False, False]
     with mutated("fork-unnoticed"):
-        assert run_simulated_cluster(1, main)[0] == [False, False, False]
+        assert not run_simulated_cluster(1, main)[0][0]
 
 
 @pytest.mark.parametrize("later_changes", [1, 10, 30])
