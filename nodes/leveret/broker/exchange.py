@@ -36,7 +36,6 @@ WORK_PER_QUEUE: Final = 20
 """The fixed cost, in microseconds, of sending a batch to one queue. Each message adds one."""
 AT_ONCE_QUEUES_MAX: Final = 16
 """A batch for more queues goes through the exchange's actor, which yields to other clients."""
-UNSLICED_QUEUES_MAX: Final = STEP_MESSAGES_MAX // WORK_PER_QUEUE
 LARGE_MESSAGE_BYTES: Final = 8 * 1024
 """The batch size above which parsing headers counts as work, even for a single message."""
 CLOSE_POLL_INTERVAL_S: Final = 0.5
@@ -132,7 +131,7 @@ class RoutingState:
     def admit(self, batch: PublishBatch, queues: tuple[Queue, ...], version: int) -> deque[Queue]:
         """Count and verify a route that this version of the routers found. Return its targets."""
         targets = deque(queues)
-        for queue in queues if len(queues) <= UNSLICED_QUEUES_MAX else ():
+        for queue in queues if len(queues) * WORK_PER_QUEUE <= STEP_MESSAGES_MAX else ():
             if queue.uid not in self._running_queues and self._find_queue(queue.uid) is None:
                 targets.remove(queue)
         count = batch.pending_queue_count = batch.queue_count = len(targets)
@@ -332,7 +331,7 @@ class ExchangeActor(Actor[PublishBatch]):
                     return False
                 state.targets = state.admit(part, queues, self._version)
             count, cost = len(state.targets), 1
-            if part.queue_count > UNSLICED_QUEUES_MAX:
+            if part.queue_count * WORK_PER_QUEUE > STEP_MESSAGES_MAX:
                 cost = WORK_PER_QUEUE + len(part.records)
                 count = min(count, max(STEP_WORK_MAX - self._work_done, 0) // cost + 1)
             state.hand_out(part, state.targets, count)
