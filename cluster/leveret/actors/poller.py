@@ -129,7 +129,7 @@ class Poller:
                     self._read_watched(watched)
                 poll_count, polled_s = poll_count + 1, now_s()
                 if forwarded_count < len(clients) // 2 and polled_s < started_s + SLICE_S:
-                    continue  # Deferring is cheap. Get past a burst, to the clients behind it.
+                    continue  # Deferring is cheap. Get past a burst, to the clients after it.
                 if (
                     poll_count >= POLLS_MAX
                     or polled_s > started_s + POLLING_MAX_S

@@ -335,7 +335,7 @@ def _handle_return(
     if signals.task_success.receivers:
         signals.task_success.send(task, result=value, runtime=outcome.runtime_s)
     if request.chain or request.callbacks or request.chord:
-        _lend_context(task, request, outcome)
+        _pause_for_follow_ups(task, request, outcome)
     try:
         task.after_return(states.SUCCESS, value, *call, None)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - logged
@@ -401,7 +401,7 @@ def _handle_exception(
     with _CurrentTaskScope(task, request.copy(called_directly=True) if is_rejected else request):
         signals.task_failure.send(task, **_call_fields(request), **details)
     if request.has_follow_ups and not isinstance(error, TimeLimitExceeded) and not is_killed:
-        _lend_context(task, request, TaskOutcome(states.FAILURE, error, text, runtime_s))
+        _pause_for_follow_ups(task, request, TaskOutcome(states.FAILURE, error, text, runtime_s))
     if not is_rejected:
         text += _call_hook(request, task.after_return, states.FAILURE, error, *call, info)
     outcome = TaskOutcome(states.FAILURE, error, text, runtime_s)
@@ -418,7 +418,7 @@ def _call_hook(request: Request, hook: Callable[..., object], *args: object) -> 
     return ""
 
 
-def _lend_context(task: AnyTask, request: Request, outcome: TaskOutcome) -> None:
+def _pause_for_follow_ups(task: AnyTask, request: Request, outcome: TaskOutcome) -> None:
     """Let the worker prepare follow-ups, before `after_return` or `task_postrun` cleans up."""
     request.save_context()
     if request.task_context is not None and request.next_attempt is None:
