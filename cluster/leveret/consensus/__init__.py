@@ -10,7 +10,7 @@ Each of these subpackages uses only those that are listed after it:
 - `raft` is the Raft engine, which wraps PySyncObj and adds safety checks.
 
 All of them share the modules `membership`, `entries`, `messages`, `formats` and `durability`.
-`docs/internals/consensus.md` describes every file.
+`docs/internals/consensus.md` describes the design.
 """
 
 from leveret.consensus.config import EngineConfig, GroupConfig, ReplicasConfig

@@ -313,7 +313,7 @@ class Channel(ChannelDeclarations):
 
         - `window`: how many messages may be unconfirmed at a time.
         - `on_settled`: called with each message's body, and with None or the error that `publish`
-          would raise. `send_acks` and `flush` then don't raise these errors. It must not raise or
+          would raise. `send` and `flush` then don't raise these errors. It must not raise or
           block.
 
         Raises:

@@ -162,7 +162,7 @@ class chain(_CompositeSignature):  # noqa: N801 - Celery's name
 class group(_CompositeSignature):  # noqa: N801 - Celery's name
     """Tasks that run in parallel. The result is the list of their return values.
 
-    - `group inside a group is merged into the outer one.
+    - A group inside a group is merged into the outer one.
 
     Examples:
         >>> group(signature("add", (number, number)) for number in range(2))

@@ -281,7 +281,7 @@ class Signature(dict[str, Any]):
     ) -> None:
         """Add stamps, such as `customer="hare"`, to all tasks of the signature.
 
-        - ``visitor` with the methods of `StampingVisitor` can add further stamps.
+        - A `visitor` with the methods of `StampingVisitor` can add further stamps.
         """
         _stampers[-1](self, visitor, headers, append=append_stamps)
 

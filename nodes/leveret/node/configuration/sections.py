@@ -287,7 +287,7 @@ class AmqpSection:
     login_mechanisms: tuple[str, ...] = MECHANISMS(
         ("PLAIN", "AMQPLAIN", "EXTERNAL", "ANONYMOUS"),
         "Clients can log in with these mechanisms. MQTT and STOMP can have their own lists. The"
-        " management page and the HTTP API always use passwords. RabbitMQ calls this setting"
+        " management page and the HTTP API ignore this list. RabbitMQ calls this setting"
         " `auth_mechanisms`.",
     )
     tls_login_from: str = TEXT(
