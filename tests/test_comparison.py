@@ -1,10 +1,11 @@
-"""What `make bench` writes into the page of figures."""
+"""What the benchmarks write for the page of figures, and what the README takes from it."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
+from tests.benchmarks import bench_streams, bench_tasks, bench_workflows
 from tests.benchmarks.comparison import (
     LEVERET,
     LOADS,
@@ -12,6 +13,7 @@ from tests.benchmarks.comparison import (
     Load,
     Measured,
     Row,
+    in_turn,
     save,
     table_of,
 )
@@ -74,3 +76,40 @@ def test_the_readme_shows_the_weakest_load_with_its_spread(tmp_path: Path) -> No
         "| Each message to five queues, one node | RabbitMQ | **0.40 times** "
         "| median of 3 rounds (0.36 to 0.50) |"
     ) in write_readme.table(page.read_text()).splitlines()
+
+
+def test_each_round_reverses_the_order_of_the_contenders() -> None:
+    assert ["abc", "cba", "abc"] == ["".join(in_turn("abc", number)) for number in range(3)]
+
+
+def test_the_readme_gets_the_spread_of_tasks_workflows_and_streams() -> None:
+    ours, theirs = (9_000, 2_000, 4_000), (3_000, 2_000, 1_000)
+    tasks = {
+        (what, name): [bench_tasks.Figures(rate, 1, 1, 1, 1, 1) for rate in rates]
+        for what in ("many", "one")
+        for name, rates in (("Leveret, threads", ours), (bench_tasks.PEER, theirs))
+    }
+    engines = {LEVERET: [(rate, 1) for rate in ours], "DBOS": [(rate, 1) for rate in theirs]}
+    brokers = {
+        "synced": [(rate, 1, rate / 2, 1) for rate in ours],
+        "written": [(1, 1, 1, 1)] * 3,
+        RABBITMQ: [(rate, 1, rate, 1) for rate in theirs],
+    }
+    streams = bench_streams.lines_of(1, bench_streams.LOADS[0], brokers)
+    figures = "".join(
+        f"\n## {heading}\nThese are medians of three rounds.\n\n{table}\n"
+        for heading, table in (
+            ("Tasks", bench_tasks.table_of(tasks)),
+            ("Workflows", bench_workflows.table_of({(20, 100): engines})),
+            ("Stream protocol", "\n".join([bench_streams.HEAD, *streams])),
+        )
+    )
+
+    [task] = write_readme.compare_tasks(figures)
+    [workflow] = write_readme.compare_workflows(figures)
+    writing, reading = write_readme.compare_streams(figures)
+
+    assert figures.count("| 4,000 (2,000 to 9,000) |") == 3
+    for one in task, workflow, writing:
+        assert (2, "median of 3 rounds (1.00 to 4.00)") == (one.speed, one.method)
+    assert (1, "median of 3 rounds (0.50 to 2.00)") == (reading.speed, reading.method)

@@ -63,6 +63,7 @@ from tests.benchmarks.comparison import (
     Load,
     Measured,
     Row,
+    in_turn,
     save,
     table_of,
 )
@@ -190,7 +191,8 @@ def compare(loads: Sequence[Load], options: argparse.Namespace) -> list[Row]:
             chosen = [row for row in rows if row.load.nodes == count]
             for number, (load, rounds) in product(range(options.rounds), chosen):
                 done += 1
-                for name, cluster in reversed(clusters.items()) if number % 2 else clusters.items():
+                for name in in_turn(clusters, number):
+                    cluster = clusters[name]
                     if name == NATS and not load.runs_on_nats:
                         continue
                     is_profiled = options.profile and name == LEVERET

@@ -1,13 +1,14 @@
 """The stream protocol: Leveret and RabbitMQ in one run.
 
-    python tests/benchmarks/bench_streams.py [--rabbitmq FOLDER] [--nodes 1,3] [--runs 3]
+    python tests/benchmarks/bench_streams.py [--rabbitmq FOLDER] [--nodes 1,3] [--rounds 3]
 
 FOLDER contains `rabbitmq-server`. One publisher sends messages of 100 bytes to the stream's leader:
 singly in frames of 100, or in batches of 100 with 10 batches in a frame. Then one consumer reads
 them all from the leader with 10 credits, and looks only at the heads of the chunks. Both use a
 blocking socket, so that they take little CPU time from the brokers.
 
-CPU is the time of all the broker's processes for each message. The table shows medians.
+CPU is the time of all the broker's processes for each message.
+The brokers take turns, and the table shows the medians of the rounds, with their spread.
 Leveret confirms after fsync, except in the rows `written`. RabbitMQ's streams never use fsync.
 """
 
@@ -21,6 +22,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -30,6 +32,14 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 from chaos.process_cluster import USER
 from chaos.rabbitmq import RabbitCluster
 from leveret.protocols.stream import codec, frames
+from tests.benchmarks.comparison import (
+    RABBITMQ,
+    in_turn,
+    rate_with_spread,
+    ratio_with_spread,
+    table_head,
+    table_line,
+)
 from tests.support import nodes
 from tests.support.stream_client import FIRST, Fields, batch, encode, entry, publish_frame
 from tests.support.waiting import wait_until
@@ -37,6 +47,10 @@ from tests.support.waiting import wait_until
 BODY = b"x" * 100
 PUBLISH_S = 3.0
 MESSAGES_MAX = 5_000_000
+HEAD = table_head(
+    *("Broker", "Nodes", "Entries", "Published per second", "CPU (µs)"),
+    *("Read per second", "CPU (µs)", "Published ÷ RabbitMQ", "Read ÷ RabbitMQ"),
+)
 
 
 class Load(NamedTuple):
@@ -46,16 +60,9 @@ class Load(NamedTuple):
     """In one entry."""
     entries: int
     """In one frame."""
-    window: int
-    """Messages that may be unconfirmed."""
 
 
-LOADS = (
-    Load("single", entry(BODY), 1, 100, 1_000),
-    Load("single", entry(BODY), 1, 100, 10_000),
-    Load("batches", batch([BODY] * 100), 100, 10, 10_000),
-    Load("batches", batch([BODY] * 100), 100, 10, 50_000),
-)
+LOADS = (Load("single", entry(BODY), 1, 100), Load("batches", batch([BODY] * 100), 100, 10))
 
 
 class Broker(NamedTuple):
@@ -118,7 +125,7 @@ class Client:
         return [ports[one] for one in (leader, *others)] if code == 1 else []
 
 
-def publish(client: Client, stream: str, load: Load) -> int:
+def publish(client: Client, stream: str, load: Load, window: int) -> int:
     """Publish for some seconds, and return how many messages were confirmed."""
     client.ask(frames.DeclarePublisher(1, 0, "", stream))
     frame = publish_frame(0, range(load.entries), [load.entry] * load.entries)
@@ -127,7 +134,7 @@ def publish(client: Client, stream: str, load: Load) -> int:
     until_s = time.perf_counter() + PUBLISH_S
     while True:
         if time.perf_counter() < until_s and sent < MESSAGES_MAX:
-            while sent - confirmed + in_frame <= load.window:
+            while sent - confirmed + in_frame <= window:
                 client.socket.sendall(frame)
                 sent += in_frame
         elif confirmed == sent:
@@ -160,7 +167,9 @@ def warm_page_cache(replicas: int) -> None:
             file.write(block)
 
 
-def measure(broker: Broker, load: Load, arguments: dict[str, str]) -> tuple[float, ...]:
+def measure(
+    broker: Broker, arguments: dict[str, str], load: Load, window: int
+) -> tuple[float, ...]:
     """Return messages per second and µs of CPU for each, for publishing and then for reading."""
     stream = f"bench-{time.time_ns()}"
     first = Client(broker.ports[0], broker.user)
@@ -169,7 +178,7 @@ def measure(broker: Broker, load: Load, arguments: dict[str, str]) -> tuple[floa
     publisher, consumer = (Client(first.ports_of(stream)[0], broker.user) for _ in range(2))
     warm_page_cache(len(broker.ports))
     marks = [(time.perf_counter(), broker.cpu_s())]
-    count = publish(publisher, stream, load)
+    count = publish(publisher, stream, load, window)
     marks.append((time.perf_counter(), broker.cpu_s()))
     time.sleep(1)  # the slowest replica catches up
     marks.append((time.perf_counter(), broker.cpu_s()))
@@ -231,32 +240,49 @@ def _family(pid: int) -> Iterator[int]:
         yield from _family(int(child))
 
 
-def report(name: str, broker: Broker, runs: int, arguments: dict[str, str]) -> None:
-    for load in LOADS:
-        found = [measure(broker, load, arguments) for _ in range(runs)]
-        published, publish_us, was_read, read_us = map(median, zip(*found, strict=True))
-        print(
-            f"{name:16}{len(broker.ports):6}  {load.name:8}{load.window:7,}"
-            f"{published:13,.0f}{publish_us:8.2f}{was_read:13,.0f}{read_us:8.3f}",
-            flush=True,
-        )
+def lines_of(count: int, load: Load, rounds: dict[str, list[tuple[float, ...]]]) -> Iterator[str]:
+    """Yield each broker's line of the table, for a load on `count` nodes."""
+    columns = {name: list(zip(*found, strict=True)) for name, found in rounds.items()}
+    peer_published, _, peer_read, _ = columns.get(RABBITMQ, [None] * 4)
+    for name, (published, publish_us, was_read, read_us) in columns.items():
+        cells = [name, count, load.name]
+        for rates, cpu_us in (published, publish_us), (was_read, read_us):
+            cells += rate_with_spread([round(one, -3) for one in rates]), f"{median(cpu_us):.2f}"
+        ratios = map(ratio_with_spread, (published, was_read), (peer_published, peer_read))
+        yield table_line(*cells, *ratios)
+
+
+def compare(count: int, options: argparse.Namespace) -> None:
+    with ExitStack() as stack:
+        folders = [Path(stack.enter_context(tempfile.TemporaryDirectory())) for _ in range(2)]
+        ours = stack.enter_context(leveret(folders[0], count))
+        brokers = {
+            "Leveret, `synced`": (ours, {}),
+            "Leveret, `written`": (ours, {"durability": "written"}),
+        }
+        if options.rabbitmq:
+            theirs = stack.enter_context(rabbitmq(folders[1], count, options.rabbitmq))
+            brokers[RABBITMQ] = theirs, {}
+        found = {load: {name: [] for name in brokers} for load in LOADS}
+        for number, load in product(range(options.rounds), LOADS):
+            for name in in_turn(brokers, number):
+                found[load][name].append(measure(*brokers[name], load, options.window))
+    for load, rounds in found.items():
+        print(*lines_of(count, load, rounds), sep="\n", flush=True)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rabbitmq", type=Path, metavar="FOLDER")
     parser.add_argument("--nodes", default="1,3")
-    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--window", type=int, default=10_000, help="unconfirmed messages")
     options = parser.parse_args()
-    print("broker           nodes  entries  window  published/s  CPU µs       read/s  CPU µs")
+    if options.window < (in_frame := max(load.messages * load.entries for load in LOADS)):
+        parser.error(f"--window must be at least {in_frame}, the messages of one frame")
+    print(HEAD)
     for count in map(int, options.nodes.split(",")):
-        with tempfile.TemporaryDirectory() as folder, leveret(Path(folder), count) as broker:
-            report("Leveret", broker, options.runs, {})
-            report("Leveret, written", broker, options.runs, {"durability": "written"})
-        if options.rabbitmq:
-            with tempfile.TemporaryDirectory() as folder:
-                with rabbitmq(Path(folder), count, options.rabbitmq) as broker:
-                    report("RabbitMQ", broker, options.runs, {})
+        compare(count, options)
 
 
 if __name__ == "__main__":

@@ -1,14 +1,15 @@
 """Our tasks beside Celery's, each with the broker that it is run with: one program for both.
 
-    python tests/benchmarks/bench_tasks.py [--count 2000] [--rounds 3] [--only leveret --only …]
+    python tests/benchmarks/bench_tasks.py [--count 2000] [--rounds 3] [--only "Leveret, threads" …]
 
 Tasks that do nothing, in JSON. "many" calls them by groups of 100, with results and without; "one"
 waits for each result before the next call. CPU is user and system time a task, of the caller, of
 the worker with its processes, and of the broker, from /proc. The last column is how long a worker
 takes from its start to its first result. The contenders take turns, and each figure is the median
-of its runs. Celery has its default pool, prefork, and two processes; it runs on RabbitMQ and on
-Redis, if their servers and the package redis are installed, and on a Leveret node. "leveret,
-prefork" runs the same program after `install_as_celery()`. The last lines compare us with Celery.
+of the rounds. Celery has its default pool, prefork, and two processes; it runs on RabbitMQ and on
+Redis, if their servers and the package redis are installed, and on a Leveret node. "Leveret,
+prefork" runs the same program after `install_as_celery()`. The output ends with the table for
+`docs/reference/figures.md`.
 
 "chords" calls one chord of three tasks at a time, and its figures are for a whole chord. The last
 two contenders get their tasks from a Leveret node, and store their results in it or in Redis.
@@ -37,6 +38,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
+from tests.benchmarks.comparison import (
+    in_turn,
+    rate_with_spread,
+    ratio_with_spread,
+    table_head,
+    table_line,
+)
 from tests.client.brokers import (
     Nodes,
     RabbitMq,
@@ -139,14 +147,15 @@ WORKERS = {
     CELERY: ["celery", "-A", "bench_app", "worker", "-c", "2", "-P", "prefork"],
 }
 RPC = "rpc://"
+PEER = "Celery on RabbitMQ"
 CONTENDERS = {
-    "leveret": (LEVERET, "leveret", RPC),
-    "leveret, prefork": (AS_CELERY, "leveret", RPC),
-    "celery, RabbitMQ": (CELERY, "rabbitmq", RPC),
-    "celery, Redis": (CELERY, "redis", "redis"),
-    "celery, Leveret": (CELERY, "leveret", RPC),
-    "celery, leveret://": (CELERY, "leveret", "leveret://"),
-    "celery, Leveret, Redis": (CELERY, "leveret", "redis"),
+    "Leveret, threads": (LEVERET, "leveret", RPC),
+    "Leveret, prefork": (AS_CELERY, "leveret", RPC),
+    PEER: (CELERY, "rabbitmq", RPC),
+    "Celery on Redis": (CELERY, "redis", "redis"),
+    "Celery on Leveret": (CELERY, "leveret", RPC),
+    "Celery on Leveret, with `leveret://`": (CELERY, "leveret", "leveret://"),
+    "Celery on Leveret, with results in Redis": (CELERY, "leveret", "redis"),
 }
 """Whose library, which broker, and the result backend: a URL, or a server."""
 
@@ -287,7 +296,24 @@ def compare_mixed(
                     measure(caller, worker, broker.pid, "workers", 3)
                     times.append(long_ms / measure(caller, worker, broker.pid, what, long_ms).rate)
                 time_s = statistics.median(times)
-                print(f"{what:8}{name:24}{time_s:6.1f} s, {time_s / ideal_s:.2f} of the ideal time")
+                print(f"{what:8}{name:42}{time_s:6.1f} s, {time_s / ideal_s:.2f} of the ideal time")
+
+
+def medians_of(runs: list[Figures]) -> Figures:
+    return Figures(*map(statistics.median, zip(*runs, strict=True)))
+
+
+def table_of(found: dict[tuple[str, str], list[Figures]]) -> str:
+    """Return the table in Markdown, given the rounds of each load and contender."""
+    rates = {name: [one.rate for one in found["many", name]] for _, name in found}
+    head = ["", "Tasks per second, with results", "CPU µs per task: caller / worker / broker"]
+    lines = [table_head(*head, "From call to result, ms: p50 / p99", f"Rate ÷ {PEER}")]
+    for name, own in rates.items():
+        many, one = medians_of(found["many", name]), medians_of(found["one", name])
+        cpu = f"{many.caller:,.0f} / {many.worker:,.0f} / {many.broker:,.0f}"
+        latency, ratio = f"{one.p50:.1f} / {one.p99:.1f}", ratio_with_spread(own, rates.get(PEER))
+        lines.append(table_line(name, rate_with_spread(own), cpu, latency, ratio))
+    return "\n".join(lines)
 
 
 def main() -> None:
@@ -315,7 +341,8 @@ def main() -> None:
         if options.mixed:
             compare_mixed(names, brokers, folder, options.mixed, options.rounds)
             return
-        for _ in range(options.rounds):
+        for number in range(options.rounds):
+            in_round: dict[tuple[str, str], list[Figures]] = {}
             with ExitStack() as started:
                 measures = {}
                 for name in names:
@@ -327,30 +354,18 @@ def main() -> None:
                         )
                         starts.setdefault(name, []).append(start_s)
                         measures[name] = partial(measure, caller, worker, broker.pid)
-                for (what, count), name in product(runs, measures):
+                for (what, count), name in product(runs, in_turn(measures, number)):
                     if what == "chords" and CONTENDERS[name][::2] == (CELERY, RPC):
                         continue  # Celery has no chords with this backend
-                    found.setdefault((what, name), []).append(measures[name](what, count))
+                    in_round.setdefault((what, name), []).append(measures[name](what, count))
+            for key, figures in in_round.items():
+                found.setdefault(key, []).append(medians_of(figures))
     columns = ("tasks/s", "caller µs", "worker µs", "broker µs", "p50 ms", "p99 ms")
-    print(f"{'':32}" + "".join(f"{column:>11}" for column in (*columns, "start s")))
-    medians = {
-        key: Figures(*(statistics.median(values) for values in zip(*rounds, strict=True)))
-        for key, rounds in found.items()
-    }
-    for (what, name), row in sorted(medians.items()):
-        values = (*row, statistics.median(starts[name]))
-        print(f"{what:8}{name:24}" + "".join(f"{value:11,.1f}" for value in values))
-    theirs = [name for name in starts if CONTENDERS[name][0] == CELERY]
-    pairs = [*product([one for one in starts if one not in theirs], theirs)]
-    if "celery, RabbitMQ" in theirs:
-        pairs += [(one, "celery, RabbitMQ") for one in theirs if CONTENDERS[one][1] == "leveret"]
-    for ours, name in pairs:
-        time_to_result = medians["one", ours].p50 / medians["one", name].p50
-        rate = medians["many", ours].rate / medians["many", name].rate
-        print(
-            f"{ours} beside {name}: {time_to_result:.2f} of the time to a result, "
-            f"{rate:.2f} of the rate"
-        )
+    print(f"{'':50}" + "".join(f"{column:>11}" for column in (*columns, "start s")))
+    for (what, name), rounds in sorted(found.items()):
+        values = (*medians_of(rounds), statistics.median(starts[name]))
+        print(f"{what:8}{name:42}" + "".join(f"{value:11,.1f}" for value in values))
+    print(f"\n{table_of(found)}")
 
 
 if __name__ == "__main__":

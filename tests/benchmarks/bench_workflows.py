@@ -23,6 +23,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from itertools import product
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
@@ -32,6 +33,13 @@ from leveret.task_protocol.histories.records import wakeup_queue_name
 from leveret.tasks import App
 from tests.benchmarks.bench_lists import Caller
 from tests.benchmarks.bench_tasks import ROOT, cpu_s
+from tests.benchmarks.comparison import (
+    in_turn,
+    rate_with_spread,
+    ratio_with_spread,
+    table_head,
+    table_line,
+)
 from tests.support import nodes
 
 LOADS = ((1, 1000, 1), (20, 100, 1), (100, 10, 1), (200, 1, 1), (1, 1, 200))
@@ -158,10 +166,10 @@ def start_dbos(stack: ExitStack, folder: Path, packages: str) -> tuple[str, Cont
         print(runs, steps, file=dbos.stdin, flush=True)
         assert dbos.stdout.readline() == "done\n"
 
-    name = f"DBOS {dbos.stdout.readline().strip()}"
+    print("DBOS", dbos.stdout.readline().strip())
     print(subprocess.check_output([programs / "postgres", "-V"], text=True))
     load(20, 10)  # opens its connections
-    return name, (load, [dbos.pid, postgres.pid])
+    return "DBOS", (load, [dbos.pid, postgres.pid])
 
 
 def load_leveret(runs: int, steps: int) -> None:
@@ -174,28 +182,33 @@ def compare(folder: Path, options: argparse.Namespace) -> None:
         node, worker = stack.enter_context(leveret(folder))
         contenders = {"Leveret": (load_leveret, [node.pid, worker])}
         contenders.update(filter(None, [start_dbos(stack, folder, options.dbos)]))
-        print("| Runs | Steps of each | Engine | Steps a second | ms a step | CPU ms a step |")
-        print("|---|---|---|---|---|---|")
-        for runs, steps, repeats in LOADS:
-            rounds = {name: [] for name in contenders}
-            for _ in range(options.rounds):
-                for name, (load, pids) in contenders.items():
-                    before_s = sum(map(cpu_s, pids)) + time.process_time()
-                    began = time.perf_counter()
-                    for _ in range(repeats):
-                        load(runs, steps)
-                    took_s = time.perf_counter() - began
-                    time.sleep(0.3)  # for the work that follows a result
-                    used_s = sum(map(cpu_s, pids)) + time.process_time() - before_s
-                    rounds[name].append((took_s, used_s))
-            for name, measured in rounds.items():
-                took_s, used_s = map(statistics.median, zip(*measured, strict=True))
+        found = {(runs, steps): {name: [] for name in contenders} for runs, steps, _ in LOADS}
+        for number, (runs, steps, repeats) in product(range(options.rounds), LOADS):
+            for name in in_turn(contenders, number):
+                load, pids = contenders[name]
+                before_s = sum(map(cpu_s, pids)) + time.process_time()
+                began = time.perf_counter()
+                for _ in range(repeats):
+                    load(runs, steps)
+                took_s = time.perf_counter() - began
+                time.sleep(0.3)  # for the work that follows a result
+                used_s = sum(map(cpu_s, pids)) + time.process_time() - before_s
                 total = runs * steps * repeats
-                print(
-                    f"| {runs} | {steps:,} | {name} | {total / took_s:,.0f} "
-                    f"| {1000 * took_s / total:.2f} | {1000 * used_s / total:.2f} |",
-                    flush=True,
-                )
+                found[runs, steps][name].append((total / took_s, 1000 * used_s / total))
+        print(table_of(found))
+
+
+def table_of(found: dict[tuple[int, int], dict[str, list[tuple[float, float]]]]) -> str:
+    """Return the table in Markdown, given the rate and CPU time by load, engine and round."""
+    titles = product(next(iter(found.values())), ("steps per second", "CPU per step (ms)"))
+    lines = [table_head("Runs at a time", "Steps per run", *map(": ".join, titles), "Rate ÷ DBOS")]
+    for (runs, steps), engines in found.items():
+        cells, rates = [runs, f"{steps:,}"], {}
+        for name, rounds in engines.items():
+            rates[name], cpu_ms = zip(*rounds, strict=True)
+            cells += rate_with_spread(rates[name]), f"{statistics.median(cpu_ms):.1f}"
+        lines.append(table_line(*cells, ratio_with_spread(rates["Leveret"], rates.get("DBOS"))))
+    return "\n".join(lines)
 
 
 def replay(folder: Path, options: argparse.Namespace) -> None:

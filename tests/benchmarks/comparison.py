@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
 from pathlib import Path
 from statistics import median
@@ -149,7 +149,7 @@ def table_of(rows: Sequence[Row]) -> str:
     head = ["Load", "Broker", "Confirmed a second", "Consumed a second"]
     head += ["Broker's CPU µs a message", "Client's CPU µs a message"]
     head += ["Confirm ms: p50 / p99", "Delivery ms: p50 / p99", "Spread"]
-    lines = [f"| {' | '.join(head)} |", "|---" * len(head) + "|"]
+    lines = [table_head(*head)]
     for row in rows:
         load, figures = row.load, row.figures
         name = f" {load.name}"
@@ -162,7 +162,7 @@ def table_of(rows: Sequence[Row]) -> str:
                 _short(one.client_cpu_us),
                 _pair(one.confirm_ms) if load.window else "-",
                 _pair(one.delivery_ms),
-                f"{min(rates):,.0f} to {max(rates):,.0f}",
+                _spread(rates),
             ]
             lines.append(f"|{name} | {broker} | {' | '.join(cells)} |")
             name = ""
@@ -176,17 +176,45 @@ def table_of(rows: Sequence[Row]) -> str:
                 "",
                 _parts(ours.confirm_ms, theirs.confirm_ms) if load.window else "",
                 _parts(ours.delivery_ms, theirs.delivery_ms),
-                _spread_of_ratios(row.rounds[LEVERET], row.rounds[broker]),
+                _spread_of_ratios([own.consumed for own in row.rounds[LEVERET]], rates),
             ]
             lines.append(f"| | ÷ | {' | '.join(cells)} |")
     return "\n".join(lines)
 
 
-def _spread_of_ratios(ours: Sequence[Measured], theirs: Sequence[Measured]) -> str:
-    if not all(other.consumed for other in theirs):
+def in_turn(names: Iterable[str], round_number: int) -> list[str]:
+    """Return the contenders' order in a round. Each round reverses the one before."""
+    return list(names)[:: -1 if round_number % 2 else 1]
+
+
+def table_head(*titles: str) -> str:
+    return table_line(*titles) + "\n" + "|---" * len(titles) + "|"
+
+
+def table_line(*cells: object) -> str:
+    return f"| {' | '.join(map(str, cells))} |"
+
+
+def rate_with_spread(rates: Sequence[float]) -> str:
+    """Return the median of the rounds, with the lowest and the highest."""
+    return f"{median(rates):,.0f} ({_spread(rates)})"
+
+
+def ratio_with_spread(ours: Sequence[float], theirs: Sequence[float] | None) -> str:
+    """Return the ratio of the medians, with the lowest and the highest ratio within a round."""
+    if not theirs or theirs is ours:
+        return "-"
+    return f"{median(ours) / median(theirs):.2f} ({_spread_of_ratios(ours, theirs)})"
+
+
+def _spread(values: Sequence[float], digits: int = 0) -> str:
+    return f"{min(values):,.{digits}f} to {max(values):,.{digits}f}"
+
+
+def _spread_of_ratios(ours: Sequence[float], theirs: Sequence[float]) -> str:
+    if not all(theirs):
         return "?"
-    ratios = [one.consumed / other.consumed for one, other in zip(ours, theirs, strict=True)]
-    return f"{min(ratios):.2f} to {max(ratios):.2f}"
+    return _spread([one / other for one, other in zip(ours, theirs, strict=True)], digits=2)
 
 
 def _pair(values: tuple[float, float]) -> str:

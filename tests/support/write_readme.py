@@ -39,6 +39,7 @@ HEADLINES = {
     ("One busy queue, three nodes", "RabbitMQ"),
     ("One message at a time, three nodes", "RabbitMQ"),
     (TASK_LOADS["Leveret, threads"], "Celery on RabbitMQ"),
+    (TASK_LOADS["Celery on Leveret"], "Celery on RabbitMQ"),
     ("Workflows of 100 steps, 20 at a time", "DBOS on PostgreSQL"),
 }
 
@@ -59,6 +60,12 @@ def method_of(figures: str, heading: str) -> str:
     """Return how often a section's loads ran, according to its text."""
     found = re.search(r"medians? of (\w+) (?:\w+ )?(rounds|runs)", section_of(figures, heading))
     return f"median of {found[1].replace('three', '3')} {found[2]}" if found else "one run"
+
+
+def with_spread(method: str, cells: list[str]) -> str:
+    """Add the spread in the first of the cells, if the table has such a column."""
+    found = cells and re.search(r"[\d.]+ to [\d.]+", cells[0])
+    return f"{method} ({found[0]})" if found else method
 
 
 def rows_of(figures: str, heading: str) -> list[list[str]]:
@@ -84,33 +91,35 @@ def compare_brokers(figures: str) -> Iterator[Comparison]:
                 f"{EVERYDAY_LOADS[load]}, {nodes}",
                 "NATS JetStream" if peer == "NATS" else peer,
                 number(ratios[3]),
-                f"{method} ({ratios[8]})" if ratios[8:] else method,
+                with_spread(method, ratios[8:]),
             )
 
 
 def compare_tasks(figures: str) -> Iterator[Comparison]:
-    rates = {name: number(rate) for name, rate, *_ in rows_of(figures, "Tasks")}
-    peer = "Celery on RabbitMQ"
+    rows = {row[0]: row for row in rows_of(figures, "Tasks")}
+    peer, method = "Celery on RabbitMQ", method_of(figures, "Tasks")
     for name, load in TASK_LOADS.items():
-        if name in rates:
-            yield Comparison(load, peer, rates[name] / rates[peer], method_of(figures, "Tasks"))
+        if row := rows.get(name):
+            speed = number(row[1]) / number(rows[peer][1])
+            yield Comparison(load, peer, speed, with_spread(method, row[4:]))
 
 
 def compare_workflows(figures: str) -> Iterator[Comparison]:
-    for runs, steps, ours, _, theirs, _ in rows_of(figures, "Workflows"):
+    method = method_of(figures, "Workflows")
+    for runs, steps, ours, _, theirs, _, *ratio in rows_of(figures, "Workflows"):
         load = f"Workflows of {steps} step{'s' * (steps != '1')}, {runs} at a time"
         speed = number(ours) / number(theirs)
-        yield Comparison(load, "DBOS on PostgreSQL", speed, method_of(figures, "Workflows"))
+        yield Comparison(load, "DBOS on PostgreSQL", speed, with_spread(method, ratio))
 
 
 def compare_streams(figures: str) -> Iterator[Comparison]:
     rows, method = rows_of(figures, "Stream protocol"), method_of(figures, "Stream protocol")
     for ours, theirs in zip(rows[::3], rows[2::3], strict=True):
         nodes = "one node" if ours[1] == "1" else "three nodes"
-        for verb, column in (("Writing", 3), ("Reading", 5)):
+        for verb, column, ratio in (("Writing", 3, ours[7:]), ("Reading", 5, ours[8:])):
             load = f"{verb} a stream{' in batches' * (ours[2] == 'batches')}, {nodes}"
             speed = number(ours[column]) / number(theirs[column])
-            yield Comparison(load, "RabbitMQ's streams", speed, method)
+            yield Comparison(load, "RabbitMQ's streams", speed, with_spread(method, ratio))
 
 
 def table(figures: str) -> str:
