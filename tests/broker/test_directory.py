@@ -73,7 +73,7 @@ async def test_what_is_said_of_a_deleted_queue_is_passed_over() -> None:
         await wait_all_tasks_blocked()
 
         assert replies(node) == [("applied", 6, "gone")]
-        assert node.directory.actor_counts() == (0, 0)
+        assert actor_counts(node.directory) == (0, 0)
 
 
 async def test_a_snapshot_lets_be_heard_what_was_said_early() -> None:
@@ -106,7 +106,7 @@ async def test_a_snapshot_ends_what_it_does_not_hold() -> None:
         client.says(1, spec.ExchangeDeclare(exchange="x", type="fanout"))
         client.publishes("", exchange="x")
         await client.hears()
-        assert node.directory.actor_counts() == (2, 1)
+        assert actor_counts(node.directory) == (2, 1)
         later = CatalogMachine()
         later.restore(node.catalog._machine.snapshot())
         for command in (DeleteQueue("/", "q", uid), DeleteExchange("/", "x", False)):
@@ -116,7 +116,7 @@ async def test_a_snapshot_ends_what_it_does_not_hold() -> None:
         node.catalog._notify_listeners()
 
         assert [spec.BasicCancel] == [type(m) for m in await client.hears_methods()]
-        assert node.directory.actor_counts() == (1, 0)
+        assert actor_counts(node.directory) == (1, 0)
         assert uid not in node.shard_machine.queues
 
 
@@ -215,7 +215,7 @@ async def test_a_new_queue_has_no_actor_until_somebody_has_to_do_with_it() -> No
         client.says(1, spec.QueueDeclare(queue="q", durable=True))
         answer = spec.QueueDeclareOk(queue="q", message_count=0, consumer_count=0)
         assert [answer] == await client.hears_methods()
-        assert node.directory.actor_counts() == (0, 0)
+        assert actor_counts(node.directory) == (0, 0)
 
         client.publishes("q")
         client.says(1, spec.QueueDeclare(queue="q", durable=True))
@@ -234,7 +234,7 @@ async def test_a_queues_actor_ends_with_it() -> None:
         await node.change(DeleteQueue("/", "q", uid))
         await ref.wait_stopped()
 
-        assert node.directory.actor_counts() == (0, 0)
+        assert actor_counts(node.directory) == (0, 0)
         assert uid not in node.shard_machine.queues
 
 
@@ -310,3 +310,7 @@ async def test_a_new_leader_makes_no_actors_for_queues_at_rest() -> None:
         await wait_all_tasks_blocked()
 
         assert node.directory.queue_actors == {}
+
+
+def actor_counts(directory) -> tuple[int, int]:
+    return len(directory._exchanges), len(directory.queue_actors)

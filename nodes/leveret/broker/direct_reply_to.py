@@ -19,6 +19,8 @@ from base64 import urlsafe_b64encode
 from collections.abc import Callable, Sequence
 from typing import Final
 
+import msgspec
+
 from leveret.actors import Ref, tell
 from leveret.transport import NodeId, Peers
 
@@ -60,15 +62,12 @@ class ReplyConsumer:
         """The size of the replies that wait in the connection's mailbox."""
 
 
-class ReplyDelivery:
+class ReplyDelivery(msgspec.Struct, eq=False):
     """An actor message that brings direct replies to the requester's connection."""
 
-    __slots__ = ("consumer", "records", "size_bytes")
-
-    def __init__(self, consumer: ReplyConsumer, records: Sequence[bytes], size_bytes: int) -> None:
-        self.consumer = consumer
-        self.records = records
-        self.size_bytes = size_bytes
+    consumer: ReplyConsumer
+    records: Sequence[bytes]
+    size_bytes: int
 
 
 class ReplyRouter:

@@ -205,10 +205,6 @@ class ActorDirectory:
         leader = self.running_leader(uid)
         return leader is not None and leader.wants_messages
 
-    def actor_counts(self) -> tuple[int, int]:
-        """Return how many exchange and queue actors there are."""
-        return len(self._exchanges), len(self.queue_actors)
-
     def _spawn(
         self,
         create_actor: Callable[[], Actor[M]],

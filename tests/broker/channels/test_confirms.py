@@ -10,7 +10,7 @@ from leveret.broker.channels.confirms import ConfirmTracker
 
 
 def taken(confirms: ConfirmTracker) -> list[tuple[int, bool, bool]]:
-    return [confirm[:3] for confirm in confirms.take_frames()]
+    return [(one.tag, one.multiple, one.refused) for one in confirms.take_frames()]
 
 
 def test_consecutive_messages_become_one_frame() -> None:

@@ -104,7 +104,7 @@ async def test_a_queue_that_was_put_aside_can_be_deleted() -> None:
         client.says(1, spec.QueueDelete(queue="q"))
 
         assert [spec.QueueDeleteOk(message_count=0)] == await client.hears_methods()
-        assert node.directory.actor_counts()[1] == 0
+        assert not node.directory.queue_actors
 
 
 async def test_other_nodes_hear_that_their_leader_cannot_go_on() -> None:

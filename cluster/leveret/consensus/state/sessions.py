@@ -15,6 +15,8 @@ import struct
 from collections import deque
 from collections.abc import Callable
 
+import msgspec
+
 from leveret.consensus.durability import Durability
 from leveret.consensus.entries import (
     BATCH_HEADER_SIZE,
@@ -202,11 +204,10 @@ class ProposalQueue:
         return taken
 
 
-class _PendingBatch:
-    __slots__ = ("batch", "callbacks", "size")
-
-    def __init__(self, batch: Batch, callbacks: list[ReplyCallback], size: int) -> None:
-        self.batch, self.callbacks, self.size = batch, callbacks, size
+class _PendingBatch(msgspec.Struct, eq=False):
+    batch: Batch
+    callbacks: list[ReplyCallback]
+    size: int
 
 
 class CommandOutbox:

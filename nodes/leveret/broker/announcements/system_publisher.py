@@ -105,12 +105,8 @@ class SystemMessage(PublishBatch):
             # This is only a placeholder. Nothing is sent to the connection, because the batch isn't
             # mandatory and `complete` is overridden.
             connection=cast("Ref[ConnectionMessage]", actor),
-            channel=0,
-            epoch=0,
             exchange=exchange,
             routing_key=routing_key,
-            mandatory=False,
-            first_confirm=0,
         )
         self.is_sent = True
         self._on_complete = on_complete

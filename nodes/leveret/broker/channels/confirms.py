@@ -7,10 +7,12 @@ A slow message must not delay the others forever, because its queue may have no 
 from __future__ import annotations
 
 from heapq import heappop, heappush
-from typing import NamedTuple, TypeAlias
+from typing import TypeAlias
+
+import msgspec
 
 
-class Confirm(NamedTuple):
+class Confirm(msgspec.Struct, frozen=True):
     """The outcome of the message `tag`, or of all messages up to it if `multiple` is set."""
 
     tag: int

@@ -6,6 +6,8 @@ import math
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from leveret.amqp import errors
 
 if TYPE_CHECKING:
@@ -21,15 +23,12 @@ REVOKED_UID: Final = 0
 """The placeholder queue uid of a message that was taken back after a consumer timeout."""
 
 
-class UnackedMessage:
+class UnackedMessage(msgspec.Struct, eq=False):
     """A delivered message that the client has not settled."""
 
-    __slots__ = ("consumer", "sequence", "uid")
-
-    def __init__(self, uid: int, sequence: int, consumer: LocalConsumer) -> None:
-        self.uid = uid
-        self.sequence = sequence
-        self.consumer = consumer
+    uid: int
+    sequence: int
+    consumer: LocalConsumer
 
     @property
     def counts_toward_limit(self) -> bool:

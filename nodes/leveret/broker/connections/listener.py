@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
+import msgspec
 import trio
 
 from leveret.actors import Ref, burst_gate, tell
@@ -39,31 +40,18 @@ from .tls_errors import describe_handshake_error
 log = logging.getLogger(__name__)
 
 
-class ListenerConfig:
+class ListenerConfig(msgspec.Struct, kw_only=True):
     """The listener's limits and timeouts. The node's configuration documents each one."""
 
-    def __init__(
-        self,
-        *,
-        handshake_timeout_s: float,
-        tls_handshake_timeout_s: float,
-        connections_max: int,
-        unauthenticated_max: int,
-        message_size_max: int,
-        in_flight_bytes_max: int,
-        in_flight_bytes_total: int,
-        backlog: int,
-        login_from: UserNameSource = BY_DISTINGUISHED_NAME,
-    ) -> None:
-        self.handshake_timeout_s = handshake_timeout_s
-        self.tls_handshake_timeout_s = tls_handshake_timeout_s
-        self.connections_max = connections_max
-        self.unauthenticated_max = unauthenticated_max
-        self.message_size_max = message_size_max
-        self.in_flight_bytes_max = in_flight_bytes_max
-        self.in_flight_bytes_total = in_flight_bytes_total
-        self.backlog = backlog
-        self.login_from = login_from
+    handshake_timeout_s: float
+    tls_handshake_timeout_s: float
+    connections_max: int
+    unauthenticated_max: int
+    message_size_max: int
+    in_flight_bytes_max: int
+    in_flight_bytes_total: int
+    backlog: int
+    login_from: UserNameSource = BY_DISTINGUISHED_NAME
 
 
 class ConnectedClient(NamedTuple):

@@ -5,42 +5,35 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import msgspec
 
-class EventsReceived:
+
+class EventsReceived(msgspec.Struct, eq=False):
     """An actor message that carries events decoded from the client's input.
 
     queued_bytes: the size that flow control charged for the events, if they had to wait.
     is_handled: set once the actor has handled the events.
     """
 
-    __slots__ = ("events", "is_handled", "queued_bytes")
-
-    def __init__(self, events: list[Any]) -> None:
-        self.events = events
-        self.queued_bytes = 0
-        self.is_handled = False
+    events: list[Any]
+    queued_bytes: int = 0
+    is_handled: bool = False
 
 
 class ClientDisconnected:
     """An actor message saying that the socket has closed or the client has timed out."""
 
 
-class Blocked:
+class Blocked(msgspec.Struct, eq=False):
     """An actor message saying that an alarm has started, or that all alarms have ended (None)."""
 
-    __slots__ = ("reason",)
-
-    def __init__(self, reason: str | None) -> None:
-        self.reason = reason
+    reason: str | None
 
 
-class Shutdown:
+class Shutdown(msgspec.Struct, eq=False):
     """An actor message that asks a connection to close and to send its client the reason."""
 
-    __slots__ = ("reason",)
-
-    def __init__(self, reason: str) -> None:
-        self.reason = reason
+    reason: str
 
 
 class SendHeartbeat:

@@ -104,12 +104,12 @@ class PublishBatch:
         self,
         *,
         connection: Ref[ConnectionMessage],
-        channel: int,
-        epoch: int,
         exchange: str,
         routing_key: str,
-        mandatory: bool,
-        first_confirm: int,
+        channel: int = 0,
+        epoch: int = 0,
+        mandatory: bool = False,
+        first_confirm: int = 0,
         publisher_sequence: PublisherSequence | None = None,
     ) -> None:
         self.connection = connection

@@ -94,12 +94,8 @@ class DeadLetter(PublishBatch):
         routing_key = features.dead_letter_routing_key
         super().__init__(
             connection=ref,
-            channel=0,
-            epoch=0,
             exchange=exchange,
             routing_key=record.routing_key if routing_key is None else routing_key,
-            mandatory=False,
-            first_confirm=0,
         )
         self.past_queues: tuple[Value, ...] = ()
         if features.is_delay_queue and sequence is not None:
@@ -195,12 +191,8 @@ class DeadLetterCopy(PublishBatch):
     def __init__(self, letter: DeadLetter, queue: str) -> None:
         super().__init__(
             connection=letter.connection,
-            channel=0,
-            epoch=0,
             exchange=letter.exchange,
             routing_key=letter.routing_key,
-            mandatory=False,
-            first_confirm=0,
             publisher_sequence=letter.publisher_sequence,
         )
         self.has_attributes = letter.has_attributes

@@ -182,11 +182,8 @@ class MoveBatch(PublishBatch):
         """Create a batch whose messages are numbered from `first` for deduplication."""
         super().__init__(
             connection=cast("Ref[ConnectionMessage]", _CompletionTarget(on_complete)),
-            channel=0,
-            epoch=0,
             exchange="",
             routing_key="",
-            mandatory=False,
             first_confirm=1,
             # The space avoids clashes: a client's publisher ID can't contain one.
             publisher_sequence=PublisherSequence(f"move {source} {label}".rstrip(), first - 1),
