@@ -7,6 +7,7 @@ import subprocess
 import sys
 import weakref
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -16,6 +17,7 @@ from leveret.node.machine.memory import (
     UnknownMemory,
     cgroup_memory_limits,
     make_process_memory,
+    use_huge_pages,
 )
 from tests.support.descriptors import no_descriptor_left
 
@@ -120,3 +122,21 @@ def test_what_is_no_watermark_is_told_with_examples(raw: object) -> None:
         ValueError, match=r'a fraction of the memory, such as 0\.6 or "60%", or a size'
     ):
         WATERMARK.parse(raw)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+@pytest.mark.parametrize(
+    ("mode", "is_moved"),
+    [("[always] madvise never", True), ("always [madvise] never", True), ("always [never]", False)],
+)
+def test_the_heap_moves_to_huge_pages_unless_the_operator_has_turned_them_off(
+    mode: str, is_moved: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "enabled").write_text(mode)
+    monkeypatch.setattr("leveret.node.machine.memory._HUGE_PAGE_MODE", tmp_path / "enabled")
+    with mock.patch("ctypes.CDLL") as library:
+        use_huge_pages()
+
+    ranges = [call.args for call in library().madvise.call_args_list]
+    code = id(use_huge_pages.__code__)
+    assert any(start <= code < start + size for start, size, _ in ranges) == is_moved

@@ -10,6 +10,7 @@ import ctypes
 import gc
 import math
 import os
+import re
 import sys
 import time
 from functools import cache
@@ -25,6 +26,9 @@ if TYPE_CHECKING:
 
 _CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 _CGROUP_MEMBERSHIP: Final = Path("/proc/self/cgroup")
+_HUGE_PAGE_MODE: Final = Path("/sys/kernel/mm/transparent_hugepage/enabled")
+_HEAP_MAPPING: Final = re.compile(r"^(\w+)-(\w+) rw-p \w+ \S+ 0 +(?:\[heap\])?$", re.MULTILINE)
+_MADV_COLLAPSE: Final = 25
 COLLECTION_INTERVAL_S: Final = 600.0
 """The minimum time between two full garbage collections that memory alarms cause."""
 STATM_BYTES: Final = 256
@@ -96,6 +100,19 @@ class LinuxMemory:
             self._malloc_trim(0)
 
 
+def use_huge_pages() -> None:
+    """Move the heap, with the imported code, to huge pages. Later allocations don't get them.
+
+    A lone message runs hundreds of functions once each, and so keeps missing the CPU's cache of
+    page addresses. This may wait while Linux compacts its memory. Before 6.1, it has no effect.
+    """
+    if re.search(r"\[(always|madvise)\]", _read_text_or_empty(_HUGE_PAGE_MODE)):
+        madvise = ctypes.CDLL(None).madvise
+        madvise.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int
+        for start, end in _HEAP_MAPPING.findall(_read_text_or_empty(Path("/proc/self/maps"))):
+            madvise(int(start, 16), int(end, 16) - int(start, 16), _MADV_COLLAPSE)
+
+
 def cgroup_memory_limits(root: Path, membership: Path) -> list[int]:
     """Return the memory limits, in bytes, of a process's cgroups and their ancestors.
 
@@ -157,8 +174,8 @@ def available_cpus() -> int:
 
 def _read_text_or_empty(path: Path) -> str:
     try:
-        return path.read_bytes().decode("ascii")
-    except (OSError, UnicodeDecodeError):
+        return path.read_bytes().decode(errors="surrogateescape")
+    except OSError:
         return ""
 
 
