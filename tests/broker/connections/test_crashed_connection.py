@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pika
 import pytest
@@ -15,6 +15,7 @@ from leveret.broker.clients.flow_control import FlowControl
 from leveret.protocols.amqp091 import queue_declare
 from leveret.protocols.amqp091.channel import Amqp091Channel
 from leveret.testing import blocking
+from tests.support.waiting import WITHIN_S, wait_until
 
 PLACES = {
     "a method": [(Channel, "publish")],
@@ -32,10 +33,14 @@ def cluster() -> Iterator[blocking.Cluster]:
         yield made
 
 
-def connect(url: str) -> pika.BlockingConnection:
-    parameters = pika.URLParameters(url)
-    parameters.heartbeat = 0
-    return pika.BlockingConnection(parameters)
+@pytest.fixture
+def connections(cluster: blocking.Cluster) -> Iterator[list[pika.BlockingConnection]]:
+    """One to each of two nodes. If a failed test left them open, later tests would fail too."""
+    with ExitStack() as stack:
+        yield [
+            stack.enter_context(pika.BlockingConnection(pika.URLParameters(f"{url}?heartbeat=0")))
+            for url in cluster.urls[:2]
+        ]
 
 
 def poke(channel: BlockingChannel, place: str) -> None:
@@ -46,17 +51,17 @@ def poke(channel: BlockingChannel, place: str) -> None:
         channel.close()
     else:
         channel.basic_publish("", "nowhere", b"x")
-    channel.connection.process_data_events(time_limit=10)
+    channel.connection.sleep(WITHIN_S)  # `process_data_events` would return at a late delivery.
 
 
 @pytest.mark.parametrize("place", PLACES)
 def test_a_crash_returns_all_that_the_connection_held(
-    cluster: blocking.Cluster, monkeypatch: pytest.MonkeyPatch, place: str
+    connections: list[pika.BlockingConnection], monkeypatch: pytest.MonkeyPatch, place: str
 ) -> None:
     flows: list[FlowControl] = []
     close = FlowControl.close
     monkeypatch.setattr(FlowControl, "close", lambda flow: (close(flow), flows.append(flow)))
-    victim, other = connect(cluster.urls[0]), connect(cluster.urls[1]).channel()
+    victim, other = connections[0], connections[1].channel()
     held = [f"work {number}" for number in range(4)]  # led by different nodes
     channel, transactional = victim.channel(), victim.channel()
     for queue in held:
@@ -67,7 +72,7 @@ def test_a_crash_returns_all_that_the_connection_held(
     transactional.tx_select()
     transactional.basic_publish("", held[0], bytes(1000))
     transactional.queue_declare("mine", exclusive=True)
-    wait_for(lambda: victim.process_data_events() or ready(other, held) == [(0, 1)] * 4)
+    wait_until(lambda: victim.process_data_events() or ready(other, held) == [(0, 1)] * 4)
     with monkeypatch.context() as broken:
         for owner, name in PLACES[place]:
             broken.setattr(owner, name, crash)
@@ -77,11 +82,11 @@ def test_a_crash_returns_all_that_the_connection_held(
             poke(channel, place)
 
         assert (closed.value.reply_code, closed.value.reply_text) == (541, "INTERNAL_ERROR")
-        wait_for(lambda: flows)
-    wait_for(lambda: ready(other, held) == [(1, 0)] * 4)
+        wait_until(lambda: bool(flows))
+    wait_until(lambda: ready(other, held) == [(1, 0)] * 4)
     other.queue_declare("mine", exclusive=True)
     assert (flows[0].budget.used_bytes, flows[0].budget.transaction_bytes) == (0, 0)
-    other.connection.close()
+    other.queue_delete("mine")
 
 
 def crash(*_: object, **__: object) -> None:
@@ -92,10 +97,3 @@ def ready(channel: BlockingChannel, held: list[str]) -> list[tuple[int, int]]:
     """How many messages are ready, and consumers there, in each queue."""
     told = [channel.queue_declare(queue, passive=True).method for queue in held]
     return [(one.message_count, one.consumer_count) for one in told]
-
-
-def wait_for(is_so: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 10
-    while not is_so():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
