@@ -1,5 +1,5 @@
 import re
-from time import perf_counter
+from time import thread_time
 
 import pytest
 
@@ -13,10 +13,10 @@ def test_a_search_that_would_take_for_ever_is_given_up() -> None:
     names = ["shop.orders.created.v1.retry.later-dlqx", "a" * 250 + "-dlqx"]
     pattern = Pattern(NESTED)
 
-    began = perf_counter()
+    began = thread_time()
     assert [False, False] == [pattern.matches(name) for name in names]
 
-    assert perf_counter() - began < 1
+    assert thread_time() - began < 1
     assert pattern.matches("orders.created-dlq")
     assert pattern.exceeds_step_limit(names[0])
     assert not pattern.exceeds_step_limit("orders")

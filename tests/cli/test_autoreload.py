@@ -7,6 +7,7 @@ import sys
 import trio
 
 from leveret.cli.autoreload import modification_times, run_with_reload
+from tests.support.waiting import WITHIN_S
 
 PROGRAM = """
 import sys, time
@@ -17,7 +18,7 @@ time.sleep(float(sys.argv[1]))
 
 
 async def until_runs(folder, count):
-    with trio.fail_after(20):
+    with trio.fail_after(WITHIN_S):
         while True:
             path = trio.Path(folder / "runs.txt")
             if await path.exists() and count <= len((await path.read_text()).split()):

@@ -26,6 +26,7 @@ from leveret.transport.identity import Address
 from tests.cli.canned_node import group_here, node_status
 from tests.support.nodes import BESIDE, answers_amqp, free_ports
 from tests.support.programs import Program
+from tests.support.waiting import WITHIN_S
 
 PROGRAM = Path(__file__).with_name("fake_cluster.py")
 
@@ -46,7 +47,7 @@ def pid_in(line: str) -> int:
 
 
 def wait_until_gone(pid: int) -> None:
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + WITHIN_S
     while Path(f"/proc/{pid}/cmdline").exists() and Path(f"/proc/{pid}/cmdline").read_bytes():
         assert time.monotonic() < deadline
         time.sleep(0.02)
@@ -318,4 +319,4 @@ def test_keys_work_at_once_on_a_terminal(tmp_path: Path) -> None:
         read_until(b"all nodes stopped")
         with contextlib.suppress(BrokenPipeError):
             terminal.stdin.close()
-        assert 0 == terminal.wait(10)
+        assert 0 == terminal.wait(WITHIN_S)

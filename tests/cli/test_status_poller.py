@@ -16,6 +16,7 @@ from leveret.cli.local.nodes import LocalNode
 from leveret.cli.local.status_poller import StatusPoller
 from leveret.transport.identity import Address
 from tests.cli.canned_node import canned_node, group_here, node_status
+from tests.support.waiting import WITHIN_S
 
 
 @pytest.fixture
@@ -41,7 +42,7 @@ async def watching(watch: StatusPoller) -> AsyncIterator[None]:
 
 
 async def until(is_so: Callable[[], bool]) -> None:
-    with trio.fail_after(10):
+    with trio.fail_after(WITHIN_S):
         while not is_so():  # noqa: ASYNC110 - what another thread tells has no event here
             await trio.sleep(0.01)
 

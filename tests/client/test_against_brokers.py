@@ -27,6 +27,7 @@ from leveret.client.address import Address
 from leveret.client.sockets import Stream, dial
 from tests.client import loops
 from tests.client.brokers import Target
+from tests.support.waiting import WITHIN_S
 
 LOOPS = ("trio", "asyncio")
 
@@ -248,9 +249,12 @@ async def test_what_a_consumer_was_given_and_nobody_took_returns_in_order(
 ) -> None:
     for number in range(20):
         await channel.publish(b"%d" % number, queue)
-    with loops.move_on_after(0.5):
+    with loops.move_on_after(WITHIN_S) as scope:
         async with connection.channel() as other, other.consume(queue, prefetch=10) as deliveries:
             await (await anext(deliveries)).ack()
+            while deliveries.buffered < 10:
+                await loops.sleep(0.01)
+            scope.cancel()
             await loops.sleep_forever()
     messages = await taken(channel, queue, 19)
 

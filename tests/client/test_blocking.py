@@ -32,6 +32,7 @@ from leveret.client.blocking import Channel, Connection, Message, connect
 from leveret.client.core.connection import ConnectionCore
 from leveret.testing import blocking
 from tests.client.brokers import Nodes, Target
+from tests.support.waiting import WITHIN_S, wait_for
 
 Wait = Callable[[Callable[[], bool]], None]
 
@@ -61,7 +62,7 @@ def until() -> Wait:
     """Waits for what only a broker or another process can bring about."""
 
     def wait(is_so: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + 20
+        deadline = time.monotonic() + WITHIN_S
         while not is_so():
             assert time.monotonic() < deadline
             time.sleep(0.01)
@@ -128,9 +129,11 @@ def test_threads_share_a_consumer_and_each_message_goes_to_one(
     deliveries = channel.consume(queue, timeout_s=0.5)
 
     def consume() -> None:
-        for message in deliveries:
-            received[int(message.body)] += 1
-            message.ack()
+        deadline_s = time.monotonic() + WITHIN_S
+        while len(received) < 500 and time.monotonic() < deadline_s:
+            for message in deliveries:
+                received[int(message.body)] += 1
+                message.ack()
 
     threads = [threading.Thread(target=consume) for _ in range(4)]
     for thread in threads:
@@ -266,6 +269,7 @@ def test_a_consumer_in_a_variable_can_be_looped_over_again(channel: Channel, que
     for number in range(3):
         channel.publish(b"%d" % number, queue)
     deliveries = channel.consume(queue, timeout_s=0.2)
+    wait_for(3, lambda: deliveries.buffered)
     got = []
     for _ in range(2):
         for message in deliveries:
@@ -273,6 +277,7 @@ def test_a_consumer_in_a_variable_can_be_looped_over_again(channel: Channel, que
             break
     got += [(message.body, message.ack()) for message in deliveries]
     channel.publish(b"3", queue)
+    wait_for(1, lambda: deliveries.buffered)
     got += [(message.body, message.ack()) for message in deliveries]
 
     assert got == [(b"%d" % number, True) for number in range(4)]

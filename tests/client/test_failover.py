@@ -106,8 +106,7 @@ async def test_a_consumer_goes_on_when_its_node_dies(cluster: Nodes, name: str) 
             await channel.declare_queue(name)
             async with channel.consume(name) as deliveries:
                 await channel.publish(b"before", name)
-                assert await (await anext(deliveries)).ack()
-                await trio.sleep(0.5)  # its settlement is committed
+                assert [True] == await channel.ack_confirmed([await anext(deliveries)])
                 dead = connection.address
                 cluster.at(dead).kill()
                 await channel.publish(b"after", name)

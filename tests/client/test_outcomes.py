@@ -9,16 +9,19 @@ from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
+from types import SimpleNamespace
 
 import pytest
 import trio
 
 from leveret import client
+from leveret.broker.queues.leader.consumer_timeouts import ConsumerTimeouts
 from leveret.client import Properties, Retry, blocking
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.tasks import App, FailedCalls
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.kombu import Queue
+from leveret.testing.blocking import broker
 from leveret.testing.tasks import worker
 from tests.client import loops
 from tests.support import nodes
@@ -475,15 +478,41 @@ def test_temporary_queues_share_one_queue_of_failures(service):
             assert kept.headers["x-leveret-queue"] == queue
 
 
-def test_a_consumer_timeout_adds_no_attempts(service):
-    service.channel.declare_queue(service.queue, arguments={"x-consumer-timeout": 1000})
+@pytest.fixture
+def service_in_process(name):
+    with broker() as running, blocking.connect(running.url) as connection:
+        yield Service(running.url, connection.channel(), name)
+
+
+def test_a_consumer_timeout_adds_no_attempts(service_in_process, monkeypatch):
+    service, find_overdue = service_in_process, ConsumerTimeouts.find_overdue
+    # The test decides when a delivery times out, and when a retry is due.
+    timeouts, now_s = threading.Semaphore(0), 0.0
+
+    def find_if_allowed(*arguments):
+        return [one for one in find_overdue(*arguments) if timeouts.acquire(blocking=False)]
+
+    monkeypatch.setattr(ConsumerTimeouts, "find_overdue", find_if_allowed)
+    monkeypatch.setattr(blocking.consumer, "time", SimpleNamespace(monotonic=lambda: now_s))
+    service.channel.declare_queue(service.queue, arguments={"x-consumer-timeout": 100})
     service.failures = 10**9
     unmovable = Properties(content_type="application/json", expiration="600000")
-    with service.running("threads", None, retry=Retry(3, 2.5, factor=1, jitter=0)):
+    with service.running("threads", None, retry=Retry(3, 0.1, factor=1, jitter=0)):
         service.channel.publish(b'"a"', service.queue, properties=unmovable)
         statistics = service.consumer.statistics
-        wait_until(lambda: statistics().dead and not statistics().held)
+        wait_until(lambda: statistics().held == 1, statistics)
+        now_s = 0.05
+        timeouts.release()
+        wait_until(lambda: statistics().held == 2, statistics)
+        now_s = 0.1  # The first delivery's retry is due.
+        wait_until(lambda: statistics().held < 2, statistics)
+        timeouts.release()
+        wait_until(lambda: statistics().dead, statistics)
+        now_s = 0.2
+        wait_until(lambda: not statistics().held, statistics)
+        service.send("b")  # It is handled behind the last retry.
+        wait_until(lambda: service.done, statistics)
 
-    assert service.started == list("aaa")
+    assert service.started == list("aaab")
     assert service.counts(FAILED_QUEUE_PREFIX).message_count == 1
     service.assert_nothing_is_left()

@@ -16,6 +16,7 @@ from leveret.client.blocking import connect as connect_blocking
 from tests.client import loops
 from tests.support.client import tls
 from tests.support.client.tls import Secured
+from tests.support.waiting import WITHIN_S
 
 secured = tls.secured  # a fixture
 
@@ -161,7 +162,7 @@ def test_a_handshake_that_fails_is_explained_on_both_sides(
         }[face]()
 
     assert hears in str(raised.value)
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + WITHIN_S
     while logged not in broker.node.log_text()[told:]:
         assert time.monotonic() < deadline, broker.node.log_text()[told:]
         time.sleep(0.02)

@@ -9,6 +9,7 @@ import pytest
 
 from tests.cluster.conftest import Cluster, NodeMaker
 from tests.support.cluster.ctl import ctl, data_of
+from tests.support.waiting import WITHIN_S
 
 
 def connected(url: str) -> pika.BlockingConnection:
@@ -30,7 +31,7 @@ def test_what_is_durable_is_there_after_stop_app_and_start_app(make_node: NodeMa
     assert (0, "") == (stopped.returncode, stopped.stderr)
 
     with pytest.raises(pika.exceptions.ConnectionClosedByBroker) as closed:
-        client.process_data_events(time_limit=30)
+        client.sleep(WITHIN_S)
     assert 320 == closed.value.reply_code
     with pytest.raises(pika.exceptions.AMQPConnectionError):
         connected(node.urls[0])

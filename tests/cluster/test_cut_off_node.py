@@ -14,6 +14,7 @@ import pytest
 from chaos.delivery_check import check_deliveries
 from chaos.pika_load import Consumer, LoadFailed, Publisher
 from tests.cluster.conftest import Cluster
+from tests.support.waiting import WITHIN_S
 from tests.support.wire import QUEUE_DECLARE, QUEUE_DECLARE_OK, Wire, shortstr, table
 
 CUT_OFF_S = 3.0
@@ -86,15 +87,15 @@ def test_a_cut_off_node_blocks_its_publishers_and_confirms_all_once_when_it_is_b
         publisher.wait_until("block", lambda: publisher.is_blocked, within_s=BLOCKED_WITHIN_S)
         confirmed = len(publisher.confirmed)
         late = publish(cluster.url(place), name, first=FAR, count=50)
-        late.wait_until("block", lambda: late.is_blocked, within_s=5)
+        late.wait_until("block", lambda: late.is_blocked, within_s=WITHIN_S)
         with pytest.raises(LoadFailed, match="blocked: True"):
             publisher.wait_confirmed(confirmed + 1, within_s=CUT_OFF_S)
         assert [] == late.confirmed
 
-    publisher.wait_until("end of the block", lambda: not publisher.is_blocked, within_s=15)
+    publisher.wait_until("end of the block", lambda: not publisher.is_blocked, within_s=WITHIN_S)
     publisher.wait_confirmed(confirmed + 1000)
     publisher.finish()
-    late.wait_all_confirmed(within_s=15)
+    late.wait_all_confirmed(within_s=WITHIN_S)
     assert [] == publisher.nacked + late.nacked
     assert publisher.next_number + 50 == declare(cluster.url(place + 1), name)
     consumer = consume(cluster.url(place + 1), name)

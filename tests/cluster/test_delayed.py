@@ -16,15 +16,16 @@ WITHIN_S = 30.0
 DELAY_MS = 4_000
 
 
-def publish_delayed(url: str, queue: str, delays_ms: list[int], *, exchange: str = "") -> float:
-    """Publish a message for each delay, its delay as body; return when they were confirmed."""
+def publish_delayed(url: str, queue: str, delays_ms: list[int]) -> float:
+    """Publish a message for each delay, its delay as body; return when that began."""
     with pika.BlockingConnection(pika.URLParameters(url)) as connection:
         channel = connection.channel()
         channel.confirm_delivery()
+        began_s = time.monotonic()
         for delay in delays_ms:
             properties = pika.BasicProperties(headers={"x-delay": delay})
-            channel.basic_publish(exchange, queue, str(delay).encode(), properties)
-    return time.monotonic()
+            channel.basic_publish("", queue, str(delay).encode(), properties)
+    return began_s
 
 
 def receive(url: str, queue: str, wanted: int) -> list[tuple[int, float]]:
@@ -57,13 +58,15 @@ def test_messages_come_in_the_order_in_which_they_are_due(
             name, "x-delayed-message", arguments={"x-delayed-type": "direct"}, durable=durable
         )
         channel.queue_bind(name, name, name)
-
-    since = publish_delayed(url, name, [3000, 1000, 2000], exchange=name)
-    publish_delayed(url, name, [0])
+        channel.tx_select()  # All delays begin together, however slow the publisher is.
+        since = time.monotonic()
+        for delay in 3000, 1000, 2000, 0:
+            properties = pika.BasicProperties(headers={"x-delay": delay})
+            channel.basic_publish(name if delay else "", name, str(delay).encode(), properties)
+        channel.tx_commit()
     got = receive(url, name, 4)
 
     assert [delay for delay, _ in got] == [0, 1000, 2000, 3000]
-    # Never early; it was confirmed a moment after its delay began.
     assert all(at - since > delay / 1000 - 0.25 for delay, at in got)
 
 
@@ -94,7 +97,7 @@ def test_a_delayed_message_comes_once_though_the_leader_dies_before_it_is_due(
     got = receive(cluster.url(leader + 1), name, 20)
 
     assert len(got) == 20
-    assert min(at for _, at in got) - since > DELAY_MS / 1000 - 1.0
+    assert min(at for _, at in got) - since > DELAY_MS / 1000 - 0.25
     cluster.heal()
 
 

@@ -15,6 +15,7 @@ from chaos.delivery_check import check_deliveries
 from chaos.pika_load import DEFAULT_TIMEOUT_S, Consumer, Publisher
 from leveret.storage import Journal, JournalConfig, RealDisk
 from tests.cluster.conftest import NodeMaker, Opener
+from tests.support.waiting import WITHIN_S
 
 DISK_BYTES = 48 << 20
 RESERVE = "storage.reserve_bytes=8MiB"
@@ -184,7 +185,7 @@ async def test_a_segment_is_smaller_where_a_whole_one_has_no_room(small_disk: Pa
     async with trio.open_nursery() as nursery:
         nursery.start_soon(journal.run)
         journal.log(1).append(b"settled", 1, 1)
-        with trio.fail_after(5):
+        with trio.fail_after(WITHIN_S):
             await journal.wait_durable(journal.appended_count)
         nursery.cancel_scope.cancel()
 

@@ -12,6 +12,7 @@ from chaos.pika_load import Consumer, Publisher
 from tests.cluster.conftest import Cluster
 from tests.support.cluster.backlogs import drain, publish_some
 from tests.support.nodes import LeveretProcess, free_port
+from tests.support.waiting import WITHIN_S
 
 PublisherMaker = Callable[..., Publisher]
 ConsumerMaker = Callable[..., Consumer]
@@ -86,7 +87,7 @@ def test_a_cluster_grows_under_load_and_nothing_is_lost_or_doubled(
     publisher.wait_confirmed(len(publisher.confirmed) + 300)
     publisher.finish()
     consumer.wait_until(
-        "all", lambda: consumer.distinct_numbers >= set(publisher.confirmed), within_s=15
+        "all", lambda: consumer.distinct_numbers >= set(publisher.confirmed), within_s=WITHIN_S
     )
     consumer.close()
 

@@ -10,6 +10,7 @@ from chaos.delivery_check import check_deliveries
 from chaos.pika_load import Consumer, Publisher
 from tests.cluster.conftest import Cluster
 from tests.support.cluster.backlogs import BACKLOG, declare, leader_with_backlog
+from tests.support.waiting import WITHIN_S
 
 
 @pytest.mark.parametrize("publishes_at", [1, 2], ids=["next", "next but one"])
@@ -63,7 +64,7 @@ def test_a_consumer_elsewhere_gets_all_in_order_while_each_node_dies_the_leader_
         consumer.wait_until(
             "all",
             lambda: consumer.distinct_numbers >= set(publisher.confirmed),  # noqa: B023
-            within_s=15,
+            within_s=WITHIN_S,
         )
         consumer.close()
         deliveries += consumer.deliveries

@@ -215,7 +215,7 @@ def test_connections_channels_and_consumers_of_all_nodes_are_listed(shelf: Clust
 
 def expect_forced(channel: BlockingChannel, reason: str) -> None:
     with pytest.raises(pika.exceptions.ConnectionClosedByBroker) as closed:
-        channel.connection.process_data_events(time_limit=WITHIN_S)
+        channel.connection.sleep(WITHIN_S)
     assert (320, f"CONNECTION_FORCED - {reason}") == (
         closed.value.reply_code,
         closed.value.reply_text,

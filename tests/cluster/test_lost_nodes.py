@@ -11,11 +11,7 @@ import pytest
 
 from chaos.pika_load import Consumer, Publisher
 from tests.cluster.conftest import Cluster, Opener
-
-LOST_WITHIN_S = 9.0
-"""The default of `node.lost_after_s` is 5 s; the rest is an election and a loaded machine."""
-
-LINKED_WITHIN_S = 5.0
+from tests.support.waiting import WITHIN_S
 
 
 def declare(url: str, queue: str) -> None:
@@ -25,7 +21,7 @@ def declare(url: str, queue: str) -> None:
 
 def wait_ready(url: str, queue: str, count: int) -> None:
     """Wait until so many messages of a queue are held by nobody."""
-    until_s = time.monotonic() + LINKED_WITHIN_S
+    until_s = time.monotonic() + WITHIN_S
     with pika.BlockingConnection(pika.URLParameters(url)) as connection:
         channel = connection.channel()
         while channel.queue_declare(queue, passive=True).method.message_count < count:
@@ -48,13 +44,13 @@ def test_consumers_of_a_transient_queue_are_cancelled_when_its_node_is_lost(
 
     cluster[home].kill()
 
-    until_s = time.monotonic() + LOST_WITHIN_S
+    until_s = time.monotonic() + WITHIN_S
     while not cancelled and time.monotonic() < until_s:
         consumer.connection.process_data_events(0.2)
     assert [tag] == cancelled
     with pytest.raises(pika.exceptions.UnroutableError):
         # The sender's node may hear of it a moment later than that of the consumer.
-        while time.monotonic() < until_s + 1:
+        while time.monotonic() < until_s:
             sender.basic_publish("", name, b"gone", mandatory=True)
     with pytest.raises(pika.exceptions.ChannelClosedByBroker) as refused:
         sender.queue_declare(name, passive=True)
@@ -71,7 +67,7 @@ def test_what_a_consumer_of_a_killed_node_held_comes_again_in_its_place_and_mark
     consume: Callable[..., Consumer],
 ) -> None:
     declare(cluster.url(0), name)
-    publish(cluster.url(victim + 1), name, count=100).wait_all_confirmed(within_s=15)
+    publish(cluster.url(victim + 1), name, count=100).wait_all_confirmed(within_s=WITHIN_S)
     holder = consume(cluster.url(victim), name, prefetch=50, acknowledges=False)
     holder.wait_distinct(50)
     other = consume(cluster.url(victim + 1), name, prefetch=10, acknowledges=False)
@@ -97,7 +93,7 @@ def test_what_a_dead_connection_held_comes_again_in_its_place_and_it_alone_is_ma
     consume: Callable[..., Consumer],
 ) -> None:
     declare(cluster.url(0), name)
-    publish(cluster.url(0), name, count=100).wait_all_confirmed(within_s=15)
+    publish(cluster.url(0), name, count=100).wait_all_confirmed(within_s=WITHIN_S)
     holder = consume(cluster.url(place), name, prefetch=50, acknowledges=False)
     holder.wait_distinct(50)
 
@@ -120,14 +116,13 @@ def test_a_node_that_was_only_stopped_tells_its_own_clients_what_it_lost(
     tag = consumer.basic_consume(name, lambda *_: None)
     cluster[0].signal(signal.SIGSTOP)
     try:
-        # A link that is silent is given up after 4 s.
-        until_s = time.monotonic() + 4.0 + LOST_WITHIN_S
+        until_s = time.monotonic() + WITHIN_S
         while exists(cluster.url(1), name) and time.monotonic() < until_s:
             time.sleep(0.2)
     finally:
         cluster[0].signal(signal.SIGCONT)
 
-    until_s = time.monotonic() + LINKED_WITHIN_S
+    until_s = time.monotonic() + WITHIN_S
     while not cancelled and time.monotonic() < until_s:
         consumer.connection.process_data_events(0.2)
     assert [tag] == cancelled

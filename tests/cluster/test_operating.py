@@ -17,6 +17,7 @@ from tests.cluster.conftest import Cluster
 from tests.support import nodes
 from tests.support.cluster.ctl import ctl, data_of
 from tests.support.nodes import LeveretProcess
+from tests.support.waiting import WITHIN_S
 
 ELECTION_S = 3.0
 """Of the patient cluster: whoever waits for an election waits at least so long."""
@@ -67,7 +68,7 @@ def test_ctl_shows_a_node_and_its_cluster(cluster: Cluster) -> None:
 def test_a_node_that_waits_for_the_others_can_be_asked(cluster: Cluster) -> None:
     cluster.kill_all()
     cluster[0].launch()
-    deadline_s = time.monotonic() + 15
+    deadline_s = time.monotonic() + WITHIN_S
     while 0 != (asked := ctl("status", "--data-dir", str(data_of(cluster[0])))).returncode:
         assert 5 == asked.returncode, asked.stderr
         assert time.monotonic() < deadline_s
@@ -119,7 +120,7 @@ def test_what_a_dead_node_led_is_shared_out_by_a_rebalance(cluster: Cluster) -> 
     wait_for_spread_leaders(cluster)
     cluster[0].kill()
     folder = data_of(cluster[1])
-    deadline_s = time.monotonic() + 15
+    deadline_s = time.monotonic() + WITHIN_S
     while any(g.leader in {None, 1} for g in status(cluster[1]).groups):
         assert time.monotonic() < deadline_s
         time.sleep(0.1)

@@ -17,6 +17,7 @@ from chaos.pika_load import Consumer, Publisher
 from leveret.cli.banner import example_program_lines
 from tests.cluster.conftest import NodeMaker, Opener
 from tests.support.nodes import LeveretProcess
+from tests.support.waiting import WITHIN_S
 
 WINDOW = 500
 CONFIRMED_MAX = 4_000
@@ -79,7 +80,7 @@ def test_what_is_durable_comes_back_and_what_is_not_does_not(
 
     single.signal(end)
     with pytest.raises(pika.exceptions.AMQPConnectionError):
-        owner.process_data_events(time_limit=15)
+        owner.sleep(WITHIN_S)
     assert (0 if end == signal.SIGTERM else -signal.SIGKILL) == single.wait_ended()
     single.start()
 
@@ -127,7 +128,7 @@ def test_a_busy_node_stops_on_sigterm_within_its_deadline(
     node.start()
     url = node.urls[0]
     connect(url).channel().queue_declare("q", durable=True)
-    publish(url, "q", count=500).wait_all_confirmed(within_s=15)
+    publish(url, "q", count=500).wait_all_confirmed(within_s=WITHIN_S)
     holders = [connect(url).channel() for _ in range(50)]
     for holder in holders:
         holder.basic_qos(prefetch_count=10)

@@ -15,6 +15,7 @@ from chaos.delivery_check import check_deliveries
 from chaos.pika_load import Consumer, LoadFailed, Publisher, parse_body
 from leveret.broker.queues.leader.order import WATERMARK_STEP
 from tests.cluster.conftest import Cluster, Opener
+from tests.support.waiting import WITHIN_S
 
 PublisherMaker = Callable[..., Publisher]
 ConsumerMaker = Callable[..., Consumer]
@@ -62,7 +63,7 @@ def test_nothing_confirmed_is_lost_when_each_node_dies_in_turn(
         consumer.wait_until(
             "all",
             lambda: consumer.distinct_numbers >= set(publisher.confirmed),  # noqa: B023
-            within_s=15,
+            within_s=WITHIN_S,
         )
         consumer.close()
         print(f"{blow.name} of node {victim + 1}: no confirm for {publisher.longest_gap_s:.2f} s")
@@ -114,7 +115,7 @@ def test_a_node_that_is_stopped_for_a_while_catches_up(
     cluster[place].signal(signal.SIGSTOP)
     until_s = time.monotonic() + STOPPED_S
     try:
-        publisher.wait_until("time to pass", lambda: time.monotonic() > until_s, within_s=15)
+        publisher.wait_until("time to pass", lambda: time.monotonic() > until_s, within_s=WITHIN_S)
     finally:
         cluster[place].signal(signal.SIGCONT)
 
@@ -123,7 +124,7 @@ def test_a_node_that_is_stopped_for_a_while_catches_up(
     publisher.wait_confirmed(len(publisher.confirmed) + 500)
     publisher.finish()
     everything = {*publisher.confirmed, *stuck.confirmed}
-    consumer.wait_until("all", lambda: consumer.distinct_numbers >= everything, within_s=15)
+    consumer.wait_until("all", lambda: consumer.distinct_numbers >= everything, within_s=WITHIN_S)
     consumer.close()
     deliveries = consumer.deliveries
     near = check_deliveries(
@@ -158,7 +159,7 @@ def test_a_minority_confirms_nothing_and_everything_once_it_is_a_majority_again(
 
     publisher.wait_confirmed(was_confirmed + 200)
     publisher.finish()
-    late.wait_all_confirmed(within_s=15)
+    late.wait_all_confirmed(within_s=WITHIN_S)
     late.close()
     consumer = consume(cluster.url(0), name)
     consumer.wait_distinct(publisher.next_number + 50)
@@ -172,7 +173,7 @@ def test_what_was_acked_over_any_node_never_comes_again(
     cluster: Cluster, name: str, publish: PublisherMaker, connect: Opener
 ) -> None:
     declare(cluster.url(0), name)
-    publish(cluster.url(0), name, count=300).wait_all_confirmed(within_s=15)
+    publish(cluster.url(0), name, count=300).wait_all_confirmed(within_s=WITHIN_S)
 
     came: list[int] = []
     for place in range(3):
@@ -193,7 +194,7 @@ def test_prefetch_holds_over_nodes(
     cluster: Cluster, name: str, publish: PublisherMaker, connect: Opener
 ) -> None:
     declare(cluster.url(0), name)
-    publish(cluster.url(0), name, count=100).wait_all_confirmed(within_s=15)
+    publish(cluster.url(0), name, count=100).wait_all_confirmed(within_s=WITHIN_S)
     for place in range(3):
         channel = connect(cluster.url(place)).channel()
         channel.basic_qos(prefetch_count=7)
@@ -206,7 +207,7 @@ def test_prefetch_holds_over_nodes(
 
 def some_and_no_more(channel: BlockingChannel, queue: str, count: int) -> list[int]:
     """Return the delivery tags of `count` messages, behind which nothing comes."""
-    coming = itertools.islice(channel.consume(queue, inactivity_timeout=10), count)
+    coming = itertools.islice(channel.consume(queue, inactivity_timeout=WITHIN_S), count)
     tags = [method.delivery_tag for method, _, _ in coming if method is not None]
     assert count == len(tags)
     assert (None, None, None) == next(channel.consume(queue, inactivity_timeout=0.5))
@@ -225,7 +226,7 @@ def test_a_transient_queue_is_reached_from_every_node(
 
     receiver = connect(cluster.url(home + 2)).channel()
     got = []
-    for method, _, body in receiver.consume(name, inactivity_timeout=10):
+    for method, _, body in receiver.consume(name, inactivity_timeout=WITHIN_S):
         assert method is not None
         receiver.basic_ack(method.delivery_tag)
         got.append(int(body))
@@ -247,7 +248,7 @@ def test_an_exclusive_queue_is_published_to_from_another_node_and_refused_there(
     sender.confirm_delivery()
     sender.basic_publish("", name, b"reply", mandatory=True)
 
-    method, _, body = next(iter(owner.consume(name, inactivity_timeout=10)))
+    method, _, body = next(iter(owner.consume(name, inactivity_timeout=WITHIN_S)))
 
     assert method is not None
     assert b"reply" == body

@@ -92,7 +92,7 @@ def test_a_deleted_users_connections_are_closed_on_all_nodes(cluster: Cluster) -
 
         for channel in (one, two):
             with pytest.raises(pika.exceptions.ConnectionClosedByBroker) as closed:
-                channel.connection.process_data_events(time_limit=WITHIN_S)
+                channel.connection.sleep(WITHIN_S)
             assert (320, "CONNECTION_FORCED - user 'leaver' is deleted") == (
                 closed.value.reply_code,
                 closed.value.reply_text,
@@ -122,7 +122,7 @@ def test_a_deleted_virtual_host_goes_with_its_connections_and_its_messages(
         do(cluster[0], "delete_vhost", vhost="shop")
 
         with pytest.raises(pika.exceptions.ConnectionClosedByBroker) as closed:
-            channel.connection.process_data_events(time_limit=WITHIN_S)
+            channel.connection.sleep(WITHIN_S)
         assert (320, "CONNECTION_FORCED - vhost 'shop' is deleted") == (
             closed.value.reply_code,
             closed.value.reply_text,

@@ -319,8 +319,8 @@ def test_open_out_of_turn_is_refused(broker: Broker, stage: str) -> None:
 def test_half_a_handshake_is_cut_after_ten_seconds(broker: Broker) -> None:
     """connection: protocol header; the handshake's deadline is 10 s in RabbitMQ."""
     with ExitStack() as opened:
-        wires = [opened.enter_context(broker.wire(timeout_s=20)) for _ in range(4)]
         begun = time.monotonic()
+        wires = [opened.enter_context(broker.wire(timeout_s=20)) for _ in range(4)]
         for wire in wires[1:]:
             wire.send(PROTOCOL_HEADER)
         for wire in wires[2:]:
@@ -344,13 +344,14 @@ def test_access_is_given_to_whoever_asks(broker: Broker) -> None:
 @pytest.mark.slow
 def test_idle_connection_gets_heartbeats_and_a_silent_client_is_cut(broker: Broker) -> None:
     """connection: heartbeats."""
+    connecting = time.monotonic()
     with broker.open_wire(heartbeat=1) as wire:
         begun = time.monotonic()
         frames = wire.read_until_closed()
 
         assert set(frames) == {Frame(HEARTBEAT, 0, b"")}
         assert len(frames) >= 2
-        assert 1.5 < time.monotonic() - begun < 6
+        assert connecting + 1.5 < time.monotonic() < begun + 6
 
 
 @pytest.mark.slow

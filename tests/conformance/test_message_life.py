@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
+from tests.support.waiting import WITHIN_S
+
 Names = Callable[[], str]
 Message = tuple[Any, pika.BasicProperties, bytes]
 Declare = Callable[..., str]
 
-WITHIN_S = 15.0
 SHORT_MS = 150
 
 
@@ -139,8 +141,10 @@ def test_a_message_in_a_clients_hand_does_not_expire(
 ) -> None:
     """message life: TTL counts for ready messages; what is given back too late is gone."""
     queue = declare(message_ttl=SHORT_MS)
-    publish(channel, queue, b"held")
-    method, _, body = channel.basic_get(queue)
+    method, deadline = None, time.monotonic() + WITHIN_S
+    while method is None and time.monotonic() < deadline:  # It may expire before it is in hand.
+        publish(channel, queue, b"held")
+        method, _, body = channel.basic_get(queue)
     assert body == b"held"
     time.sleep(2 * SHORT_MS / 1000)
 
@@ -168,11 +172,15 @@ def test_an_unused_queue_is_deleted_after_x_expires(
 
 
 def test_a_queue_with_a_consumer_does_not_expire(
-    connection: pika.BlockingConnection, channel: BlockingChannel, declare: Declare
+    connection: pika.BlockingConnection, declare: Declare
 ) -> None:
     """queues: x-expires counts without consumers only."""
-    queue = declare(expires=2 * SHORT_MS)
-    channel.basic_consume(queue, lambda *_: None, consumer_tag="t")
+    tag, deadline = None, time.monotonic() + WITHIN_S
+    while tag is None:
+        assert time.monotonic() < deadline
+        channel, queue = connection.channel(), declare(expires=2 * SHORT_MS)
+        with suppress(pika.exceptions.ChannelClosedByBroker):  # It may expire before it has one.
+            tag = channel.basic_consume(queue, lambda *_: None, consumer_tag="t")
 
     connection.sleep(6 * SHORT_MS / 1000)
 
@@ -399,16 +407,15 @@ def test_expired_and_dropped_messages_go_to_the_dead_letter_exchange(
 ) -> None:
     """message life: reasons expired and maxlen."""
     dead = declare()
-    queue = declare(
-        dead_letter_exchange="",
-        dead_letter_routing_key=dead,
-        max_length=1,
-        message_ttl=4 * SHORT_MS,
-    )
-    publish(channel, queue, b"0")
-    publish(channel, queue, b"1")
+    arguments = {"dead_letter_exchange": "", "dead_letter_routing_key": dead, "max_length": 1}
+    lasting = declare(**arguments, message_ttl=600_000)
+    brief = declare(**arguments, message_ttl=SHORT_MS)
 
-    letters = [wait_get(channel, dead), wait_get(channel, dead)]
+    publish(channel, lasting, b"0")
+    publish(channel, lasting, b"stays")
+    letters = [wait_get(channel, dead)]
+    publish(channel, brief, b"1")
+    letters.append(wait_get(channel, dead))
 
     assert [(body, death(m)["reason"]) for m in letters for body in [m[2]]] == [
         (b"0", "maxlen"),

@@ -476,8 +476,7 @@ def _reject(stream: str, method: str, *, requeue: bool) -> Act:
         reader = Reader(channel, stream, "first", acks=False)
         reader.wait_for(1)
         getattr(channel, method)(reader.tags[0], requeue=requeue)
-        channel.connection.process_data_events(time_limit=30)
-        channel.connection.process_data_events(time_limit=30)
+        channel.connection.sleep(30)
 
     return act
 

@@ -215,6 +215,7 @@ def run(attacks: list[Attack], peak_bytes: int) -> list[str]:
                     for request in TEAR_DOWN:
                         await call(node, request)
 
+    gc.collect()  # Otherwise the finalizers of earlier tests would count.
     trio.run(main, clock=clock, instruments=[meter])
     return wrong
 

@@ -16,6 +16,7 @@ from leveret.management.http import connection as visits
 from leveret.management.http import ports
 from leveret.testing import broker
 from tests.support.management.requests import CALL, call, port_of
+from tests.support.nodes import free_port
 
 EXPIRATION = "/api/health/checks/certificate-expiration"
 ANSWER_BYTES = 10_000_000
@@ -97,8 +98,7 @@ async def test_a_crash_costs_one_connection(
 
 
 async def test_metrics_are_had_without_a_login_at_a_port_of_their_own() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     async with broker(settings={"management.metrics_listen": f"127.0.0.1:{port}"}):
         stream = await trio.open_tcp_stream("127.0.0.1", port)
         async with stream:

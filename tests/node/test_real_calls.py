@@ -13,7 +13,6 @@ BUDGETS = {
     1: {"empty get": 220, "declaration": 265, "lone message": 520},
     3: {"empty get": 420, "declaration": 770, "lone message": 1_600},
 }
-ATTEMPTS = 3
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
@@ -21,9 +20,4 @@ ATTEMPTS = 3
 def test_a_lone_request_costs_real_nodes_no_more(size: int, tmp_path: Path) -> None:
     with counted_requests(tmp_path, size) as requests:
         for name, budget in BUDGETS[size].items():
-            for _ in range(ATTEMPTS):  # An election or a hand-over may spoil one.
-                if (calls := requests[name]()) is None:
-                    pytest.skip("the machine is too busy to tell requests from idle work")
-                if calls <= budget:
-                    break
-            assert 0 < calls <= budget, name
+            assert 0 < requests[name]() <= budget, name

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from leveret.perf.resource_usage import BrokerProcesses, is_local
+from tests.support.nodes import free_port
 
 pytestmark = pytest.mark.skipif(
     not Path("/proc/net/tcp").exists(), reason="there is no /proc on this system"
@@ -30,7 +31,7 @@ def test_of_a_port_that_nobody_listens_on_or_another_machine_nothing_is_found() 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         elsewhere = BrokerProcesses([("192.0.2.1", port)])
-    silent = BrokerProcesses([("127.0.0.1", port)])
+    silent = BrokerProcesses([("127.0.0.1", free_port())])
 
     assert ([], None) == (silent.pids, silent.read_usage())
     assert ([], None) == (elsewhere.pids, elsewhere.read_usage())

@@ -8,6 +8,8 @@ from typing import NamedTuple
 import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
+from tests.support.waiting import WITHIN_S
+
 
 class Delivery(NamedTuple):
     tag: int
@@ -55,7 +57,7 @@ class Inbox:
     def bodies(self) -> list[bytes]:
         return [delivery.body for delivery in self.got]
 
-    def wait_for(self, count: int, *, within_s: float = 10.0) -> list[Delivery]:
+    def wait_for(self, count: int, *, within_s: float = WITHIN_S) -> list[Delivery]:
         """Wait until `count` messages came in all; return them.
 
         Raises:
@@ -69,7 +71,7 @@ class Inbox:
         assert len(self.got) == count, self.bodies
         return self.got
 
-    def wait_for_cancel(self, *, within_s: float = 10.0) -> None:
+    def wait_for_cancel(self, *, within_s: float = WITHIN_S) -> None:
         deadline = time.monotonic() + within_s
         while not self.cancelled:
             left = deadline - time.monotonic()

@@ -1,7 +1,7 @@
 """Counts the Python calls of real nodes for lone requests, with trio and the standard library.
 
 Each node keeps its count in a shared file, which is read between the requests. Timers add calls to
-some requests, and to all slow ones. So only quick requests count, with each node's lowest decile.
+some requests, and to all slow ones. So only the quickest count, with each node's lowest decile.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from statistics import quantiles
 
 from leveret.amqp import Properties
 from leveret.client.blocking import connect
+from tests.support.leaders import wait_spread
 from tests.support.nodes import LeveretProcess, members, node
 
 REQUESTS = 50
 QUICK_S = 0.025
-MEASURE_WITHIN_S = 8
 SPREAD_S = 8
 """The time for the leaders to spread, so that the middle node leads the queues."""
 WAIT_S = 60
@@ -41,11 +41,8 @@ main()
 
 
 @contextmanager
-def counted_requests(folder: Path, size: int) -> Iterator[dict[str, Callable[[], float | None]]]:
-    """Run `size` nodes, and yield a function for each kind of request that measures its calls.
-
-    It returns None if the machine is too busy.
-    """
+def counted_requests(folder: Path, size: int) -> Iterator[dict[str, Callable[[], float]]]:
+    """Run `size` nodes, and yield a function for each kind of request that measures its calls."""
     nodes = members(folder, count=size) if size > 1 else [node(folder)]
     with ExitStack() as stack:
         for one in nodes:
@@ -57,6 +54,7 @@ def counted_requests(folder: Path, size: int) -> Iterator[dict[str, Callable[[],
             one.wait_ready()
             one.signal(signal.SIGUSR1)
         time.sleep(SPREAD_S * (size > 1))
+        wait_spread(nodes)
         publisher, declarer, consumer = (
             stack.enter_context(connect(nodes[at].urls, timeout_s=WAIT_S)).channel()
             for at in (0, size // 2, -1)
@@ -81,20 +79,19 @@ def _counter_of(process: LeveretProcess) -> Path:
     return process.log.with_suffix(".calls")
 
 
-def _calls_of(request: Callable[[], object], nodes: list[LeveretProcess]) -> float | None:
-    samples, deadline = [], time.monotonic() + MEASURE_WITHIN_S
-    while len(samples) < REQUESTS:
-        if (start_s := time.monotonic()) > deadline:
-            return None
-        before = _counts(nodes)
+def _calls_of(request: Callable[[], object], nodes: list[LeveretProcess]) -> float:
+    wait_spread(nodes)
+    quickest, deadline = [], time.monotonic() + WAIT_S
+    while len(quickest) < REQUESTS or (quickest[-1][0] > QUICK_S and time.monotonic() < deadline):
+        start_s, before = time.monotonic(), _counts(nodes)
         request()
         # The nodes still work after their reply.
         time.sleep(0.002)
-        while any(map(_is_working, nodes)) and time.monotonic() < start_s + QUICK_S:
+        while any(map(_is_working, nodes)) and time.monotonic() < deadline:
             time.sleep(0.001)
         calls = [new - old for new, old in zip(_counts(nodes), before, strict=True)]
-        if time.monotonic() < start_s + QUICK_S:
-            samples.append(calls)
+        quickest = sorted([*quickest, (time.monotonic() - start_s, calls)])[:REQUESTS]
+    samples = [calls for _, calls in quickest]
     return sum(quantiles(of_node, n=10)[0] for of_node in zip(*samples, strict=True))
 
 

@@ -14,6 +14,7 @@ from leveret.tasks.endpoint.async_bridge import await_future
 from leveret.tasks.exceptions import ContentDisallowed, ImproperlyConfigured, InvalidTaskError
 from leveret.tasks.signature import signature
 from leveret.tasks.worker import Worker
+from tests.support.waiting import WITHIN_S
 
 
 @pytest.mark.parametrize(
@@ -148,7 +149,7 @@ async def test_who_called_hears_that_his_message_was_not_read(
         async with connect(app.conf.broker_url) as connection, connection.channel() as channel:
             await channel.publish(body, "celery", properties=properties)
 
-        with trio.fail_after(5):
+        with trio.fail_after(WITHIN_S):
             assert error.__name__ == (await await_future(future)).result["exc_type"]
 
 

@@ -11,6 +11,7 @@ import trio.lowlevel
 from leveret.client import Channel
 from leveret.tasks import App, chain, chord, group
 from leveret.tasks.exceptions import ChordError
+from tests.support.waiting import WITHIN_S
 from tests.tasks.shapes import built, called, random_shape, total
 
 app = App("farm", backend="rpc://", set_as_current=False)
@@ -129,7 +130,10 @@ async def test_a_value_that_cannot_go_on_is_a_failure(leveret_worker):
     ]
     async with leveret_worker(app):
         for call in calls:
-            with trio.fail_after(10), pytest.raises(TypeError, match="cannot be written as JSON"):
+            with (
+                trio.fail_after(WITHIN_S),
+                pytest.raises(TypeError, match="cannot be written as JSON"),
+            ):
                 await (await call.send())
 
     assert len(calls) == len(runs)
@@ -150,7 +154,7 @@ async def test_a_chord_ends_wherever_in_its_parts_a_failure_is(leveret_worker, h
     async with leveret_worker(app):
         result = await chord(header, tsum.s()).send()
 
-        with trio.fail_after(10), pytest.raises((LookupError, ChordError)):
+        with trio.fail_after(WITHIN_S), pytest.raises((LookupError, ChordError)):
             await result
         assert isinstance(result.result, ChordError)
 
@@ -168,7 +172,7 @@ async def test_errbacks_may_wait(leveret_worker):
         called.append(str(error))
 
     async with leveret_worker(app):
-        with trio.fail_after(10), pytest.raises(LookupError):
+        with trio.fail_after(WITHIN_S), pytest.raises(LookupError):
             await (await app.call_async(fail.s(), link_error=[calls.s(), waits.s()]))
 
     assert 2 == len(called)

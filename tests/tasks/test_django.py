@@ -15,6 +15,7 @@ from django.test import override_settings
 from django.utils import timezone
 
 from leveret.task_protocol.ids import new_id
+from tests.support.waiting import WITHIN_S
 
 settings.configure(
     USE_TZ=True,
@@ -82,7 +83,7 @@ def in_thread(function, *args, **kwargs):
 
 
 async def finished(result):
-    with trio.fail_after(10):
+    with trio.fail_after(WITHIN_S):
         while not result.is_finished:
             await trio.sleep(0.01)
             await in_thread(result.refresh)

@@ -17,6 +17,7 @@ from leveret.tasks.contrib.testing.worker import start_worker
 from leveret.tasks.kombu import Connection, Exchange, Queue
 from tests.support.nodes import free_port
 from tests.support.tasks.interpreter import python
+from tests.support.waiting import WITHIN_S
 
 NAMES = """
 celery:
@@ -256,7 +257,7 @@ def test_a_worker_in_a_thread_and_a_task_that_is_aborted(leveret_blocking_broker
         result = count.delay()
         result.abort()
 
-        assert 0 <= result.get(timeout=10)
+        assert 0 <= result.get(timeout=WITHIN_S)
         assert result.is_aborted()
         assert result.successful()
 

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from leveret.tasks.worker.thread_pool import ThreadPool
+from tests.support.waiting import WITHIN_S
 
 
 @pytest.fixture
@@ -50,7 +51,10 @@ class Turns(trio.abc.Instrument):
         self.count += 1
 
 
-async def test_a_thread_that_has_nothing_to_do_is_woken_within_few_turns_of_the_loop(lanes):
+async def test_a_thread_that_has_nothing_to_do_is_woken_within_few_turns_of_the_loop(
+    lanes, monkeypatch
+):
+    monkeypatch.setattr("leveret.tasks.worker.thread_pool.SLOT_TIME_SLICE_S", 1000)
     threads = {await lanes.run(threading.get_ident)}
     turns = Turns()
     trio.lowlevel.add_instrument(turns)
@@ -66,7 +70,7 @@ async def test_a_thread_that_has_nothing_to_do_is_woken_within_few_turns_of_the_
 
 async def test_a_thread_that_rests_leaves_its_place_to_others(lanes, places):
     await run_all(lanes, [lambda: None] * 10)
-    with trio.fail_after(5):
+    with trio.fail_after(WITHIN_S):
         async with places:
             await places.acquire_on_behalf_of("another")
 
@@ -92,12 +96,16 @@ async def test_a_slow_function_holds_up_no_other(lanes):
 
 async def test_no_more_run_than_there_are_places(lanes):
     lock, running, most = threading.Lock(), 0, 0
+    is_full = threading.Event()
 
     def work():
         nonlocal running, most
         with lock:
             running += 1
             most = max(most, running)
+            if running == 2:
+                is_full.set()
+        assert is_full.wait(WITHIN_S)
         threading.Event().wait(0.001)
         with lock:
             running -= 1

@@ -16,6 +16,7 @@ from leveret.transport import Address, ClusterCredentials, HandshakeRefused, Ide
 from leveret.transport.handshake import HELLO_CHANNEL, Handshaker, Hello
 from leveret.transport.handshake_frames import read_frame, send_refusal
 from leveret.transport.identity import NodeId
+from tests.support.waiting import WITHIN_S
 
 from .support import ONE, TOKEN, identity
 
@@ -110,7 +111,7 @@ async def meet(
         await far.write_frame("#welcome", proof)
         return hello
 
-    with trio.fail_after(5):
+    with trio.fail_after(WITHIN_S):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
                 end,
@@ -219,7 +220,7 @@ async def test_a_proof_that_is_reflected_is_refused() -> None:
             await party(identity(2)).dial(near, expected_node=ONE, dial_number=1, check_peer=anyone)
 
 
-async def test_the_token_never_crosses_the_wire() -> None:
+async def test_the_token_never_crosses_the_wire(autojump_clock: MockClock) -> None:
     near, far = wires()
     seen = bytearray()
     send_near, send_far = near.send_all, far.send_all

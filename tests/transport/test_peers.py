@@ -19,6 +19,7 @@ from leveret.transport import (
     TransportConfig,
     TransportError,
 )
+from tests.support.waiting import WITHIN_S
 
 from .support import ANYWHERE, MEMBERS, ONE, THREE, TWO, Node, identity, pair, reason, start
 
@@ -153,7 +154,7 @@ async def test_a_stranger_who_sends_garbage_hears_why_and_harms_nobody() -> None
         stream = await trio.open_tcp_stream(*first.address)
         await stream.send_all(b"GET / HTTP/1.1\r\n\r\n")
         said = b""
-        with trio.fail_after(5):
+        with trio.fail_after(WITHIN_S):
             async for chunk in stream:
                 said += chunk
         await stream.aclose()
