@@ -6,7 +6,6 @@ import logging
 import os
 import signal
 import sys
-import threading
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
@@ -33,7 +32,6 @@ from leveret.node.endpoints import Endpoints
 from leveret.node.logs import set_up_logging
 from leveret.node.machine.clock import MonotonicClock
 from leveret.node.machine.folder import FolderUnusable, extra_process_numbers, lock_folder
-from leveret.node.machine.memory import use_huge_pages
 from leveret.node.members.membership import read_membership_at
 from leveret.node.recent_log import install_recent_log_handler
 from leveret.node.version import version
@@ -266,7 +264,6 @@ def run_until_signal(
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
     def on_ready(endpoints: Endpoints) -> None:
-        threading.Thread(target=use_huge_pages, name="leveret huge pages", daemon=True).start()
         if is_child:
             return
         notify_systemd()

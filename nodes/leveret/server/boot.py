@@ -455,9 +455,9 @@ async def _run_broker(
                 stop, partial(_join_cluster, context, stack, introductions, upgrader, nursery)
             ):
                 stack.environment.tune_gc()
-                if stack.environment.collect_garbage is not None:
+                if stack.environment.manage_heap is not None:
                     nursery.start_soon(
-                        stack.environment.collect_garbage, stack.peers, services.count_things
+                        stack.environment.manage_heap, stack.peers, services.count_things
                     )
                 services.events.start(stack.leads_catalog)
                 await listeners.serve(nursery)

@@ -18,7 +18,12 @@ from leveret.broker.passwords import hash_password
 from leveret.consensus import NEWEST_FORMAT
 from leveret.node.machine.descriptor_limit import raise_descriptor_limit
 from leveret.node.machine.garbage import run_collections, tune_garbage_collection
-from leveret.node.machine.memory import ProcessMemory, UnknownMemory, make_process_memory
+from leveret.node.machine.memory import (
+    ProcessMemory,
+    UnknownMemory,
+    make_process_memory,
+    use_huge_pages,
+)
 from leveret.node.machine.stalls import watch_stalls
 from leveret.storage import Disk, KernelSyncer, RealDisk, ThreadSyncer, pick_syncer
 from leveret.transport import TransportConfig
@@ -73,7 +78,7 @@ class Environment:
     raise_descriptor_limit: tries to allow enough open files for the given number of connections,
         and returns the number that fits.
     tune_gc: called once, after all long-lived objects have been created.
-    collect_garbage: runs the collections that `tune_gc` has turned off, until cancelled.
+    manage_heap: runs the collections that `tune_gc` has turned off, until cancelled.
     client_sockets, peer_sockets: socket factories for clients and for other nodes.
     open_selector: returns what tells the poller which descriptors have input.
     slice_scheduler: decides when time slices end and resume; None for the usual one.
@@ -94,7 +99,7 @@ class Environment:
     secure_random_bytes: Callable[[int], bytes]
     in_thread: ThreadRunner
     tune_gc: Callable[[], None]
-    collect_garbage: Callable[[Peers, Callable[[], Awaitable[int]]], Awaitable[None]] | None = None
+    manage_heap: Callable[[Peers, Callable[[], Awaitable[int]]], Awaitable[None]] | None = None
     raise_descriptor_limit: Callable[[int], int] = lambda connections: connections
     client_sockets: SocketFactory = trio.socket
     peer_sockets: SocketFactory = trio.socket
@@ -133,13 +138,18 @@ async def _in_thread(work: Callable[[], T], *, limiter: trio.CapacityLimiter | N
     return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=limiter)
 
 
+async def _manage_heap(peers: Peers, count_things: Callable[[], Awaitable[int]]) -> None:
+    await _in_thread(use_huge_pages)
+    await run_collections(peers, count_things)
+
+
 SYSTEM_ENVIRONMENT: Final = Environment(
     open_disk=open_real_disk,
     wall_clock_ms=lambda: time.time_ns() // 1_000_000,
     secure_random_bytes=secrets.token_bytes,
     in_thread=_in_thread,
     tune_gc=tune_garbage_collection,
-    collect_garbage=run_collections,
+    manage_heap=_manage_heap,
     raise_descriptor_limit=raise_descriptor_limit,
     memory=make_process_memory(),
     has_control_socket=True,
