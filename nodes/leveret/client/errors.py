@@ -261,10 +261,7 @@ def copy_error(error: ClientError) -> ClientError:
 
 _ADVICE_BY_CODE: Final = {
     404: "Declare the queue or exchange first, or correct its name or the virtual host in the URL.",
-    405: (
-        "The queue is exclusive to the connection that declared it. Use that connection, or "
-        "another queue."
-    ),
+    405: "If the queue is exclusive, use the connection that declared it, or another queue.",
 }
 _ERROR_CLASS_BY_CODE: Final[dict[int, type[ChannelClosed]]] = {
     403: AccessRefused,
