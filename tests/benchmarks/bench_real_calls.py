@@ -20,7 +20,7 @@ def main() -> None:
     for size in 1, 3:
         with TemporaryDirectory() as folder, counted_requests(Path(folder), size) as requests:
             for name, measure in requests.items():
-                print(f"nodes: {size}, {name}:", round(measure() or 0) or "the machine is too busy")
+                print(f"nodes: {size}, {name}:", round(measure()))
 
 
 if __name__ == "__main__":
