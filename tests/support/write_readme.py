@@ -62,10 +62,9 @@ def method_of(figures: str, heading: str) -> str:
     return f"median of {found[1].replace('three', '3')} {found[2]}" if found else "one run"
 
 
-def with_spread(method: str, cells: list[str]) -> str:
-    """Add the spread in the first of the cells, if the table has such a column."""
-    found = cells and re.search(r"[\d.]+ to [\d.]+", cells[0])
-    return f"{method} ({found[0]})" if found else method
+def with_spread(method: str, cell: str) -> str:
+    spread = re.search(r"[\d.]+ to [\d.]+", cell)[0]
+    return f"{method} ({spread})"
 
 
 def rows_of(figures: str, heading: str) -> list[list[str]]:
@@ -91,7 +90,7 @@ def compare_brokers(figures: str) -> Iterator[Comparison]:
                 f"{EVERYDAY_LOADS[load]}, {nodes}",
                 "NATS JetStream" if peer == "NATS" else peer,
                 number(ratios[3]),
-                with_spread(method, ratios[8:]),
+                with_spread(method, ratios[8]),
             )
 
 
@@ -101,12 +100,12 @@ def compare_tasks(figures: str) -> Iterator[Comparison]:
     for name, load in TASK_LOADS.items():
         if row := rows.get(name):
             speed = number(row[1]) / number(rows[peer][1])
-            yield Comparison(load, peer, speed, with_spread(method, row[4:]))
+            yield Comparison(load, peer, speed, with_spread(method, row[4]))
 
 
 def compare_workflows(figures: str) -> Iterator[Comparison]:
     method = method_of(figures, "Workflows")
-    for runs, steps, ours, _, theirs, _, *ratio in rows_of(figures, "Workflows"):
+    for runs, steps, ours, _, theirs, _, ratio in rows_of(figures, "Workflows"):
         load = f"Workflows of {steps} step{'s' * (steps != '1')}, {runs} at a time"
         speed = number(ours) / number(theirs)
         yield Comparison(load, "DBOS on PostgreSQL", speed, with_spread(method, ratio))
@@ -116,7 +115,7 @@ def compare_streams(figures: str) -> Iterator[Comparison]:
     rows, method = rows_of(figures, "Stream protocol"), method_of(figures, "Stream protocol")
     for ours, theirs in zip(rows[::3], rows[2::3], strict=True):
         nodes = "one node" if ours[1] == "1" else "three nodes"
-        for verb, column, ratio in (("Writing", 3, ours[7:]), ("Reading", 5, ours[8:])):
+        for verb, column, ratio in (("Writing", 3, ours[7]), ("Reading", 5, ours[8])):
             load = f"{verb} a stream{' in batches' * (ours[2] == 'batches')}, {nodes}"
             speed = number(ours[column]) / number(theirs[column])
             yield Comparison(load, "RabbitMQ's streams", speed, with_spread(method, ratio))
@@ -134,7 +133,7 @@ def table(figures: str) -> str:
     lines = ["| Load | Compared with | Leveret's speed | Measured as |", "|---|---|---|---|"]
     for load, peer, speed, method in comparisons:
         if (load, peer) in HEADLINES or load == weakest[peer]:
-            shown = f"**{speed:.2f} times**" if speed < 1 else f"{speed:.1f} times"
+            shown = f"**{speed:.2f} times**" if speed < 1 else f"{speed:.2f} times"
             lines.append(f"| {load} | {peer} | {shown} | {method} |")
     return "\n".join(lines) + "\n\n"
 
