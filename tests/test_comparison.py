@@ -1,4 +1,4 @@
-"""What the benchmarks write for the page of figures, and what the README takes from it."""
+"""The benchmarks' tables, and the README's summary of them."""
 
 from __future__ import annotations
 

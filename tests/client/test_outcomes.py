@@ -510,7 +510,7 @@ def test_a_consumer_timeout_adds_no_attempts(service_in_process, monkeypatch):
         wait_until(lambda: statistics().dead, statistics)
         now_s = 0.2
         wait_until(lambda: not statistics().held, statistics)
-        service.send("b")  # It is handled behind the last retry.
+        service.send("b")  # It is handled after the last retry.
         wait_until(lambda: service.done, statistics)
 
     assert service.started == list("aaab")
