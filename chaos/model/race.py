@@ -23,6 +23,7 @@ RECOVERY_MS: Final = 8_000
 DELETED: Final = "deleted by an operator"
 DROPPED_IN_DETOUR: Final = "dropped in the detour"
 EXPIRED_AFTER_MOVE: Final = "expired after its move"
+BOTH_FULL: Final = "pushed out, and refused by a full target"
 
 
 @dataclass(eq=False)
@@ -223,6 +224,8 @@ class RaceModel:
             "missing" in self.target_states and not is_kept
         ):
             fates.update(self._reasons(life))
+        if "full" in self.target_states and "maxlen" in self._reasons(life):
+            fates.add(BOTH_FULL)
         if self._is_cyclic and (reasons := {*self._reasons(life)} - {"rejected"}):
             fates |= {*reasons, DROPPED_IN_DETOUR}
         if any(self.left_ms.get(name, -1) >= life.sent_ms for name in self.no_ack_consumers):
@@ -240,6 +243,9 @@ class RaceModel:
         for reason, count in forwarded.items():
             if reason == "moved" or not self._is_cyclic:  # Otherwise, it has come back.
                 counts[f"forwarded as {reason}"] = count
+        if not self._is_cyclic:
+            counts[BOTH_FULL] = balance["lost_dead_letters"].get("refused", 0)
+            counts["maxlen"] -= counts[BOTH_FULL]
         deleted = counts[DELETED] = sum(counts.pop(reason, 0) for reason in ("purged", "cancelled"))
         is_true = self.removed_count in {deleted, math.inf}
         require(is_true, f"operators deleted {self.removed_count}, but the balance is {balance}")

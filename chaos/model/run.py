@@ -197,9 +197,12 @@ class Run(ABC):
         return await self._world.operate(self._world.nodes[0], operation, **arguments)
 
     async def _balance(self, queue: str = QUEUE) -> dict[str, Any]:
-        (row,) = (await self._operate(listing.list_queues, names=[queue])).rows
-        require(row.balance, f"{queue} has no balance")
-        return asdict(row.balance)
+        for _ in range(2):
+            (row,) = (await self._operate(listing.list_queues, names=[queue])).rows
+            if row.balance:
+                return asdict(row.balance)
+            await self._wait_until_quiet()  # The cluster may be moving the leader.
+        raise Violation(f"{queue} has no balance")
 
     async def _set_policy(self, definition: Settings, queue: str = QUEUE) -> None:
         text = json.dumps({"trace": 0, **definition})

@@ -430,6 +430,9 @@ FAULTS_OF_THE_PAST = {
             *(Consume("c", 9, no_ack=True, via=via) for via in ("amqp10", "mqtt")),
         )
     },
+    "the balance counts what both a full queue and its full target refuse": script(
+        {"max-length": 1, **DEAD_LETTERS}, SetTarget("full"), Wait(500), burst(4), is_race=True
+    ),
     "STOMP declares groups": script(
         {"group-by": "customer", "group-limit": 1, "group-rate": 0.6}, declared_via="stomp"
     ),
