@@ -104,7 +104,8 @@ class Nemesis:
         confirmed = clients.history.counts["confirmed"] - confirmed
         self._report(
             f"{started_at:8.1f} s  The fault {planned.kind} hit {_format_nodes(numbers)} for "
-            f"{until - started_at:.1f} s. Meanwhile, {confirmed:,} messages were confirmed."
+            f"{until - started_at:.1f} s. Meanwhile, {confirmed:,} "
+            f"{'message was' if confirmed == 1 else 'messages were'} confirmed."
         )
 
     async def _measure_recovery(self, faults: Sequence[PlannedFault]) -> None:
