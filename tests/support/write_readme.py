@@ -31,7 +31,7 @@ EVERYDAY_LOADS = {
 }
 """The loads of `make bench` in a user's words, except for the bulk loads and fixed rates."""
 TASK_LOADS = {
-    "Leveret, threads": "Short tasks in Leveret's worker",
+    "Leveret, threads": "Short tasks in Leveret's worker, with threads",
     "Leveret, prefork": "Short tasks in Leveret's worker, with processes",
     "Celery on Leveret": "Unchanged Celery, with Leveret as its broker",
 }
