@@ -13,7 +13,9 @@ import trio
 from chaos.simulation.client import ConnectionLost
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster
+from leveret.actors import pacing
 from leveret.amqp import ContentReceived, Properties, spec
+from leveret.broker.queues.leases import LapseBarrier
 from leveret.consensus.raft.replication import Replication
 from leveret.node.configuration.sections import ConsensusSection
 from leveret.transport import NodeId, Peers
@@ -281,5 +283,28 @@ def test_a_transient_queue_delivers_without_a_lease() -> None:
         await trio.sleep(1.4)
         await client.send(spec.BasicGet(queue="own"))
         assert await count_deliveries(client, 1) == 1
+
+    play(main)
+
+
+@pytest.mark.parametrize("cause", ["revocation", "lapse"])
+def test_many_queues_that_wait_for_a_lease_resume_in_time_slices(cause: str, monkeypatch) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        node, other, _ = await start(world)
+        leases, resumed, begun = peers(world, node).delivery_leases, [], trio.Event()
+        barrier = LapseBarrier(leases.lapses, world.replicas(node).groups[1].barrier)
+
+        def resume(number: int) -> None:
+            resumed.append(number)
+            begun.set()
+
+        monkeypatch.setattr(pacing, "_has_slice_ended", lambda _: True)
+        wait = barrier.must_wait if cause == "lapse" else partial(leases.revoke, [other])
+        for number in range(500):
+            wait(partial(resume, number))
+        await begun.wait()
+        assert len(resumed) < 100
+        await trio.sleep(1)
+        assert resumed == list(range(500))
 
     play(main)

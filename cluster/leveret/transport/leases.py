@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
+from leveret.actors import paced
+
 from .formats import Format
 from .identity import NodeId
 from .timing import LEASE_S, TICK_S, lease_wait_s
@@ -279,7 +281,7 @@ class Leases:
                 with trio.CancelScope() as revocation.sleep:
                     await trio.sleep(min(remaining_s, TICK_S))  # The voters may change.
             del self._revocations[holder]
-            for waiter in waiters:
+            async for waiter in paced(waiters):
                 waiter()
         del self._waiters[holder]
 

@@ -8,7 +8,10 @@ Spec: docs/decisions/0006-deliveries-carry-bodies-from-the-leader.md.
 
 from __future__ import annotations
 
+from operator import call
 from typing import TYPE_CHECKING
+
+from leveret.actors.pacing import PacedQueue
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -30,6 +33,7 @@ class LapseBarrier:
         self._barrier = barrier
         self._passed_count = -1
         self._waiters: dict[Callable[[], object], None] = {}
+        self._retries: PacedQueue[Callable[[], object]] = PacedQueue(call)
 
     def is_expired(self) -> bool:
         """Return whether the cluster may have gone on without this node."""
@@ -56,8 +60,7 @@ class LapseBarrier:
 
     def _wake_waiters(self) -> None:
         waiters, self._waiters = self._waiters, {}
-        for retry in waiters:
-            retry()
+        self._retries.extend(waiters)
 
 
 class DeliveryLease:
