@@ -16,6 +16,7 @@ from leveret.node.configuration.units import Watermark
 from leveret.node.machine.memory import MemoryMonitor
 from leveret.node.members.quorum import QuorumMonitor
 from leveret.storage import Disk, Journal
+from leveret.storage.cache import CommandCache
 from leveret.transport import NodeId, Peers
 
 T = TypeVar("T")
@@ -34,6 +35,9 @@ class FakeDisk:
 class FakeJournal:
     is_blocked = False
     available_bytes = 2 * LIMIT_BYTES
+
+    def __init__(self) -> None:
+        self.cache = CommandCache(LIMIT_BYTES)
 
     def on_blocked(self, listener: Callable[[bool], None]) -> None:
         self.tell = listener
@@ -241,11 +245,15 @@ async def test_another_watermark_holds_at_once(lab: Lab) -> None:
 async def test_while_memory_is_low_what_is_free_inside_the_process_is_given_back(
     lab: Lab, autojump_clock: trio.testing.MockClock
 ) -> None:
+    cache = lab.journal.cache
+    cache.put(1, 0, b"consumed")
     await looked()
     assert 0 == lab.memory.given_back
+    assert cache.get(1, 0) == b"consumed"
 
     lab.memory.used = 601
     await looked()
     assert 1 == lab.memory.given_back
+    assert (cache.get(1, 0), cache.size_bytes) == (None, 0)
     await trio.sleep(MEMORY_TRIM_INTERVAL_S)
     assert 2 == lab.memory.given_back

@@ -26,6 +26,10 @@ class CommandCache:
         key = segment << 32 | offset
         return self._commands.get(key) or self._transient.get(key)
 
+    def clear(self) -> None:
+        """Evict all commands."""
+        self._commands, self._transient, self.size_bytes = OrderedDict(), {}, 0
+
     def put_transient(self, segment: int, offset: int, command: bytes) -> None:
         """Cache a command only until the next `put_transient`, without evicting anything."""
         self._transient = {segment << 32 | offset: command}

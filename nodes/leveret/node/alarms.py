@@ -168,8 +168,9 @@ class Alarms:
                 and now_s >= last_trim_s + MEMORY_TRIM_INTERVAL_S
             ):
                 # Return freed memory to the system. Otherwise the allocator keeps it, and the alarm
-                # never clears.
+                # never clears. Without publishers, nothing else would evict the cached messages.
                 last_trim_s = now_s
+                self._journal.cache.clear()
                 async with self._peers.announced_pause():
                     await self._in_thread(self._memory.trim)
             await trio.sleep(POLL_INTERVAL_S)

@@ -489,6 +489,9 @@ class GroupScheduler:
             if len(group.heap) > 2 * group.count:
                 prune(group.heap, group.count, self._group_of.__contains__)
             self._schedule(group)
+        for table in self._group_of, self.by_name:
+            if not table:
+                table.clear()  # Deleting keys doesn't shrink a dict.
 
     def on_pause_changed(self, name: bytes) -> None:
         """Stop or resume serving a group."""

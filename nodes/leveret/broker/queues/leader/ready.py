@@ -246,6 +246,8 @@ class ReadyMessages:
         """Forget messages that the log has removed."""
         for sequence in self.returned.keys() & removed if self.returned else ():
             del self.returned[sequence]
+        if not self.returned:
+            self.returned.clear()  # Deleting keys doesn't shrink a dict.
         for sequences in (
             self.taken_after_cursor,
             self._taken_in_heap,
