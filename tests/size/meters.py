@@ -32,6 +32,7 @@ SMALL_LIMITS = {
     "STEP_BYTES_MAX": 50 << 10,
     "STEP_ROWS_MAX": 50,
     "STEP_WORK_MAX": 100,
+    "SWEPT_PER_REMOVAL": 1,
     "MESSAGES_PER_TURN_MAX": 16,
     "BATCH_MESSAGES_MAX": 16,
     "WAKING_ACTORS_MAX": 4,
@@ -163,7 +164,7 @@ class LineMeter(trio.abc.Instrument):
 
     def before_io_wait(self, timeout: float) -> None:
         in_all, in_one_turn = self._work
-        for name, count in self._turn.items():
+        for name, count in self._turn.copy().items():  # A garbage collection may run more lines.
             in_all[name] += count
             if count > in_one_turn[name]:  # noqa: PLR1730 - this is faster
                 in_one_turn[name] = count
