@@ -82,7 +82,9 @@ class Nemesis:
                     healing.shield = True
         except (FaultNotApplicable, CommandFailed) as reason:
             if not healing.shield:
-                self._report(f"{started_at:8.1f} s  The fault {planned.kind} was skipped: {reason}")
+                self._report(
+                    f"{started_at:8.1f} s  The fault `{planned.kind}` was skipped: {reason}"
+                )
                 return
             cluster.failures.append(f"{planned.kind} was not healed: {reason}")
         finally:
@@ -103,7 +105,7 @@ class Nemesis:
         )
         confirmed = clients.history.counts["confirmed"] - confirmed
         self._report(
-            f"{started_at:8.1f} s  The fault {planned.kind} hit {_format_nodes(numbers)} for "
+            f"{started_at:8.1f} s  The fault `{planned.kind}` hit {_format_nodes(numbers)} for "
             f"{until - started_at:.1f} s. Meanwhile, {confirmed:,} "
             f"{'message was' if confirmed == 1 else 'messages were'} confirmed."
         )

@@ -72,7 +72,7 @@ def test_a_host_with_two_nodes_is_lost_for_ever_and_all_goes_on(tmp_path: Path) 
 
     assert 0 == code, (folder / "verdict.txt").read_text()
     assert last.startswith("PASS seed=6 faults=1 ")
-    assert "lost-host hit nodes 1, 4 " in text
+    assert "`lost-host` hit nodes 1, 4 " in text
 
 
 def test_more_hosts_than_nodes_are_refused() -> None:
