@@ -86,11 +86,11 @@ class Caller:
 
 
 def measure(name: str, queues: int, port: int, session: int) -> None:
-    caller = Caller(port)
     vhost = {"vhost": "/", "durable": True, "auto_delete": False, "arguments": {}}
     named = [{"name": f"queue-{number}", **vhost} for number in range(queues)]
-    caller.call("POST", "/api/definitions", {"queues": named})
+    Caller(port).call("POST", "/api/definitions", {"queues": named})
     time.sleep(SETTLE_S)
+    caller = Caller(port)  # RabbitMQ closes a connection that is idle for so long.
     for path, calls in LISTS.items():
         times_ms = []
         before_s = cpu_s(session)
