@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import contextmanager
+from functools import partialmethod
 from unittest.mock import patch
 
 import trio
@@ -82,7 +83,7 @@ class Life:
 @contextmanager
 def at_each_write(reach: Callable[[str], Awaitable[None]]):
     """Call `reach` with the name of the point before and after each message for a run."""
-    publish, publish_all = Channel.publish, Channel.publish_all
+    publish_all = Channel.publish_all
 
     async def around(key, properties, write):
         headers = properties.headers or {}
@@ -97,7 +98,7 @@ def at_each_write(reach: Callable[[str], Awaitable[None]]):
             await reach(f"after {point}")
         return result
 
-    async def one(channel, body, key="", *, properties, **options):
+    async def one(channel, publish, body, key="", *, properties, **options):
         return await around(
             key, properties, lambda: publish(channel, body, key, properties=properties, **options)
         )
@@ -109,7 +110,8 @@ def at_each_write(reach: Callable[[str], Awaitable[None]]):
         return await around(*messages[0][1:3], lambda: publish_all(channel, messages, **options))
 
     with (
-        patch.object(Channel, "publish", one),
+        patch.object(Channel, "publish", partialmethod(one, Channel.publish)),
+        patch.object(Channel, "_publish_unless", partialmethod(one, Channel._publish_unless)),
         patch.object(Channel, "publish_all", several),
         patch.object(
             activation, "WORKER_CRASHES_MAX", math.inf

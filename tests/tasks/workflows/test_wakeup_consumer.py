@@ -6,11 +6,14 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from leveret.amqp import spec
+from leveret.amqp.frames import encode_method
 from leveret.client.errors import channel_error
 from leveret.tasks.workflows import Cancelled, UnknownRun
 from leveret.tasks.workflows.activation import WorkflowActivation
 from leveret.tasks.workflows.reader import DeliveredRecord
 from leveret.tasks.workflows.wakeup_consumer import WakeupConsumer
+from leveret.tasks.workflows.writer import RunWriter
 from leveret.testing.tasks import worker
 from tests.tasks.workflows.lives import Life, Payments
 
@@ -340,6 +343,47 @@ async def test_a_worker_that_was_cut_off_cannot_go_on_with_its_run(
         nursery.cancel_scope.cancel()
 
     assert ["slow", "quick", "follows quick"] == done
+
+
+@pytest.mark.parametrize("held_by", ["worker", "node"])
+async def test_a_worker_that_was_blocked_and_cut_off_cannot_change_the_version_of_its_run(
+    held_by, app, done, leveret_broker, autojump_clock, monkeypatch
+):
+    first, second, blocked = Life(app), Life(app), trio.Event()
+    if held_by == "node":  # The record arrives in any case.
+        monkeypatch.setattr(RunWriter, "write_under_lock", lambda to, record, *_: to.write(record))
+
+    async def step(name):
+        done.append(name)
+        await trio.sleep(40 if held_by == "worker" else 0)  # A long step stays unrecorded.
+        return name
+
+    @app.workflow
+    async def changed(flow):
+        if not blocked.is_set():
+            blocked.set()
+            core = first._connection._core
+            core.receive(encode_method(0, spec.ConnectionBlocked(reason="low on disk").encode()))
+        name = "new" if flow.version("change") else "old"
+        result = await flow.call(step, name)
+        await flow.wait_for("end")
+        return [name, result]
+
+    app.conf.broker_url = leveret_broker.url
+    async with app.open(), trio.open_nursery() as nursery:
+        await nursery.start(first.run)
+        run = await changed.send()
+        await trio.sleep(1)
+        come_back = first.cut_off()
+        await nursery.start(second.run)
+        await trio.sleep(10)
+        assert ["old"] == done
+        second.kill()
+        come_back()
+        await trio.sleep(60)
+        await run.signal_async("end")
+        assert ["old", "old"] == await run
+        nursery.cancel_scope.cancel()
 
 
 async def test_a_worker_that_takes_a_run_over_reads_all_of_its_history_first(

@@ -368,7 +368,9 @@ class WorkflowActivation:
         while replay.unstored_versions and not self.reader.has_lost_lock:
             # If it came late, the next worker might have begun the steps of the old code.
             await self._writer.write_under_lock(
-                replay.unstored_versions.pop(0), self.reader.channel
+                replay.unstored_versions.pop(0),
+                self.reader.channel,
+                lambda: self.reader.has_lost_lock,
             )
         while replay.warnings:
             warning = replay.warnings.pop(0)

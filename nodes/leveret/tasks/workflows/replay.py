@@ -107,10 +107,18 @@ class Replay:
         return self._versions[name]
 
     def _decide(self, name: str, *, is_new: bool, is_retired: bool = False) -> None:
-        is_known = name in self.history.versions
+        record = self.history.versions.get(name)
+        is_known = record is not None and (name in RULES or not self._is_overtaken(record))
         self._versions[name] = is_known or is_new or is_retired
         if is_new and not is_known:
             self._store_version(name, RETIRED_VERSION if is_retired else "")
+
+    def _is_overtaken(self, version: Record) -> bool:
+        """Return whether another worker went on without this record, which a node held back."""
+        return version.format >= RULES_FORMAT and any(
+            version.after <= step.after and step.position < version.position
+            for step in self.history.steps.values()
+        )
 
     def _store_version(self, name: str, flag: str = "") -> Record:
         record = Record(records.VERSION, name=name, step=flag, after=self.scheduler.record_number)
@@ -158,7 +166,7 @@ class Replay:
             self._unread_versions.discard(record.name)
             is_own = record.name == OWN_KEYS_VERSION or record.name in RULES
             is_needed = record.step != RETIRED_VERSION and not is_own
-            if is_needed and record.name not in self._versions:
+            if is_needed and record.name not in self._versions and not self._is_overtaken(record):
                 raise Mismatch(
                     f"the new workflow code no longer calls flow.version({record.name!r}), "
                     "although older runs depend on it. Restore that line"

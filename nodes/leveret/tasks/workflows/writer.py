@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from traceback import format_exception
 from typing import Final
 
@@ -85,12 +85,16 @@ class RunWriter:
             record.body, self.run, properties=self._properties(record), mandatory=True
         )
 
-    async def write_under_lock(self, record: Record, lock: Channel) -> None:
+    async def write_under_lock(
+        self, record: Record, lock: Channel, is_lost: Callable[[], bool]
+    ) -> None:
         """Append a record through the channel that locks the run, without waiting for a confirm.
 
-        Unlike `write`, this doesn't repeat the record after a reconnect, when the lock is gone.
+        Unlike `write`, this doesn't send the record after a reconnect, when the lock is gone.
         """
-        await lock.publish(record.body, self.run, properties=self._properties(record))
+        await lock._publish_unless(
+            record.body, self.run, properties=self._properties(record), is_late=is_lost
+        )
 
     def _properties(self, record: Record) -> Properties:
         record.epoch, record.format = self.epoch, records.RECORD_FORMAT
