@@ -2,6 +2,7 @@
 
 import statistics
 from collections import Counter
+from functools import partialmethod
 
 import pytest
 import trio
@@ -26,14 +27,15 @@ def short(app):
 
 
 async def test_a_new_run_writes_only_its_steps_and_its_end(app, short, leveret_worker, monkeypatch):
-    written, publish = [], Channel.publish
+    written = []
 
-    async def note(channel, body, key="", *, properties, **options):
+    async def note(channel, publish, body, key="", *, properties, **options):
         written.append(properties.type)
         await publish(channel, body, key, properties=properties, **options)
 
     async with leveret_worker(app):
-        monkeypatch.setattr(Channel, "publish", note)
+        for name in "publish", "_publish_unless":
+            monkeypatch.setattr(Channel, name, partialmethod(note, getattr(Channel, name)))
         await (await short.send())
 
     assert ["done", "ended"] == [kind for kind in written if kind]
