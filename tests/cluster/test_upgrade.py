@@ -209,7 +209,7 @@ def test_delayed_messages_survive_an_upgrade(
     assert delayed == {QUEUE: 3, "amq.delayed.later": 1}
 
 
-@pytest.mark.parametrize("old_format", [1, 3, 4, pytest.param(5, marks=pytest.mark.soak), 6, 7])
+@pytest.mark.parametrize("old_format", [1, 3, 4, pytest.param(5, marks=pytest.mark.soak), 6, 7, 8])
 def test_a_cluster_is_upgraded_node_by_node_and_back_by_one_under_load(
     members: list[LeveretProcess],
     old: dict[str, str],

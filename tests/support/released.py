@@ -19,7 +19,15 @@ from tests.support.programs import Program
 ROOT = Path(__file__).parents[2]
 COMMIT = "6fa3d11"
 """What counts as the first release: it knows format 1."""
-COMMITS = {1: COMMIT, 3: "c9f7d6c", 4: "42d9ba6", 5: "181864c7", 6: "b5b2ed01", 7: "de5609d2"}
+COMMITS = {
+    1: COMMIT,
+    3: "c9f7d6c",
+    4: "42d9ba6",
+    5: "181864c7",
+    6: "b5b2ed01",
+    7: "de5609d2",
+    8: "992a322c",
+}
 """The versions from which clusters must be able to upgrade, by their formats."""
 WORKER = "import os; os.setsid(); from leveret.cli.main import main; main()"
 
