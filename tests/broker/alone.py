@@ -7,6 +7,7 @@ from collections import Counter
 from leveret.broker.queues.dead_letters import DeadLetterReason
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
+from leveret.storage import SyncBarrier
 from leveret.transport import LapseCounter
 
 NODE = 1
@@ -33,6 +34,7 @@ class Alone:
     is_leader = True
     leader_epoch = term = 0
     lapses = LapseCounter()
+    sync_barrier = SyncBarrier()
     lapse_barrier = None
 
     def __init__(self, clock_ms: int) -> None:

@@ -47,6 +47,7 @@ from leveret.broker.queues.queue import QueueActor, QueueMessage
 from leveret.broker.queues.replicated.machine import Effect, ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.consensus import NEWEST_FORMAT
+from leveret.storage import SyncBarrier
 from leveret.transport import LapseCounter
 from tests.broker.alone import Unrecorded
 from tests.support.links import carried
@@ -133,6 +134,7 @@ class Node:
 
     is_draining = False
     lapses = LapseCounter()
+    sync_barrier = SyncBarrier()
     lapse_barrier = None
 
     outdated_features: frozenset[int] = frozenset()

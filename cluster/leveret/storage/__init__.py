@@ -41,10 +41,11 @@ from leveret.storage.reserve import RESERVE_FILE, write_using_reserve
 from leveret.storage.scrub import Scrubber
 from leveret.storage.snapshots import Snapshot, SnapshotFiles
 from leveret.storage.sparse import EntryView
-from leveret.storage.sync_barrier import SyncBarrier
+from leveret.storage.sync_barrier import ALL_RECORDS, SyncBarrier
 from leveret.storage.syncers import KernelSyncer, Syncer, ThreadSyncer, pick_syncer
 
 __all__ = [
+    "ALL_RECORDS",
     "RESERVE_FILE",
     "AppendFile",
     "CorruptJournal",

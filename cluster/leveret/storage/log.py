@@ -8,6 +8,7 @@ shows how much would survive a power loss.
 from __future__ import annotations
 
 from array import array
+from collections import deque
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Protocol
 
@@ -29,6 +30,8 @@ _POLL_INTERVAL_S = 0.01
 class JournalInterface(Protocol):
     """The part of the journal that a `GroupLog` uses."""
 
+    appended_count: int
+    durable_count: int
     cache: CommandCache
     sync_barrier: SyncBarrier
 
@@ -140,6 +143,8 @@ class GroupLog:
         self._unwritten_records: dict[int, JournalRecord] = {}
         # The newest entry, cached because it is about to be applied and delivered.
         self._latest_record: JournalRecord | None = None
+        # The journal's record numbers of the last entries. All earlier entries are on disk.
+        self._record_numbers: deque[int] = deque()
         # Invariant: durable_index <= _written_index <= last_index (or first_index - 1).
         self._written_index = 0
 
@@ -169,7 +174,16 @@ class GroupLog:
             raise self._make_violation_error(
                 f"cannot append entry {index} to the log: expected entry {self.last_index + 1}"
             )
-        self._journal.buffer((self._append_in_memory(command, index, term),))
+        journal, numbers = self._journal, self._record_numbers
+        journal.buffer((self._append_in_memory(command, index, term),))
+        while numbers and numbers[0] <= journal.durable_count:
+            del numbers[0]
+        numbers += (journal.appended_count,)
+
+    def record_number(self, index: int) -> int:
+        """Return the record for which output that depends on an applied entry must wait, or 0."""
+        numbers, age = self._record_numbers, self.last_index - index
+        return numbers[-1 - age] if self.sync_barrier.is_closed and age < len(numbers) else 0
 
     def truncate_from(self, index: int) -> None:
         """Remove the entries from `index` on, because a new leader's log differs there.

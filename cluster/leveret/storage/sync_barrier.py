@@ -4,19 +4,24 @@ A node without peers applies each entry as soon as it is written, while the disk
 (see `journal`). Replies and deliveries are then ready when the sync ends, but must not be sent
 earlier. So after a crash, no client has seen anything that was lost.
 
-Records written during a sync need the next sync, so each waiter remembers its own record number.
+Each waiter names the number of the journal record that it needs. The journal is synced in order, so
+that covers all earlier records. A waiter that doesn't know its record waits for `ALL_RECORDS`.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import Final
 
 import trio
 
+ALL_RECORDS: Final = 1 << 62
+"""A record number that stands for everything applied so far. 0 stands for nothing."""
+
 
 class SyncBarrier:
-    """Delays callbacks until everything applied so far is on disk.
+    """Delays callbacks until the records that they need are on disk.
 
     applies_before_sync: whether groups may apply entries before the sync. This is allowed only
         until the first peer connects.
@@ -64,20 +69,23 @@ class SyncBarrier:
         return bool(self._waiters)
 
     def call_when_durable(
-        self, callback: Callable[[], None], *, before_others: bool = False
+        self,
+        callback: Callable[[], None],
+        record: int = ALL_RECORDS,
+        *,
+        before_others: bool = False,
     ) -> None:
-        """Call `callback` once everything applied so far is on disk.
-
-        Use this only while the barrier is closed.
+        """Call `callback` once `record` is on disk. Use this only while it isn't.
 
         before_others: call it before the callbacks that are already waiting.
         """
         if not self._waiters:
             self._call_at_turn_end(self.poll_sync)
+        waiter = self.written_count if record == ALL_RECORDS else record, callback
         if before_others:
-            self._waiters.appendleft((self.written_count, callback))
+            self._waiters.appendleft(waiter)
         else:
-            self._waiters.append((self.written_count, callback))
+            self._waiters.append(waiter)
 
     def call_after_current_sync(self, callback: Callable[[], None]) -> None:
         """Call `callback` after the current sync ends, before the next one starts."""

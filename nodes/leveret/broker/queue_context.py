@@ -54,6 +54,7 @@ class NodeQueueContext:
         self.drops = services.drops
         self.recorder = services.recorder
         self.lapses = services.lapses
+        self.sync_barrier = services.sync_barrier
         self.now_ms = services.now_ms
         self.cluster_format = services.cluster_format
         self.after = services.timers.send_after

@@ -29,7 +29,7 @@ class Wire:
     def write(self, frame: bytes, *, channel: int, record: int = 0) -> None:
         if record:
             self.disk.close(record)
-            self.output.needs_sync = True
+            self.output.required_record = record
         self.output.channels.add(channel)
         self.output.send([frame])
 

@@ -199,6 +199,10 @@ class Group(Actor[GroupMessage]):
         log = self.member.log
         return view_payload(log.command_at(index, skip_cache=skip_cache), log.group_id, index)
 
+    def record_number(self, index: int) -> int:
+        """Return the record for which output that depends on an applied entry must wait, or 0."""
+        return self.member.log.record_number(index)
+
     def repair_count(self) -> int:
         """Return how many entries were repaired. Headers from earlier skims may be wrong."""
         return self.member.log.repair_count

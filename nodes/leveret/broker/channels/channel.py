@@ -32,6 +32,7 @@ from leveret.broker.queues.messages import (
     QueueFailed,
 )
 from leveret.catalog.catalog import ChangeRefused
+from leveret.storage import ALL_RECORDS
 
 from .interfaces import Connection
 from .operations.exchanges import ensure_exchange_exists
@@ -215,12 +216,18 @@ class Channel(ChannelState):
     def on_operation_done(self, outcome: ReplyWriter | errors.AmqpError | None) -> None:
         """Report the outcome of the operation, and continue with the backlog."""
         self._is_operation_running, self._operation = False, None
+        connection, record, self.reply_record = self.connection, self.reply_record, ALL_RECORDS
+        part_count = 0
         if outcome is not None:
             self.publish_handler.flush_responses()
             if isinstance(outcome, errors.AmqpError):
+                connection.depend_on(ALL_RECORDS, 0)
                 self._report_error(outcome)
                 return
+            start = len(connection.out)
             outcome()
+            part_count = len(connection.out) - start
+        connection.depend_on(record, part_count)
         deferred, self._deferred_cancels = self._deferred_cancels, []
         for tag in deferred:
             self.connection.on_cancel(self.number, tag)

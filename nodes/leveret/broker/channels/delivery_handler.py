@@ -11,6 +11,7 @@ from leveret.amqp.delivery import Record, content_header_with_int64
 from leveret.broker.queues.messages import ConfirmedSettle, LocalConsumer, split_by_redelivered
 from leveret.broker.queues.protocol import AdjustPrefetch, Requeue, StreamCredit
 from leveret.broker.stream_arguments import OFFSET_ARGUMENT
+from leveret.storage import ALL_RECORDS
 
 from .consumer_entry import ConsumerEntry
 from .notifications import (
@@ -226,6 +227,7 @@ class DeliveryHandler:
     ) -> bool:
         """Like `deliver`, but in `entry.buffered`, deliveries first wait for their labels."""
         if message.sequences:
+            message.required_record = ALL_RECORDS  # The labels are stored after the messages.
             entry.buffered.append(message)
         # The labels may arrive while the connection sleeps. An empty delivery brings it back here.
         wake = partial(tell, self._connection.ref, message.slice(0, 0))
@@ -267,7 +269,7 @@ class DeliveryHandler:
         encoder, is_held, unacked = entry.encoder, not entry.auto_ack, self._ack_handler.unacked
         assert encoder is not None
         append = encoder.append
-        position, size_bytes = entry.position_header, 0
+        position, size_bytes, first_part = entry.position_header, 0, len(out)
         for sequence, record, is_redelivered in zip(sequences, records, redelivered, strict=True):
             tag += 1
             sent = record
@@ -278,6 +280,7 @@ class DeliveryHandler:
             size_bytes += len(record)
             if is_held:
                 unacked[tag] = UnackedMessage(message.uid, sequence, consumer)
+        connection.depend_on(message.required_record, len(out) - first_part)
         if entry.auto_ack and not consumer.no_ack:
             self._ack_handler.auto_ack(message.uid, sequences)
         self._last_delivery_tag = tag
@@ -344,7 +347,7 @@ class DeliveryHandler:
         out, frame_max = connection.out, connection.frame_max
         encoder, unacked = entry.encoder, self._ack_handler.unacked
         assert encoder is not None
-        size_bytes = 0
+        size_bytes, first_part = 0, len(out)
         for sequence, data in zip(message.sequences, message.records, strict=True):
             self._last_delivery_tag += 1
             record = Record(data)
@@ -358,6 +361,7 @@ class DeliveryHandler:
             unacked[self._last_delivery_tag] = UnackedMessage(
                 message.uid, sequence, message.consumer
             )
+        connection.depend_on(message.required_record, len(out) - first_part)
         self._counters.count_deliveries(self._counts, message.uid, len(message.sequences))
         connection.record_deliveries(message, len(message.sequences), size_bytes)
         if not message.is_end_marker:
@@ -369,9 +373,11 @@ class DeliveryHandler:
             return
         encoder, frame_max = self._reply_encoder, self._connection.frame_max
         assert encoder is not None
+        first_part = len(out := self._connection.out)
         for record in message.records:
             self._last_delivery_tag += 1
-            encoder.append(self._connection.out, self._last_delivery_tag, False, record, frame_max)
+            encoder.append(out, self._last_delivery_tag, False, record, frame_max)
+        self._connection.depend_on(0, len(out) - first_part)
         self._counters.delivered += len(message.records)
         self._counts.delivered += len(message.records)
 

@@ -384,6 +384,9 @@ class InProcessChannel(Actor[object]):
         """Report that the consumer's queue has failed. Each request raises its own error."""
         self.on_consumer_lost()
 
+    def depend_on(self, record: int, part_count: int) -> None:
+        """Do nothing, because no output leaves the node from here."""
+
     def record_deliveries(self, message: Deliver, count: int, size_bytes: int) -> None:
         """Pass on the deliveries for the user's consumer."""
         if message.consumer.tag == self.consumer_tag:

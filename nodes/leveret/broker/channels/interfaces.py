@@ -76,6 +76,9 @@ class Connection(Protocol):
     def make_delivery_encoder(self, channel: int, tag: str) -> DeliveryEncoder:
         """Return the encoder for a new consumer's deliveries."""
 
+    def depend_on(self, record: int, part_count: int) -> None:
+        """Let the last `part_count` parts of `out` wait only for this record of the journal."""
+
     def record_deliveries(self, message: Deliver, count: int, size_bytes: int) -> None:
         """Count deliveries as handled, so that the next flush returns their credit to the queue."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from leveret.broker.clients.counters import ChannelCounts
 from leveret.broker.publishing.publisher_sequence import PublisherSequence
+from leveret.storage import ALL_RECORDS
 
 from .ack_handler import AckHandler
 from .consumer_entry import ConsumerEntry
@@ -44,6 +45,8 @@ class ChannelState:
         self.is_closed = False
         self.pipeline: Pipeline | None = None
         """Stands for the running and the waiting requests, until another one arrives."""
+        self.reply_record = ALL_RECORDS
+        """The journal record that the running operation's reply needs. The operation may set it."""
         self.last_declared_queue = ""
         """The name of the last declared queue, which an empty queue name refers to."""
         self.prefetch = 0

@@ -248,7 +248,9 @@ class ConnectionActor(Actor[object], Generic[C]):
                 if message.queued_bytes:
                     self.flow.release_queued_input(message.queued_bytes)
             case PublishBatch():
-                self._output.needs_sync |= message.durability.waits_for_sync
+                if message.durability.waits_for_sync and self.services.sync_barrier.is_closed:
+                    records = self._output.published_records
+                    records[0] = records[message.channel] = self.services.sync_barrier.written_count
                 self.flow.on_batch_complete(message)
                 channel = self._channel_of(message)
                 if channel is not None:
@@ -266,7 +268,6 @@ class ConnectionActor(Actor[object], Generic[C]):
                 ):
                     raise EndBatch
             case OperationDone():
-                self._output.needs_sync = True
                 number = message.channel.number
                 if self._channels.get(number) is message.channel and not self._is_closed:
                     self._channels_to_flush[number] = message.channel
@@ -414,9 +415,15 @@ class ConnectionActor(Actor[object], Generic[C]):
 
     # The `Connection` interface, used by channels
 
+    def depend_on(self, record: int, part_count: int) -> None:
+        """Let the last `part_count` parts of `out` wait only for this record of the journal."""
+        output = self._output
+        output.independent_count += part_count
+        if record > output.required_record:  # noqa: PLR1730 - saves a call for each delivery
+            output.required_record = record
+
     def record_deliveries(self, message: Deliver, count: int, size_bytes: int) -> None:
         """Count deliveries as handled, so that the next flush returns their credit to the queue."""
-        self._output.needs_sync |= message.durability.waits_for_sync
         self._output.channels.add(message.consumer.channel)
         self._written_deliveries.append((message, count, size_bytes))
         self._written_bytes += size_bytes

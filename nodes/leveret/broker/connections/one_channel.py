@@ -20,6 +20,7 @@ from leveret.broker.channels.confirms import ConfirmTracker
 from leveret.broker.channels.operations.requests import to_amqp_error
 from leveret.broker.queues.messages import Deliver, QueueFailed
 from leveret.catalog.catalog import ChangeRefused
+from leveret.storage import ALL_RECORDS
 
 from .connection import (
     EVENT_COST_BYTES,
@@ -157,7 +158,7 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
         """Handle one message."""
         match message:
             case WorkDone():
-                self._output.needs_sync = True
+                self._output.required_record = ALL_RECORDS
                 self._on_work_done(message.outcome)
             case _ResumeBacklog():
                 self._process_backlog()

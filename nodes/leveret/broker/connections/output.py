@@ -28,7 +28,8 @@ _WHOLE_CONNECTION: Final = frozenset({0})
 class ConnectionOutput:
     """Lets a connection's frames leave once they are synced, leased and in order.
 
-    - Synced: the journal records that they depend on are on disk.
+    - Synced: the journal records that they depend on are on disk. Frames that name no record, such
+      as a confirm or a close-ok, depend on all that their channel has published.
     - Leased: no other consumer can have received their deliveries since.
     - In order: they overtake only frames of other channels that wait for the disk.
     """
@@ -44,8 +45,12 @@ class ConnectionOutput:
         self._awaited_record = 0
         self._held_channels = _WHOLE_CONNECTION
         self._send_scope: trio.CancelScope | None = None
-        self.needs_sync = False
-        """Whether the next frames must not leave before the disk is synced."""
+        self.required_record = 0
+        """The journal record that must be on disk before the next frames leave."""
+        self.independent_count = 0
+        """How many parts of the next frames need nothing but `required_record`."""
+        self.published_records: dict[int, int] = {}
+        """The record of each channel's last publish. Channel 0 has the connection's last one."""
         self.channels: set[int] = set()
         """The channels of the next frames. 0, or none, stands for the whole connection."""
         self.deliveries = UnsentDeliveries(context.session, context.services)
@@ -69,19 +74,26 @@ class ConnectionOutput:
         if frames and not is_heartbeat:
             ours, earlier = self.channels or _WHOLE_CONNECTION, self._held_channels
             must_follow = held and (0 in ours or 0 in earlier or not earlier.isdisjoint(ours))
-            if must_follow or (self.needs_sync and barrier.is_closed):
+            record = 0
+            if barrier.is_closed:
+                record, published = self.required_record, self.published_records
+                for channel in ours if len(frames) != self.independent_count else ():
+                    if channel in published and published[channel] > record:
+                        record = published[channel]
+                record = min(record, barrier.written_count)
+            if must_follow or record > barrier.durable_count:
                 if not held:
                     # One system call tells all connections of this turn whether the sync has ended.
                     self._turn.call_at_end(barrier.poll_sync)
                 self._held_channels = earlier.union(ours) if held else frozenset(ours)
-                held.append((barrier.written_count, frames))
+                held.append((record, frames))
                 frames = []
-            self.needs_sync = False
+            self.required_record = self.independent_count = 0
             self.channels.clear()
         data += frames
         if held and self._awaited_record <= barrier.durable_count:
-            self._awaited_record = barrier.written_count
-            barrier.call_when_durable(self._on_synced, before_others=is_urgent)
+            self._awaited_record = held[0][0]
+            barrier.call_when_durable(self._on_synced, held[0][0], before_others=is_urgent)
         if not data or self.is_sending:
             return False
         if self.deliveries.leases and not is_heartbeat and self.deliveries.are_in_doubt():

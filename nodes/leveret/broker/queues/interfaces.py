@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from leveret.actors import Ref
     from leveret.broker.publishing.batch import PublishBatch
     from leveret.broker.tracing.recorder import TraceRecorder
-    from leveret.storage import EntryView
+    from leveret.storage import EntryView, SyncBarrier
     from leveret.transport import LapseCounter
 
     from .dead_letters import DeadLetter, DeadLetterReason
@@ -95,6 +95,9 @@ class QueueLog(Protocol):
     def queue_state(self, uid: int) -> QueueState | None:
         """Return this node's replica of the queue's state, or None before its first message."""
 
+    def required_record(self, uid: int, sequence: int) -> int:
+        """Return the journal record for which deliveries up to message `sequence` must wait."""
+
     def now_ms(self) -> int:
         """Return the timestamp that a command would get now. Call it only on the leader."""
 
@@ -154,6 +157,7 @@ class QueueContext(Protocol):
     drops: RecentDrops
     recorder: TraceRecorder
     lapses: LapseCounter
+    sync_barrier: SyncBarrier
     is_draining: bool
     """Whether the node is about to stop. Its consumers then get no messages that need an ack."""
 

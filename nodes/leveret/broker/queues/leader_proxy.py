@@ -13,7 +13,7 @@ from typing import Final
 
 from leveret.actors import Ref, tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX, STEP_WORK_MAX
-from leveret.consensus import Durability
+from leveret.storage import ALL_RECORDS
 from leveret.transport import Format
 
 from . import protocol
@@ -70,8 +70,7 @@ class LeaderProxy:
         self._actor_state = actor_state
         self._ref = ref
         self._send_to_leader = send_to_leader
-        self.durability = Durability.SYNCED
-        """The queue's durability mode, copied from its features."""
+        self._barrier = context.sync_barrier
         self._consumers = actor_state.consumers
         self._lapses = context.lapses
         self._lease = actor_state.lease = actor_state.lease or DeliveryLease(
@@ -285,6 +284,9 @@ class LeaderProxy:
                 # The new leader doesn't know about this message, so the request is resent instead.
                 return
             holder.pending_get = answer.sequence
+            holder.pending_get_record = (
+                self._required_record(holder, (answer.sequence,)) if self._barrier.is_closed else 0
+            )
             holder.pending_get_lease = self._lease if self._lapses.is_watching else None
         del self._pending_requests[request_id]
         if (
@@ -361,8 +363,9 @@ class LeaderProxy:
                 leader_message.sequences,
                 leader_message.redelivered,
                 leader_message.records,
-                # Either the queue or the consumer can opt out of the wait for the disk.
-                consumer.durability if self.durability.waits_for_sync else self.durability,
+                self._required_record(consumer, leader_message.sequences)
+                if self._barrier.is_closed
+                else 0,
                 self._lease
                 if self._lapses.is_watching and not consumer.no_ack and consumer.stream is None
                 else None,
@@ -373,6 +376,16 @@ class LeaderProxy:
             else:
                 buffer.add(message)
                 self.deliver_buffered(number)
+
+    def _required_record(self, consumer: LocalConsumer, sequences: Sequence[int]) -> int:
+        """Return the journal record that must be on disk before these messages are delivered."""
+        features = self._actor_state.features
+        # Either the queue or the consumer can opt out of the wait for the disk.
+        if not (features.durability.waits_for_sync and consumer.durability.waits_for_sync):
+            return 0
+        if features.groups:
+            return ALL_RECORDS
+        return self._log.required_record(self._uid, max(sequences, default=0))
 
     def _send_to_connection(self, message: Deliver) -> None:
         consumer = message.consumer

@@ -17,7 +17,7 @@ from leveret.actors import Ref, Request
 from leveret.broker.publishing.batch import PublishBatch
 from leveret.broker.stream_arguments import START_AT_SEQUENCE, StartPosition
 from leveret.consensus import Durability
-from leveret.storage import DamagedEntry
+from leveret.storage import ALL_RECORDS, DamagedEntry
 
 from .protocol import DeliveriesWritten, GetOk, QueueCounts, ToFollower, ToLeader
 
@@ -105,6 +105,7 @@ class LocalConsumer:
         "number",
         "pending_get",
         "pending_get_lease",
+        "pending_get_record",
         "pending_written_report",
         "prefetch",
         "priority",
@@ -166,6 +167,7 @@ class LocalConsumer:
         """The sequence number of a message fetched by basic.get that hasn't reached the channel
         yet."""
         self.pending_get_lease: DeliveryLease | None = None
+        self.pending_get_record = ALL_RECORDS
         self.get_unacked_sequences: WeakMethod[Callable[[LocalConsumer], list[int]]] | None = None
         """A weak reference to the channel's method that lists a consumer's unacknowledged
         messages."""
@@ -186,7 +188,8 @@ class Deliver(msgspec.Struct, eq=False):
     sequences: Sequence[int]
     redelivered: Sequence[bool]
     records: Sequence[bytes | memoryview]
-    durability: Durability = Durability.SYNCED
+    required_record: int = ALL_RECORDS
+    """The journal record that must be on disk before a client sees these deliveries."""
     lease: DeliveryLease | None = None
     """None if no other consumer can get these messages instead."""
 
@@ -205,7 +208,7 @@ class Deliver(msgspec.Struct, eq=False):
             self.sequences[at],
             self.redelivered[at],
             self.records[at],
-            self.durability,
+            self.required_record,
             self.lease,
         )
 

@@ -171,7 +171,6 @@ class QueueActor(Actor[QueueMessage]):
             ref=self.ref,
             send_to_leader=self._send_to_leader,
         )
-        self._proxy.durability = self._features.durability
         self._batcher = EnqueueBatcher(
             self.uid,
             self._features,
@@ -327,7 +326,6 @@ class QueueActor(Actor[QueueMessage]):
 
     def _adopt_features(self) -> None:
         self._features = self._batcher.features = self._actor_state.features
-        self._proxy.durability = self._features.durability
         if self._leader is not None:
             self._leader.rule_check.features = self._features
             self._leader.set_features(self._features)

@@ -358,6 +358,7 @@ class Amqp091Channel(Channel):
                 frame_max=self.connection.frame_max,
             )
         )
+        self.connection.depend_on(self.reply_record, 1)
         return None
 
     async def _commit(self, _: spec.TxCommit) -> Method:

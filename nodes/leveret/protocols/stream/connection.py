@@ -20,7 +20,7 @@ from leveret.broker.connections.messages import ClientDisconnected
 from leveret.broker.connections.one_channel import ONLY_CHANNEL, OneChannelConnection
 from leveret.broker.connections.protocol_handler import ProtocolHandler
 from leveret.broker.outside_users import OutsideUser
-from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
+from leveret.broker.publishing.batch import ALL_MESSAGES, MESSAGE_OVERHEAD_BYTES
 from leveret.broker.queues.messages import ConsumerFailed, LocalConsumer, StreamPosition
 from leveret.broker.queues.replicated import stream_commands
 from leveret.broker.queues.replicated.stream_state import GroupMember
@@ -503,10 +503,13 @@ class StreamConnection(OneChannelConnection[None]):
         self.out.append(frame)
 
     def send_when_durable(self, queue: Queue, *parts: bytes | memoryview) -> None:
-        self._output.needs_sync |= self._durabilities.get(
-            queue.uid, Durability.SYNCED
-        ).waits_for_sync
         self.out += parts
+        if (
+            self.services.sync_barrier.is_closed
+            and self._durabilities.get(queue.uid, Durability.SYNCED).waits_for_sync
+        ):
+            record = self._hub.shard_of(queue).required_record(queue.uid, ALL_MESSAGES)
+            self.depend_on(record, len(parts))
 
     def submit(
         self,

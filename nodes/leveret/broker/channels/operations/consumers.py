@@ -311,6 +311,7 @@ async def get_message(
         got = None
     if got is None:
         channel.services.counters.count_empty_get(channel.counts, queue.uid)
+    channel.reply_record = 0 if got is None else entry.consumer.pending_get_record
     # Closing the channel has already requeued the message.
     if got is None or channel.is_closed:
         return None

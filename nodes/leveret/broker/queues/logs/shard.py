@@ -14,7 +14,7 @@ from leveret.broker.queues.replicated.balance import Totals
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.model import CatalogModel
 from leveret.consensus import Command, Configuration, Durability
-from leveret.storage import EntryView
+from leveret.storage import ALL_RECORDS, EntryView
 from leveret.transport import LapseCounter
 
 
@@ -42,6 +42,10 @@ class ReplicatedGroup(Protocol):
         """The last log entry that this node knows to be committed."""
 
     @property
+    def applied_index(self) -> int:
+        """The last log entry that this node has applied."""
+
+    @property
     def configuration(self) -> Configuration:
         """The group's members."""
 
@@ -65,6 +69,9 @@ class ReplicatedGroup(Protocol):
 
     def read_entry(self, index: int, *, skip_cache: bool = False) -> EntryView:
         """Return the content of log entry `index`, which must hold a live message."""
+
+    def record_number(self, index: int) -> int:
+        """Return the record for which output that depends on an applied entry must wait, or 0."""
 
     def repair_count(self) -> int:
         """Return how many entries were repaired. Headers from earlier skims may be wrong."""
@@ -113,6 +120,8 @@ class Shard:
         self.lapse_barrier = LapseBarrier(lapses, group.barrier)
         """After a lapse, another node may lead."""
         self._catalog_barrier = catalog_barrier
+        self._role_entry = 0
+        """The applied index at the last role change, which also follows a rebuild of the state."""
         self._may_lead = False
         """False after a start or a lapse, until the catalog has caught up. With an outdated policy
         or binding, a queue would drop messages."""
@@ -174,6 +183,13 @@ class Shard:
     def queue_state(self, uid: int) -> QueueState | None:
         """Return this node's replica of a queue's state, or None before its first message."""
         return self._machine.queues.get(uid)
+
+    def required_record(self, uid: int, sequence: int) -> int:
+        """Return the journal record for which deliveries up to message `sequence` must wait."""
+        state = self._machine.queues.get(uid)
+        if state is None or state.paused_groups is not None:
+            return ALL_RECORDS  # A group's next message depends on the removal of the previous one.
+        return self._group.record_number(max(state.required_entry(sequence), self._role_entry))
 
     @property
     def queue_uids(self) -> KeysView[int]:
@@ -239,6 +255,7 @@ class Shard:
 
     def _announce_role(self) -> None:
         self.leader_epoch += 1
+        self._role_entry = self._group.applied_index
         self._on_role_changed(self)
         self._notify_watchers(self._watchers)
 

@@ -117,6 +117,11 @@ class LocalTransientLog:
         if effects:
             self._on_applied(effects)
 
+    def required_record(self, uid: int, sequence: int) -> int:
+        """Return 0, because a transient queue isn't in the journal."""
+        del uid, sequence
+        return 0
+
     def barrier(self, done: Callable[[], None]) -> None:
         """Call `done` at once, because there is no replica that could be behind."""
         done()
@@ -331,6 +336,11 @@ class RemoteTransientLog:
         self._in_doubt_callbacks, self._sent, self._unsent = [], {}, []
         for done in pending:
             done(GONE)
+
+    def required_record(self, uid: int, sequence: int) -> int:
+        """Return 0, because a transient queue isn't in the journal."""
+        del uid, sequence
+        return 0
 
     def barrier(self, done: Callable[[], None]) -> None:
         """Call `done` at once, because there is no replica that could be behind."""

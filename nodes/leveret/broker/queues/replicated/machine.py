@@ -145,6 +145,16 @@ SET_VHOST: Final = 56
 FORGET_VHOST: Final = 57
 SET_INTAKE: Final = 58
 
+_ENQUEUES: Final = frozenset(
+    {ENQUEUE, ENQUEUE_DEDUPLICATED, ENQUEUE_ATTRIBUTES, ENQUEUE_STREAM, ADMIT}
+)
+_INDEPENDENT: Final = frozenset(
+    {SETTLE, SETTLE_AND_REPORT, ADVANCE_WATERMARK, EXEMPT, REPORT_ROOM, SET_VHOST}
+)
+"""With `_ENQUEUES`, the commands whose loss doesn't affect messages that were deliverable before.
+
+After any other command, a queue's deliveries wait for its sync."""
+
 OK: Final = "ok"
 GONE: Final = "gone"
 """The reply to a command for a queue that has been deleted."""
@@ -547,6 +557,10 @@ class ShardMachine:
             if not creates_queue:
                 return GONE
             queue = self.queues[uid] = QueueState(uid)
+        if operation in _ENQUEUES:
+            queue.synced_entry = index
+        elif operation not in _INDEPENDENT:
+            queue.changed_entry = index
         return handler(self, queue, origin, *head[2:])
 
     def _drop(self, uid: int, timestamp_ms: int, vhost: str = "") -> object:
@@ -638,10 +652,17 @@ class ShardMachine:
     # Delivering and removing messages
 
     def _advance_watermark(
-        self, queue: QueueState, _: _Origin, sequence: int, cleared: Sequence[int] | None = None
+        self,
+        queue: QueueState,
+        origin: _Origin,
+        sequence: int,
+        cleared: Sequence[int] | None = None,
     ) -> object:
+        queue.changed_entry = max(queue.changed_entry, queue.watermark_entry)
+        queue.watermark_entry, queue.previous_watermark = origin[0], queue.delivery_watermark
         queue.delivery_watermark = max(queue.delivery_watermark, sequence)
         if cleared is not None:
+            queue.changed_entry = origin[0]
             queue.clear_for_delivery(cleared)
         self._effects.append(WatermarkAdvanced(queue.uid, queue.delivery_watermark))
         return OK
@@ -819,6 +840,7 @@ class ShardMachine:
             return DESTINATION_GONE
         self._move_count += 1
         target = self._get_or_create_queue(destination)
+        target.changed_entry = origin[0]
         target.vhost = target.vhost or queue.vhost
         first = target.next_sequence
         columns = MessageAttributes.from_wire(attributes).to_columns(origin[2])
@@ -849,6 +871,7 @@ class ShardMachine:
         if operation == stream_commands.QUERY:
             return tuple(stream_commands.query(self.queues.get(uid), head[2]))
         queue = self._get_or_create_queue(uid)
+        queue.changed_entry = origin[0]
         if operation == stream_commands.APPEND:
             first = queue.next_sequence
             stream_commands.apply_append(queue, head, raw, origin[:2], origin[2])

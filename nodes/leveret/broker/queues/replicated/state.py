@@ -204,6 +204,7 @@ class QueueState:
         "arrivals",
         "attribute_names",
         "body_bytes",
+        "changed_entry",
         "cleared",
         "credit",
         "credit_term",
@@ -227,12 +228,15 @@ class QueueState:
         "outcomes",
         "paused_groups",
         "presumed",
+        "previous_watermark",
         "purge_counts",
         "requeue_counts",
         "size_bytes",
         "stream",
+        "synced_entry",
         "uid",
         "vhost",
+        "watermark_entry",
     )
 
     def __init__(self, uid: int) -> None:
@@ -311,6 +315,13 @@ class QueueState:
         stream."""
         self.keys: KeyIndex | None = None
         """A stream's key index, or None until the stream is first used by key."""
+        # The next four aren't stored, because a snapshot has only entries that are on disk.
+        self.synced_entry = 0
+        """The last log entry with messages that may be delivered only after their sync."""
+        self.watermark_entry = self.previous_watermark = 0
+        """The log entry that last advanced the delivery watermark, and from where."""
+        self.changed_entry = 0
+        """The last log entry with any other change that a delivery may reflect."""
         self._blocks: list[MessageBlock] = []
         self._block_first_sequences: list[int] = []
 
@@ -358,6 +369,14 @@ class QueueState:
             self.next_sequence += take
         self.live_count += total
         return first
+
+    def required_entry(self, sequence: int) -> int:
+        """Return the log entry that must be on disk to deliver the messages up to `sequence`."""
+        entry = self.synced_entry
+        if 0 < sequence < self.next_sequence - 1 and (location := self.locate(sequence)):
+            entry = min(entry, location.entry)
+        watermark_entry = self.watermark_entry if sequence >= self.previous_watermark else 0
+        return max(entry, watermark_entry, self.changed_entry)
 
     def clear_for_delivery(self, sequences: Iterable[int]) -> None:
         """Let these messages be delivered ahead of the watermark."""
