@@ -276,8 +276,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a node that restarts forgets how far its peers had got",
         SourceEdit(
             "leveret.node.members.sightings:store_sightings",
-            "_encode_rows(rows)",
-            "_encode_rows(())",
+            "encode_rows(rows)",
+            "encode_rows(())",
         ),
         needs="copy",
     ),

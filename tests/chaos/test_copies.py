@@ -7,9 +7,14 @@ import trio
 
 from chaos.simulation.client import SimulationClient
 from chaos.simulation.copies import start_clone
+from chaos.simulation.disk import SimulatedDisk
 from chaos.simulation.mutations import mutated
 from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import spec
+from leveret.consensus.messages import AppendEntries, Heartbeat, SubmitBatch
+from leveret.node.members.cluster_id import read_cluster_id
+from leveret.node.members.force_new_cluster import request_force_new_cluster
+from leveret.node.members.membership import read_membership, set_incarnation
 from leveret.transport import NodeId
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
@@ -155,3 +160,136 @@ def test_new_folders_are_admitted_while_the_clock_goes_back() -> None:
         return world.failures
 
     assert run_simulated_cluster(1, main)[0] == []
+
+
+async def start(world: SimulatedCluster, *nodes: NodeId) -> None:
+    for node in nodes:
+        world.allow_start(node)
+    assert await serving(world, *nodes)
+    await trio.sleep(1)
+
+
+async def found(world: SimulatedCluster, newest_format: int = 9) -> None:
+    for host in world.hosts.values():
+        host.newest_format = newest_format
+    world.start()
+    assert await serving(world)
+    await trio.sleep(1)
+
+
+async def assert_shut_out(world: SimulatedCluster, odd: NodeId, disk: SimulatedDisk) -> None:
+    """Start a node from `disk`, and check that the others serve on without a restart."""
+    healthy = {node: world.replicas(node) for node in world.nodes if node != odd}
+    world.kill(odd)
+    world.hosts[odd].disk = disk
+    await trio.sleep(8)
+    for node, replicas in healthy.items():
+        assert world.replicas(node) is replicas
+        assert odd not in replicas.groups[0].member.connected_nodes
+        await declare(world, node, 3)
+
+
+@pytest.mark.parametrize(("odd", "ours", "theirs"), [(ONE, 9, 9), (TWO, 8, 8), (THREE, 9, 8)])
+def test_a_folder_of_another_cluster_is_refused(odd: NodeId, ours: int, theirs: int) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        await found(world, theirs)
+        stop(world, *world.nodes)
+        foreign = world.hosts[odd].disk
+        for node, host in world.hosts.items():
+            world.replace_disk(node)
+            host.newest_format = ours
+        await start(world, *world.nodes)
+
+        await assert_shut_out(world, odd, foreign)
+        healthy = [node for node in world.nodes if node != odd]
+        stop(world, *healthy)
+        await start(world, *healthy)
+
+        ids = {read_cluster_id(host.disk) for host in world.hosts.values()} - {0}
+        told = next(one for one in lines if f"n{odd} WARN" in one and "different clusters" in one)
+        assert [ours, theirs].count(9) == sum(f"{one:014x}" in told for one in ids)
+        assert world.failures == []
+
+    lines: list[str] = []
+    run_simulated_cluster(1, main, print_trace=lines.append)
+
+
+@pytest.mark.parametrize("odd", [ONE, THREE])
+def test_a_folder_from_a_copy_of_the_whole_cluster_stops_only_its_own_node(odd: NodeId) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        await found(world)
+        stop(world, *world.nodes)
+        originals = {node: host.disk.copy() for node, host in world.hosts.items()}
+        await start(world, *world.nodes)
+        stop(world, *world.nodes)
+        copied = world.hosts[odd].disk
+        for node, disk in originals.items():
+            world.hosts[node].disk = disk
+        await start(world, *world.nodes)
+
+        await assert_shut_out(world, odd, copied)
+
+        assert "SafetyViolation" in world.hosts[odd].exit_text
+
+    run_simulated_cluster(1, main)
+
+
+def test_an_upgrade_agrees_on_one_id_and_a_survivor_leaves_with_another() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        await found(world, 8)
+        for node in world.nodes:
+            assert read_cluster_id(world.hosts[ONE].disk) == 0
+            world.install_release(node, 9)
+            await trio.sleep(5)
+        (agreed,) = {read_cluster_id(host.disk) for host in world.hosts.values()}
+        assert agreed
+
+        disk = world.hosts[TWO].disk.copy()
+        await request_force_new_cluster(disk)
+        await assert_shut_out(world, TWO, disk)
+
+        assert await serving(world)
+        assert read_cluster_id(world.hosts[TWO].disk) not in {0, agreed}
+
+    run_simulated_cluster(1, main)
+
+
+def test_nodes_that_gave_up_their_identity_by_mistake_return_with_their_data() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        await found(world, 8)
+        await declare(world, ONE, 3)
+        stop(world, *world.nodes)
+        for disk in world.hosts[ONE].disk, world.hosts[TWO].disk:
+            member = read_membership(disk)
+            await set_incarnation(disk, member, member.incarnation + 1000)
+
+        await start(world, ONE, TWO)
+
+        await declare(world, TWO, 3, passive=True)
+
+    run_simulated_cluster(1, main)
+
+
+@pytest.mark.parametrize("kind", ["second leader", "other log", "unknown format"])
+def test_a_peers_impossible_message_stops_no_other_node(kind: str) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        await found(world)
+        odd = next(node for node in world.nodes if node != world.leader(0))
+        healthy = {node: world.replicas(node) for node in world.nodes if node != odd}
+        group = world.replicas(odd).groups[0]
+        boot, sequence = group.member.applier.sessions.last_applied_batch(odd)
+        message = {
+            "second leader": Heartbeat(group.term, 1),
+            "other log": AppendEntries(50, 1, group.commit_index, 50, 0, 0, ()),
+            "unknown format": SubmitBatch(boot, sequence + 1, 0, b"", required_format=99),
+        }[kind]
+
+        for node in healthy:
+            world.replicas(odd)._send(node, 0, message)
+        await trio.sleep(5)
+
+        for node, replicas in healthy.items():
+            assert world.replicas(node) is replicas
+            await declare(world, node, 3)
+
+    run_simulated_cluster(1, main)

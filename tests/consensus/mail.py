@@ -32,6 +32,9 @@ class Mail:
     def is_congested(self, node: NodeId) -> bool:
         return node in self._net.congested
 
+    def overrule(self, node: NodeId, reason: str) -> bool:
+        return False
+
     def incarnation(self, node: NodeId) -> int:
         return self._net.incarnations.get(node, 0)
 

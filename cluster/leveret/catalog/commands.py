@@ -446,6 +446,13 @@ class AsUser(Command[Entity], frozen=True, gc=False, tag=35):
     command: bytes
 
 
+class SetClusterId(Command[Cluster], frozen=True, gc=False, tag=40):
+    """Give the cluster its random ID. Reply `exists` if it has one, unless `replaces` is set."""
+
+    id: PositiveInt
+    replaces: bool
+
+
 _REQUIRED_FORMATS: Final[dict[type, int]] = {
     ReportNodeVersion: Format.NODE_VERSIONS,
     SetParameter: Format.PARAMETERS,
@@ -460,6 +467,7 @@ _REQUIRED_FORMATS: Final[dict[type, int]] = {
     AppendAudit: Format.AUDIT,
     AsUser: Format.AUDIT,
     DeclareBuiltInQueue: Format.SYSTEM_QUEUES,
+    SetClusterId: Format.CLUSTER_ID,
 }
 
 Outcome = Literal["created", "exists", "changed", "deleted", "absent"]

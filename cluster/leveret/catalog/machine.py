@@ -42,6 +42,7 @@ from leveret.catalog.model import (
     Queue,
     SnapshotV2,
     SnapshotV3,
+    SnapshotV4,
     User,
     VirtualHost,
 )
@@ -50,12 +51,12 @@ from leveret.catalog.users import UserCommandHandlers
 from leveret.storage import NewerFormat
 from leveret.transport import Format
 
-SNAPSHOT_VERSION: Final = 6
+SNAPSHOT_VERSION: Final = 7
 """The version of the catalog's snapshot encoding.
 
 Version 2 added incarnations and removed nodes, version 3 policies, version 4 format versions,
-version 5 parameters and placements, and version 6 the audit trail. Fields that an older snapshot
-lacks get their defaults."""
+version 5 parameters and placements, version 6 the audit trail, and version 7 the cluster's ID.
+Fields that an older snapshot lacks get their defaults."""
 FIRST_RELEASE_SNAPSHOT_VERSION: Final = 3
 """The snapshot version that is written while the cluster uses format 1, so that the first release
 can read it."""
@@ -79,6 +80,7 @@ class CatalogMachine:
         self._users = users = UserCommandHandlers(self.model, self._events)
         self._handlers: dict[type, Callable[..., c.Reply | Steps[c.Reply]]] = {
             c.Bootstrap: self._bootstrap,
+            c.SetClusterId: self._set_cluster_id,
             c.AddVirtualHost: self._add_vhost,
             c.DeleteVirtualHost: self._delete_vhost,
             c.PutUser: users.put_user,
@@ -150,6 +152,7 @@ class CatalogMachine:
             FIRST_RELEASE_SNAPSHOT_VERSION
             + isinstance(state, SnapshotV2)
             + isinstance(state, SnapshotV3)
+            + isinstance(state, SnapshotV4)
             + isinstance(state, CatalogSnapshot)
         )
         return bytes((version,)) + msgspec.msgpack.encode(state)
@@ -234,6 +237,12 @@ class CatalogMachine:
         self._events.append(c.Created(user))
         self._users.set_permission(c.SetPermission(user.name, "/", ".*", ".*", ".*"))
         return c.CommandResult("created", cluster)
+
+    def _set_cluster_id(self, command: c.SetClusterId) -> c.Reply:
+        if self.model.unique_id and not command.replaces:
+            return c.CommandResult("exists", self.model.cluster)
+        self.model.unique_id = command.id
+        return c.CommandResult("changed", self.model.cluster)
 
     def _register_node(self, command: c.RegisterNode) -> Steps[c.Reply]:
         refusal = self._check_node_may_join(command.node, command.name, command.incarnation)

@@ -46,7 +46,7 @@ EMPTY_TABLE = b"\x00\x00\x00\x00"
 
 
 class Cluster(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The cluster's ID and its number of shards (1 to 64, which can only grow)."""
+    """The cluster's name and its number of shards (1 to 64, which can only grow)."""
 
     id: str
     shards: int
@@ -296,10 +296,16 @@ class SnapshotV3(SnapshotV2, frozen=True, array_like=True):
     is_placement_paused: bool = False
 
 
-class CatalogSnapshot(SnapshotV3, frozen=True, array_like=True):
-    """A snapshot in the current format. Older snapshots decode into this type too."""
+class SnapshotV4(SnapshotV3, frozen=True, array_like=True):
+    """A snapshot of a cluster without a random ID."""
 
     audit_trail: tuple[tuple[str, tuple[bytes, ...]], ...] = ()
+
+
+class CatalogSnapshot(SnapshotV4, frozen=True, array_like=True):
+    """A snapshot in the current format. Older snapshots decode into this type too."""
+
+    unique_id: int = 0
 
 
 Owned = TypeVar("Owned", Permission, TopicPermission, Parameter)
@@ -337,6 +343,8 @@ class CatalogModel:
     def load(self, state: CatalogSnapshot) -> Steps[None]:
         """Replace the contents with `state`. Nobody may read the model between the steps."""
         self.cluster = state.cluster
+        self.unique_id = state.unique_id
+        """The cluster's random ID, or 0 if it has none yet."""
         self.next_queue_uid = state.next_queue_uid
         self.next_node_id = state.next_node_id
         """The ID for the next new node. It is greater than every ID used so far."""
@@ -419,21 +427,23 @@ class CatalogModel:
         needs_v3_fields = (
             self._parameters or self._placements or self._locations or self.is_placement_paused
         )
-        if not (needs_v3_fields or self.audit_trail):
+        if not (needs_v3_fields or self.audit_trail or self.unique_id):
             return SnapshotV2(*v2_fields)
         placements = tuple(Placement(*placed) for placed in self._placements.items())
         parameters, locations = self._parameters.values(), self._locations.values()
         v3_fields = tuple(parameters), placements, tuple(locations), self.is_placement_paused
-        if not self.audit_trail:
+        if not (self.audit_trail or self.unique_id):
             return SnapshotV3(*v2_fields, *v3_fields)
         trail = tuple((name, tuple(entries)) for name, entries in self.audit_trail.items())
-        return CatalogSnapshot(*v2_fields, *v3_fields, trail)
+        if not self.unique_id:
+            return SnapshotV4(*v2_fields, *v3_fields, trail)
+        return CatalogSnapshot(*v2_fields, *v3_fields, trail, self.unique_id)
 
     # Reading.
 
     @property
     def cluster_id(self) -> str:
-        """The cluster's ID, or "" before the cluster is founded."""
+        """The cluster's name, or "" before the cluster is founded."""
         return "" if self.cluster is None else self.cluster.id
 
     def node(self, node: int) -> Node | None:

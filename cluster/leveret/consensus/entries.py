@@ -260,7 +260,7 @@ def split_commands(batch: Batch) -> list[tuple[bytes | memoryview, int]]:
 
 
 def is_valid_batch(batch: Batch) -> bool:
-    """Return whether a batch's body matches its command count and lengths."""
+    """Return whether a batch has a known format, and its body matches its count and lengths."""
     body, size = batch.body, len(batch.body)
     assert not isinstance(body, BufferList), "the batch doesn't come from a peer"
     offset = 0
@@ -269,4 +269,4 @@ def is_valid_batch(batch: Batch) -> bool:
         if start > size:
             return False
         offset = start + _LENGTH_FIELD.unpack_from(body, offset)[0]
-    return offset == size
+    return offset == size and batch.required_format <= NEWEST_FORMAT

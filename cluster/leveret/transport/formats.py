@@ -73,6 +73,9 @@ class Format:
     RETAINED_STREAM: Final = 8
     SYSTEM_QUEUES: Final = 8
 
+    CLUSTER_ID: Final = 9
+    FORK_TERMS: Final = 9  # entries without a timestamp are compared by their terms
+
 
 @dataclass(frozen=True, slots=True)
 class FormatVersions:

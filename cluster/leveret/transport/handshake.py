@@ -31,7 +31,7 @@ from .handshake_frames import (
     read_frame,
     send_frame,
 )
-from .identity import Address, Identity, NodeId
+from .identity import PLACEHOLDER_INCARNATION, Address, Identity, NodeId
 from .security import ClusterCredentials
 from .wire import Wire
 from .witness import Sighting, Testimony
@@ -65,6 +65,8 @@ class Hello:
     """Where the sender can be dialled. Releases before format 8 neither send nor read it."""
     testimony: Testimony | None = None
     """The sender's knowledge of the receiver. Releases before format 8 ignore it."""
+    cluster_id: int = 0
+    """The random ID of the sender's cluster. It is 0 in a new folder, and before format 9."""
 
     def payload(self) -> dict[str, object]:
         """Return the frame's payload."""
@@ -86,6 +88,7 @@ class Hello:
             "dial": self.dial_number,
             "nonce": self.nonce,
             "resume": self.resume_session,
+            **({"cluster_id": self.cluster_id} if self.cluster_id else {}),
             **({"seen": (*map(int, known[:4]), *known.sighting)} if known else {}),
             **(self.address._asdict() if self.address and self.address.port else {}),
         }
@@ -115,7 +118,8 @@ class Hello:
             if seen
             else None
         )
-        return cls(identity, dial, version, oldest, fields.nonce(), resume, address, known)
+        nonce, cluster_id = fields.nonce(), fields.optional_integer("cluster_id")
+        return cls(identity, dial, version, oldest, nonce, resume, address, known, cluster_id)
 
 
 @dataclass(frozen=True)
@@ -127,6 +131,24 @@ class Handshaker:
     make_nonce: Callable[[int], bytes]
     hello_max_bytes: int
     address: Address | None = None
+    cluster_id: Callable[[], int] = lambda: 0
+    admitted_incarnation: Callable[[NodeId], int | None] = lambda _: None
+
+    def is_foreign(self, hello: Hello) -> bool:
+        """Return whether the sender's folder belongs to another cluster with the same name.
+
+        Without IDs, the sign is that each node knows the other by a different folder. If a folder
+        was only replaced, it knows either this node's folder or none.
+        """
+        if hello.cluster_id and self.cluster_id():
+            return hello.cluster_id != self.cluster_id()
+        peer, me, known = hello.identity, self.identity, hello.testimony or Testimony()
+        unknown = None, 0, PLACEHOLDER_INCARNATION
+        return (
+            known.node == me.node
+            and known.incarnation not in {me.incarnation, *unknown}
+            and self.admitted_incarnation(peer.node) not in {peer.incarnation, *unknown}
+        )
 
     async def dial(
         self,
@@ -197,6 +219,7 @@ class Handshaker:
             resume_session,
             self.address,
             testimony,
+            self.cluster_id(),
         )
         return await send_frame(wire, HELLO_CHANNEL, hello.payload())
 
@@ -211,6 +234,15 @@ class Handshaker:
             raise HandshakeRefused(
                 f"nodes {peer.node} and {me.node} are no longer in the same cluster, because one "
                 "of them was restored from a back-up"
+            )
+        if self.is_foreign(hello):
+            theirs, ours = (
+                f"the cluster ID {one:014x}" if one else "no cluster ID yet"
+                for one in (hello.cluster_id, self.cluster_id())
+            )
+            raise HandshakeRefused(
+                f"the data folders belong to different clusters: node {peer.node} has {theirs}, "
+                f"and node {me.node} has {ours}. Give the node that is left out its right folder"
             )
         if wire.is_tls and wire.certified_peer is None:
             raise HandshakeRefused(

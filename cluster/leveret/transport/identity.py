@@ -10,6 +10,9 @@ __all__ = ["Address", "Identity", "NodeId"]
 NodeId = NewType("NodeId", int)
 """A node's number in its cluster, starting at 1. It never changes and is never reused."""
 
+PLACEHOLDER_INCARNATION = 1
+"""Recorded for an initial member that has never started. Every real incarnation is greater."""
+
 
 class Address(NamedTuple):
     """A host name or IP address, and a TCP port."""

@@ -96,6 +96,9 @@ class Peers:
         "_members",
         "_nursery",
         "_overdue_listeners",
+        "_overruled_by",
+        "_overruled_handler",
+        "_overruled_peers",
         "_relays",
         "_removed_handler",
         "_removed_nodes",
@@ -106,8 +109,10 @@ class Peers:
         "_unresponsive_ticks",
         "_up_listeners",
         "_witness",
+        "cluster_id",
         "config",
         "delivery_leases",
+        "is_serving",
         "overdue_nodes",
         "routing_leases",
         "tls_files",
@@ -152,12 +157,17 @@ class Peers:
         self._tick_listeners: list[Callable[[], None]] = []
         self._identity = identity
         self.config = config or TransportConfig()
+        self.cluster_id = 0
+        # The incarnation of each member that the cluster has admitted.
+        self._incarnations: dict[NodeId, int] = {}
         self._handshaker = Handshaker(
             identity,
             credentials,
             make_nonce,
             self.config.hello_max_bytes,
             members.get(identity.node),
+            lambda: self.cluster_id,
+            self._incarnations.get,
         )
         self.tls_files = tls = credentials.tls
         self._server_tls = tls.create_ssl_context(server_side=True) if tls else None
@@ -176,8 +186,11 @@ class Peers:
         self._witness, self._has_probed = witness, trio.Event()
         self._announce_at_s = 0.0
         self._handlers[STATE_CHANNEL] = self._on_state
-        # The incarnation of each member that the cluster has admitted.
-        self._incarnations: dict[NodeId, int] = {}
+        self.is_serving = False
+        """Whether a majority has accepted this start of the node."""
+        self._overruled_peers: dict[NodeId, Identity] = {}
+        self._overruled_by: set[NodeId] = set()
+        self._overruled_handler: Callable[[], None] = lambda: None
         self._dial_count = 0
         self._unauthenticated_connections: dict[trio.CancelScope, bool] = {}
         """The deadline scope of each unauthenticated connection, and whether it has sent any
@@ -258,6 +271,17 @@ class Peers:
     def on_removed(self, handler: Callable[[], None]) -> None:
         """Call `handler()` when a peer reports that this node was removed from the cluster."""
         self._removed_handler = handler
+
+    def on_overruled(self, handler: Callable[[], None]) -> None:
+        """Call `handler()` when a majority refuses this node's history. It may raise."""
+        self._overruled_handler = handler
+
+    def set_cluster_id(self, cluster_id: int) -> None:
+        """Close and refuse the links to nodes with another cluster ID."""
+        self.cluster_id = cluster_id
+        for link in list(self._links.values()):
+            if link.peer_hello.cluster_id not in {0, cluster_id}:
+                link.fail("the other node belongs to a different cluster")
 
     def send(self, node: NodeId, channel: str, payload: object, *, is_urgent: bool = True) -> bool:
         """Encode a message and queue it for `node`. Return False if there is no usable link.
@@ -350,9 +374,7 @@ class Peers:
     @property
     def has_responsive_majority(self) -> bool:
         """Whether this node and the peers whose links haven't stalled have most of the votes."""
-        me = self._identity.node
-        voters = self.voters() or (me, *self._members)
-        return 2 * sum(n == me or self.is_responsive(n) for n in voters) > len(voters)
+        return self._is_majority({self._identity.node, *filter(self.is_responsive, self._links)})
 
     async def is_process_down(self, node: NodeId) -> bool:
         """Return whether the host of `node` refuses connections, so its process must be down."""
@@ -468,6 +490,59 @@ class Peers:
             for listener in self._overdue_listeners:
                 listener(node)
 
+    # One peer's word never stops a node that serves in a majority.
+
+    def overrule(self, node: NodeId, reason: str) -> bool:
+        """Shut out a process that contradicts this node. Return False if no majority remains."""
+        if not self._serves_without(node):
+            return False
+        if (link := self._links.get(node)) is not None:
+            self._overruled_peers[node] = link.peer_hello.identity
+            link.fail(f"the other node contradicts the majority: {reason}")
+        return True
+
+    def _serves_without(self, node: NodeId | None) -> bool:
+        supporters = [
+            one
+            for one in self.up_nodes
+            if one != node and self.is_responsive(one) and not self._links[one].failure_reason
+        ]
+        return self.is_serving and self._is_majority({self._identity.node, *supporters})
+
+    def _is_majority(self, nodes: Collection[NodeId]) -> bool:
+        voters = self.voters() or (self._identity.node, *self._members)
+        return 2 * sum(one in nodes for one in voters) > len(voters)
+
+    def _check_not_overruled(self, peer_hello: Hello) -> None:
+        """Refuse a peer that is alone in contradicting this node, while a majority serves."""
+        peer, known, me = peer_hello.identity, peer_hello.testimony, self._identity.node
+        accuses = self._witness and known and known.node == me and self._witness.is_outdated(known)
+        # If other members accept the witness, they go on with it while this node catches up.
+        is_alone = peer.is_recovering or not self._relays.relays_to(peer.node)
+        contradicts = (accuses and is_alone) or self._overruled_peers.get(peer.node) == peer
+        if contradicts and self._serves_without(peer.node):
+            raise HandshakeRefused(_overruled_reason(peer.node, by=me))
+
+    def _on_refused(self, reason: str) -> None:
+        """Act on a peer's refusal, if it means that this node can't go on."""
+        me = self._identity
+        if self._serves_without(None):
+            return
+        if reason == _removal_reason(me.node):
+            self._removed_handler()
+        is_new_folder = self._witness and not (self._incarnations or me.is_recovering)
+        if (
+            is_new_folder
+            and me.incarnation < CLOCK_NUMBER_MIN
+            and reason == _outdated_reason(me.node)
+        ):
+            raise OutdatedFolder from None
+        self._overruled_by |= {
+            n for n in self._members if reason == _overruled_reason(me.node, by=n)
+        }
+        if self._is_majority(self._overruled_by):
+            self._overruled_handler()
+
     # Clones and older copies (see `witness`)
 
     def announce_state(self) -> None:
@@ -496,6 +571,7 @@ class Peers:
 
     def _judge(self, peer_hello: Hello) -> None:
         """Raise `OutdatedFolder` if an authenticated peer shows that this node must not go on."""
+        self._check_not_overruled(peer_hello)
         known = peer_hello.testimony
         # A node that is in use doesn't give way to a clone that has reached one of its peers.
         if (
@@ -530,6 +606,7 @@ class Peers:
         testimony = self._testimony(node)
 
         def check_peer(peer_hello: Hello) -> None:
+            self._check_not_overruled(peer_hello)
             known = peer_hello.testimony
             if (
                 self._witness
@@ -587,6 +664,7 @@ class Peers:
         """Introduce this node to whichever member answers, so that the right one of them dials."""
 
         def check_peer(peer_hello: Hello) -> None:
+            self._check_not_overruled(peer_hello)
             if not (is_witness := self._witness and peer_hello.testimony):
                 self._check_peer(peer_hello)
             if (node := peer_hello.identity.node) < self._identity.node:
@@ -784,15 +862,7 @@ class Peers:
                             peer_address,
                             f"the other node refused the connection: {refused}",
                         )
-                        if str(refused) == _removal_reason(self._identity.node):
-                            self._removed_handler()
-                        me = self._identity
-                        if (
-                            self._witness
-                            and me.incarnation < CLOCK_NUMBER_MIN
-                            and str(refused) == _outdated_reason(me.node)
-                        ):
-                            raise OutdatedFolder from None
+                        self._on_refused(str(refused))
                     else:
                         self._warn_connection_failed(
                             log_subject,
@@ -902,6 +972,7 @@ class Peers:
             old.fail("a newer connection to the same node replaces this one")
             self._report_down(old)
         self._links[node] = link
+        self._overruled_by.discard(node)
         self._dialler.on_link_up(link)
         if self._witness is not None:
             self._witness.has_linked, self._announce_at_s = True, 0.0
@@ -997,6 +1068,14 @@ def _outdated_reason(node: NodeId) -> str:
     return (
         f"the data folder of node {node} is out of date; perhaps it was copied from a back-up. "
         "Replace it with that node's latest data folder, or with an empty one"
+    )
+
+
+def _overruled_reason(node: NodeId, *, by: NodeId) -> str:
+    """Return the refusal of a node whose history differs. That node recognizes this exact text."""
+    return (
+        f"node {node} has a different history than node {by}, which serves in a majority. Keep the "
+        f"data folder of node {node}, because it may have messages that the others lack"
     )
 
 

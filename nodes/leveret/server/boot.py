@@ -76,6 +76,7 @@ from leveret.node.members.membership import (
     load_or_create_membership,
     read_membership,
     renew_incarnation,
+    set_incarnation,
 )
 from leveret.node.members.peer_metadata import PeerMetadataExchange
 from leveret.node.members.placement import ReplicaPlacer
@@ -299,7 +300,14 @@ async def _open_and_run(
         stack = build_consensus_stack(
             config, membership, environment, disk, journal, witness, exit_stack
         )
-        await _run_broker(stop, stack, exit_stack, on_ready, stop_app, has_run_before=last_boot > 0)
+        if (abandoned := stack.abandoned_incarnation()) is None:
+            await _run_broker(
+                stop, stack, exit_stack, on_ready, stop_app, has_run_before=last_boot > 0
+            )
+            return
+    log.warning("this node takes back the identity that it gave up, because it still has its data")
+    membership = await set_incarnation(disk, membership, abandoned)
+    await _open_and_run(stop, config, membership, disk, on_ready, environment, stop_app)
 
 
 def _journal_config(config: NodeConfig) -> JournalConfig:
@@ -321,7 +329,7 @@ async def _recovering(
     ) as folder:
         witness = await open_witness(disk, folder.journal, membership.incarnation, start)
         _, peers, _, _ = build_transport(
-            config, membership, environment, witness, is_recovering=True
+            config, membership, environment, disk, witness, is_recovering=True
         )
         peers.accept_unknown_nodes(lambda: True)
         yield folder, peers
@@ -501,6 +509,7 @@ async def _join_cluster(
     if stack.force_new_cluster.is_restored:
         await remove_other_nodes(context.config, membership, catalog)
         await hold_what_reaches_outside(catalog)
+    await stack.cluster_id.replace_if_new_cluster()
     # Finish a forced new cluster first. If a restart forced it a second time, nodes that had joined
     # in between would be cut off.
     await stack.force_new_cluster.finish(stack.journal)
@@ -521,6 +530,8 @@ async def _join_cluster(
         stack.environment,
         upgrader.upgrade_if_supported,
     )
+    stack.peers.is_serving = True
+    await nursery.start(stack.cluster_id.run)
     nursery.start_soon(import_when_supported, catalog, later)
     stack.desired_members.is_known = True
     # Wait until the nodes are voters, so that messages are confirmed by a majority of the intended

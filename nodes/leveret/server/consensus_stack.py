@@ -19,14 +19,17 @@ from leveret.consensus import (
     GroupConfig,
     Replicas,
     ReplicasConfig,
+    SafetyViolation,
 )
 from leveret.consensus.repair.forks import watch_for_forks
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.machine.poison_commands import PoisonCommandStore
 from leveret.node.members.cluster_clock import ClusterClock
+from leveret.node.members.cluster_id import ClusterIdAgreement, read_cluster_id
 from leveret.node.members.force_new_cluster import ForceNewCluster
 from leveret.node.members.membership import Membership, load_or_create_credentials
 from leveret.node.members.roster import DesiredMembers
+from leveret.node.members.sightings import has_kept_journal_since
 from leveret.node.repair.folder import DamagedFolder
 from leveret.node.version import version
 from leveret.storage import CorruptSnapshot, DamagedEntry, Disk, Journal, SnapshotFiles
@@ -55,6 +58,7 @@ class ConsensusStack:
     witness: Witness
     poison_store: PoisonCommandStore
     force_new_cluster: ForceNewCluster
+    cluster_id: ClusterIdAgreement
     clock: ClusterClock
     desired_members: DesiredMembers
     shards: list[ShardMachine]
@@ -81,6 +85,17 @@ class ConsensusStack:
         nodes = sorted(self.all_members(), key=lambda node: (node == self.node, node in up, node))
         return set({at.host if (at := location(n)) and at.host else n: n for n in nodes}.values())
 
+    def abandoned_incarnation(self) -> int | None:
+        """Return the incarnation that this folder has given up, although it has all its data.
+
+        Release 1.1.0 did that when it met a node of another cluster.
+        """
+        admitted, current = self.catalog.model.node(self.node), self.membership.incarnation
+        in_groups = {group.configuration.incarnation(self.node) for group in self.replicas.groups}
+        if admitted is None or admitted.incarnation == current or current in in_groups:
+            return None
+        return admitted.incarnation if has_kept_journal_since(self.disk, admitted.boot) else None
+
     def all_members(self) -> set[NodeId]:
         """Return the IDs of all nodes that count as cluster members.
 
@@ -97,6 +112,7 @@ def build_transport(
     config: NodeConfig,
     membership: Membership,
     environment: Environment,
+    disk: Disk,
     witness: Witness,
     *,
     is_recovering: bool = False,
@@ -133,7 +149,13 @@ def build_transport(
         sockets=environment.peer_sockets,
         witness=witness,
     )
+    peers.set_cluster_id(read_cluster_id(disk))
+    peers.on_overruled(_stop_as_forked)
     return identity, peers, credentials.token, rng
+
+
+def _stop_as_forked() -> None:
+    raise SafetyViolation("a majority of the nodes has gone on with a different history")
 
 
 def build_consensus_stack(
@@ -152,7 +174,7 @@ def build_consensus_stack(
     Raises:
         DamagedFolder: a snapshot or a log entry is unusable.
     """
-    identity, peers, token, rng = build_transport(config, membership, environment, witness)
+    identity, peers, token, rng = build_transport(config, membership, environment, disk, witness)
     if membership.listen is not None:
         journal.on_durable(peers.announce_state)  # before the groups send votes and acks
     # Only a standalone node may apply entries before they are synced. In a cluster, data must be on
@@ -230,6 +252,13 @@ def build_consensus_stack(
         witness=witness,
         poison_store=poison_store,
         force_new_cluster=force_new_cluster,
+        cluster_id=ClusterIdAgreement(
+            disk,
+            catalog,
+            peers,
+            environment.secure_random_bytes,
+            is_new_cluster=force_new_cluster.is_new_cluster,
+        ),
         clock=clock,
         desired_members=desired,
         shards=shards,

@@ -55,7 +55,7 @@ from leveret.node.definitions.schema import (
 )
 from leveret.node.members.membership import Membership, MembershipError
 from leveret.node.members.upgrades import node_version_of
-from leveret.transport import Identity, NodeId
+from leveret.transport import Identity, NodeId, OutdatedFolder
 from leveret.transport.identity import Address
 
 from .environment import Environment
@@ -151,6 +151,9 @@ async def register_node(
         except CatalogTimeout:
             log.warning("this node is waiting for a majority of the cluster's nodes")
         except ChangeRefused:
+            admitted = catalog.model.node(membership.node)
+            if admitted is not None and admitted.incarnation > membership.incarnation:
+                raise OutdatedFolder(incarnation=admitted.incarnation) from None
             if membership.node not in catalog.model.removed_nodes:
                 raise
             # This node has just been removed from the cluster, so its start-up is about to be

@@ -18,6 +18,7 @@ from leveret.actors import Actor
 from leveret.consensus.config import COMMAND_BYTES_MAX
 from leveret.consensus.durability import Durability
 from leveret.consensus.entries import PAYLOAD_SLICE, Command, view_payload
+from leveret.consensus.errors import SafetyViolation
 from leveret.consensus.group.member import RaftMember
 from leveret.consensus.group.reconciler import is_configuration_committed, is_reconciled
 from leveret.consensus.group.status import GroupStatus, PeerStatus
@@ -72,11 +73,18 @@ class Group(Actor[GroupMessage]):
     """The actor for one node's member of a Raft group. `Replicas` creates and drives it.
 
     heartbeats: the coalesced heartbeats, shared by all groups of this node.
+    overrule: shuts out a peer that contradicts this member. If it returns False, this node stops.
     """
 
     is_urgent = True
 
-    def __init__(self, member: RaftMember, heartbeats: CoalescedHeartbeats) -> None:
+    def __init__(
+        self,
+        member: RaftMember,
+        heartbeats: CoalescedHeartbeats,
+        overrule: Callable[[NodeId, str], bool] = lambda *_: False,
+    ) -> None:
+        self._overrule = overrule
         self.group_id = member.group_id
         self.member = member
         member.wake = self.wake
@@ -365,7 +373,10 @@ class Group(Actor[GroupMessage]):
         if self._is_busy:
             self.ref.tell(PeerMessage(sender, message))
             return
-        self.member.engine.step(sender, message)
+        try:
+            self.member.engine.step(sender, message)
+        except SafetyViolation as violation:
+            self._overrule_or_stop(sender, violation)
         self.member.send_outgoing()
         if self.member.reads.has_open_rounds:
             self.wake()
@@ -386,7 +397,10 @@ class Group(Actor[GroupMessage]):
         member = self.member
         if type(message) is PeerMessage and type(message.message) in REPLICATION_MESSAGES:
             if not member.is_leaving:
-                member.engine.step(message.sender, message.message)
+                try:
+                    member.engine.step(message.sender, message.message)
+                except SafetyViolation as violation:
+                    self._overrule_or_stop(message.sender, violation)
             return
         member.needs_processing = True
         match message:
@@ -402,7 +416,16 @@ class Group(Actor[GroupMessage]):
             case PeerMessage(sender, peer_message) if (
                 not member.is_leaving or type(peer_message) is LeaderAnnouncement
             ):
-                member.receive(sender, peer_message)
+                try:
+                    member.receive(sender, peer_message)
+                except SafetyViolation as violation:
+                    self._overrule_or_stop(sender, violation)
+
+    def _overrule_or_stop(self, sender: NodeId, violation: SafetyViolation) -> None:
+        if not self._overrule(sender, str(violation)):
+            raise violation
+        self.member.on_disconnected(sender)  # The mailbox may hold more of its messages.
+        self.member.engine.role_changed = True  # The log is unchanged, but the term may be new.
 
     def flush(self) -> Coroutine[Any, Any, None] | None:
         self._is_wake_pending = False

@@ -60,7 +60,10 @@ def lacks_mark(response: RepairResponse, group: int, mark: Mark) -> bool:
 
 
 def watch_for_forks(peers: Peers, logs: Sequence[GroupLog]) -> None:
-    """Compare the logs with each peer that connects. The node with the original entries stops."""
+    """Compare the logs with each peer that connects.
+
+    The node with the original entries stops, unless it serves in a majority.
+    """
 
     def send_marks(node: NodeId) -> None:
         for log in logs if peers.newest_format(node) >= Format.FORK_CHECKS else ():
@@ -69,15 +72,19 @@ def watch_for_forks(peers: Peers, logs: Sequence[GroupLog]) -> None:
 
     def compare(node: NodeId, payload: object) -> None:
         match payload:
-            case (int(group), int(index), int(), int(stamp_ms)) if 0 <= group < len(logs):
+            case (int(group), int(index), int(term), int(stamp_ms)) if 0 <= group < len(logs):
                 own = _mark_at(logs[group], index)
-                if own is None or own[2] in {0, stamp_ms}:
+                if own is None or (own[2] == stamp_ms if own[2] and stamp_ms else own[1] == term):
                     return
-                if own[2] < stamp_ms:
-                    raise SafetyViolation(
-                        f"node {node} has replaced the committed entry {index} of group {group}"
-                    )
-                peers.send(node, CHANNEL, (group, *own))
+                reason = f"node {node} has replaced the committed entry {index} of group {group}"
+                if 0 < stamp_ms < own[2]:
+                    peers.send(node, CHANNEL, (group, *own))
+                elif peers.overrule(node, reason) or not stamp_ms:
+                    return
+                elif own[2]:
+                    raise SafetyViolation(reason)
+                elif peers.newest_format(node) >= Format.FORK_TERMS:
+                    peers.send(node, CHANNEL, (group, *own))  # That node may have a majority.
 
     peers.on_up(send_marks)
     peers.on_message(CHANNEL, compare)

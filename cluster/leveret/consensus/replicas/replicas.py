@@ -165,7 +165,7 @@ class Replicas:
             )
             for group_id, machine in enumerate(machines)
         )
-        self.groups = tuple(Group(member, self._heartbeats) for member in members)
+        self.groups = tuple(Group(member, self._heartbeats, peers.overrule) for member in members)
         self.disk_health = DiskHealth(journal, peers, tick_s=self._config.tick_s)
         self._balancer = LeaderBalancer(
             node,

@@ -17,6 +17,7 @@ from leveret.catalog.model import CatalogModel, Node
 from leveret.node.configuration.units import parse_address
 from leveret.transport import Address, HandshakeRefused, JoinAdmission, JoinRequest, NodeId, Peers
 from leveret.transport.handshake_frames import check_format_supported
+from leveret.transport.identity import PLACEHOLDER_INCARNATION
 
 log = logging.getLogger(__name__)
 
@@ -27,9 +28,6 @@ INITIAL_MEMBERS_TIMEOUT_S: Final = 5.0
 """How long to wait for the cluster's initial members, which may still be starting."""
 POLL_INTERVAL_S: Final = 0.05
 """How often to check whether the initial members have registered."""
-PLACEHOLDER_INCARNATION: Final = 1
-"""The incarnation number recorded for an initial member that has never started. Every real
-incarnation is greater."""
 ADMIT_ATTEMPTS_MAX: Final = 3
 """The maximum number of attempts to admit a node. An attempt fails if another joining node takes
 the generated name first."""

@@ -59,6 +59,11 @@ class ForceNewCluster:
             self.is_restored = RESTORED_FLAG in text
             file.close()
 
+    @property
+    def is_new_cluster(self) -> bool:
+        """Whether this node leaves all other nodes behind, and not only in some groups."""
+        return self.is_restored or (self.is_requested and not self._groups)
+
     def apply(
         self, member: Membership, journal: Journal, snapshots: SnapshotFiles, *, groups: int
     ) -> None:

@@ -41,6 +41,8 @@ from leveret.transport import (
 from leveret.transport.listener import current_host, is_loopback, is_wildcard
 from leveret.transport.security import is_cluster_id
 
+from .sightings import forget_starts
+
 log = logging.getLogger(__name__)
 
 MEMBER_FILE: Final = "member"
@@ -222,9 +224,15 @@ async def renew_incarnation(
         SyncFailed: the write failed, which is fatal.
     """
     incarnation = _incarnation_above(max(member.incarnation, above), random_bytes)
-    renewed = dataclasses.replace(member, incarnation=incarnation, is_founding=False)
-    await _write_member_file(disk, _to_file(renewed))
-    return renewed
+    forget_starts(disk)  # so that the folder never takes the old incarnation back
+    return await set_incarnation(disk, member, incarnation)
+
+
+async def set_incarnation(disk: Disk, member: Membership, incarnation: int) -> Membership:
+    """Store the folder's incarnation; return the new membership, or raise `SyncFailed`."""
+    changed = dataclasses.replace(member, incarnation=incarnation, is_founding=False)
+    await _write_member_file(disk, _to_file(changed))
+    return changed
 
 
 async def write_backup_membership(

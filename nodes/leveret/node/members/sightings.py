@@ -8,7 +8,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable
 from contextlib import closing, suppress
-from itertools import chain
+from itertools import chain, dropwhile
 from typing import Final
 
 import trio
@@ -27,7 +27,20 @@ ANY_POSITION: Final = 2**63 - 1
 
 def read_starts(disk: Disk) -> list[Start]:
     """Return the folder's latest starts, oldest first."""
-    return [Start(*row) for row in _read_rows(disk, STARTS_FILE, 4)]
+    return [Start(*row) for row in read_rows(disk, STARTS_FILE, 4)]
+
+
+def forget_starts(disk: Disk) -> None:
+    """Forget the starts of an incarnation that the folder gives up."""
+    with suppress(FileNotFoundError):
+        disk.remove(STARTS_FILE)
+
+
+def has_kept_journal_since(disk: Disk, boot: int) -> bool:
+    """Return whether `boot` was a start of this folder, and its journal has only grown since."""
+    starts = dropwhile(lambda start: start.boot != boot, read_starts(disk))
+    ends = [start.position for start in starts]
+    return len(ends) > 1 and ends[0] < ends[1] and ends == sorted(ends)
 
 
 async def open_witness(disk: Disk, journal: Journal, incarnation: int, start: Start) -> Witness:
@@ -37,8 +50,8 @@ async def open_witness(disk: Disk, journal: Journal, incarnation: int, start: St
     else:
         starts = [*read_starts(disk), start._replace(position=journal.durable_position())]
     with suppress(OSError):
-        await disk.write_atomically(STARTS_FILE, [_encode_rows(starts[-STARTS_MAX:])])
-    sightings = {node: Sighting(*row) for node, *row in _read_rows(disk, SIGHTINGS_FILE, 5)}
+        await disk.write_atomically(STARTS_FILE, [encode_rows(starts[-STARTS_MAX:])])
+    sightings = {node: Sighting(*row) for node, *row in read_rows(disk, SIGHTINGS_FILE, 5)}
     return Witness(incarnation, starts, journal.durable_position, sightings)
 
 
@@ -51,20 +64,22 @@ async def store_sightings(disk: Disk, witness: Witness) -> None:
                 while True:
                     witness.changed = trio.Event()
                     rows = ((node, *seen) for node, seen in witness.sightings.items())
-                    file.overwrite(0, _encode_rows(rows))
+                    file.overwrite(0, encode_rows(rows))
                     await trio.sleep(WRITE_INTERVAL_S)
                     await witness.changed.wait()
             await file.sync()
         await trio.sleep(WRITE_INTERVAL_S)
 
 
-def _encode_rows(rows: Iterable[Iterable[int]]) -> bytes:
+def encode_rows(rows: Iterable[Iterable[int]]) -> bytes:
+    """Return rows of 64-bit numbers, with a checksum."""
     numbers = list(chain.from_iterable(rows))
     body = struct.pack(f"<{len(numbers)}Q", *numbers)
     return xxh3_64_digest(body) + len(body).to_bytes(8) + body
 
 
-def _read_rows(disk: Disk, name: str, width: int) -> Iterable[tuple[int, ...]]:
+def read_rows(disk: Disk, name: str, width: int) -> Iterable[tuple[int, ...]]:
+    """Return the rows of a file, or none if it is missing or damaged."""
     with suppress(FileNotFoundError), closing(disk.open_for_read(name)) as file:
         data = file.read(0, 1 << 20)
         body = data[16 : 16 + int.from_bytes(data[8:16])]
