@@ -77,7 +77,7 @@ _ENQUEUE_BATCHER_TARGET: Final = "leveret.broker.queues.enqueue_batcher:EnqueueB
 _STREAM_LEADER_TARGET: Final = "leveret.broker.queues.leader.stream_leader:StreamLeader."
 _REPLICATED_PACKAGE: Final = "leveret.broker.queues.replicated."
 _BALANCE_TARGET: Final = "leveret.broker.queues.replicated.balance:Totals."
-_ROUTE_VERIFIER_TARGET: Final = "leveret.broker.route_verifier:RouteVerifier."
+_CATALOG_GUARD_TARGET: Final = "leveret.broker.catalog_guard:CatalogGuard."
 _STORAGE_PACKAGE: Final = "leveret.storage."
 _REPAIR_PACKAGE: Final = "leveret.consensus.repair."
 _LEADER_CHANGE_FAULTS: Final = ("kill-leader", "pause-leader", "stop", "isolate", "reset")
@@ -369,7 +369,9 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "missed-queue": Mutation(
         "a message is confirmed by the bindings that its node had when it arrived",
         SourceEdit(
-            _ROUTE_VERIFIER_TARGET + "_release", "self._version != self.routers.version", "False"
+            _CATALOG_GUARD_TARGET + "_has_outdated_routes",
+            "self._version != self.routers.version",
+            "False",
         ),
         kinds=("long-lag",),
         needs="skips_lease_waits",
@@ -377,9 +379,17 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "own-catalog-trusted": Mutation(
         "a node counts answers that say that its catalog is outdated",
         SourceEdit(
-            "leveret.catalog.quorum_reads:QuorumReads._on_message",
-            "if not is_current or engine.applied_index < engine.last_index:",
-            "if False:",
+            "leveret.catalog.quorum_reads:QuorumReads._on_majority", "if not pending:", "if True:"
+        ),
+        kinds=("long-lag",),
+        needs="skips_lease_waits",
+    ),
+    "pending-binding-ignored": Mutation(
+        "a binding that a node has yet to apply is taken for irrelevant to its own key",
+        SourceEdit(
+            "leveret.broker.pending_changes:PendingChanges._add",
+            "add(change.pattern)",
+            "add(change.target)",
         ),
         kinds=("long-lag",),
         needs="skips_lease_waits",
@@ -395,11 +405,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "own-policy-trusted": Mutation(
         "a node drops messages by a policy without asking whether it still exists",
-        SourceEdit(
-            "leveret.broker.queue_context:NodeQueueContext.may_be_outdated",
-            "self._services.verifier.reads.is_needed",
-            "False",
-        ),
+        SourceEdit(_CATALOG_GUARD_TARGET + "may_destroy", "self.reads.is_needed", "False"),
         kinds=("long-lag",),
         needs="skips_lease_waits",
     ),

@@ -159,6 +159,7 @@ class RouteClients:
 
     async def _change_something(self, number: int) -> None:
         changes = [self._add_queue, self._add_second_queue, self._bind_dead_letters]
+        changes += [self._bind_through_exchange]
         changes += [self._remove_policy] * 2 + [self._widen_fanout] * (len(self._fanout_queues) < 3)
         with suppress(ConnectionLost, ChannelClosed, OperationError):
             await self._rng.choice(changes if number else [self._widen_fanout])(number)
@@ -199,6 +200,27 @@ class RouteClients:
         exchange, bound = self._rng.choice(("amq.direct", "amq.topic")), list[str]()
         for queue in f"first-{number}", f"second-{number}":
             await self._add_to_route(queue, exchange, str(number), bound)
+
+    async def _bind_through_exchange(self, number: int) -> None:
+        """Change a route at its last exchange, with a pattern, so that no name gives it away."""
+        queue, first, key = f"indirect-{number}", f"entry-{number}", f"indirect.{number}"
+        is_alternate = self._rng.random() < 0.5
+        arguments: Table = {"alternate-exchange": "amq.topic"} if is_alternate else {}
+        async with self._declared(queue) as client:
+            declare = spec.ExchangeDeclare(
+                exchange=first, type="fanout", durable=True, arguments=arguments
+            )
+            await client.call(declare, spec.ExchangeDeclareOk, within_s=self._patience_s)
+            for source, destination in ("amq.direct", first), (first, "amq.topic"):
+                if not (is_alternate and source == first):
+                    bind = spec.ExchangeBind(
+                        destination=destination, source=source, routing_key=key
+                    )
+                    await client.call(bind, spec.ExchangeBindOk, within_s=self._patience_s)
+        await self._wait_for_fault()
+        async with self._clients.connected(self._rng.choice(self._world.nodes)) as client:
+            await self._bind(client, queue, "amq.topic", f"*.{number}")
+            await self._publish("amq.direct", key, queue)
 
     async def _bind_dead_letters(self, number: int) -> None:
         source, target = f"expiring-{number}", f"{DEAD_LETTER_PREFIX}{number}"

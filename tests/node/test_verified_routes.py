@@ -10,10 +10,10 @@ import trio
 
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
 from leveret.amqp import Ack, Properties, spec
-from leveret.broker.catalog_lease import CatalogLease
 from leveret.broker.clients.services import BrokerServices
 from leveret.catalog.commands import ClearPolicy, SetPolicy
 from leveret.consensus.replicas.replicas import LOG_CHANNEL_PREFIX
+from leveret.transport import LapseCounter
 from tests.support.node.freezing import client_of, play
 from tests.support.node.replication import messages, start
 
@@ -71,20 +71,18 @@ CHANGES = {
     "expiry": ([*A, policy(expires=1500)], [CLEAR], {"a": BODIES}),
     "retention": ([*STREAM, policy(max_length_bytes=5)], [CLEAR], {"a": len(BODIES)}),
 }
-VERIFIER = "leveret.broker.route_verifier:RouteVerifier"
+# These leave the route to the first queue as it is. Only what that queue does next has to wait.
+CONFIRMED_AT_ONCE = {"dead letters", "their exchange", "length", "bytes", "expiry", "retention"}
+GUARD = "leveret.broker.catalog_guard:CatalogGuard"
 MISTAKES = {
-    "first queue": SourceEdit(
-        "leveret.catalog.quorum_reads:QuorumReads._on_message", "not is_current or ", ""
-    ),
+    "first queue": SourceEdit(f"{GUARD}._on_confirmed", "self._is_affected(waiter)", "False"),
     "second queue": SourceEdit(
-        "leveret.broker.exchange:ExchangeActor.receive", "verifier.is_behind", "False"
+        f"{GUARD}.may_route", "self._version == self.routers.version", "True"
     ),
-    "one of two": SourceEdit(f"{VERIFIER}._reroute", "stored_in=uids", "stored_in=()"),
-    "retention": SourceEdit(
-        "leveret.broker.queue_context:NodeQueueContext.may_be_outdated",
-        "features.has_lossy_policy",
-        "False",
+    "one of two": SourceEdit(
+        "leveret.broker.unproven_route:_send_to_missed_queues", "stored_in=uids", "stored_in=()"
     ),
+    "retention": SourceEdit(f"{GUARD}.may_destroy", "features.has_lossy_policy", "False"),
 }
 
 
@@ -96,9 +94,9 @@ def catalogs(monkeypatch):
     def record(self, **arguments):
         found[arguments["node"]] = arguments["catalog"]
         create(self, **arguments)
+        self.catalog_guard._lapses = LapseCounter()
 
     monkeypatch.setattr(BrokerServices, "__init__", record)
-    monkeypatch.setattr(CatalogLease, "is_expired", lambda _: False)
     return found
 
 
@@ -145,8 +143,9 @@ def run(catalogs, change: str, *, leads_queues: bool = True, is_transaction: boo
         await publish(BODIES[:10])
         if is_transaction:
             await publisher.send(spec.TxCommit())
-        if event := await publisher.next_event(within_s=2):
-            found["before the proof"] = event
+        event = await publisher.next_event(within_s=2)
+        if (event is not None) != (change in CONFIRMED_AT_ONCE):
+            found["before the catalog"] = event
         # The catalog arrives first, and the proof for it only after some more messages.
         reads = catalogs[victim].quorum_reads
         release, reads.on_confirmed = reads.on_confirmed, lambda: None

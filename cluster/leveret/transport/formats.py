@@ -75,6 +75,7 @@ class Format:
 
     CLUSTER_ID: Final = 9
     FORK_TERMS: Final = 9  # entries without a timestamp are compared by their terms
+    PENDING_CHANGES: Final = 9  # the answer to a quorum read names them
 
 
 @dataclass(frozen=True, slots=True)

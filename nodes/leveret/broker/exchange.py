@@ -25,10 +25,9 @@ if TYPE_CHECKING:
     from leveret.actors import Ref
     from leveret.catalog.model import Queue
 
-    from .catalog_lease import CatalogLease
+    from .catalog_guard import CatalogGuard
     from .publishing.batch import ChannelIdentity
     from .queues.drops import RecentDrops
-    from .route_verifier import RouteVerifier
     from .routing.router import Router, RoutingIterator
 
 
@@ -73,17 +72,15 @@ class RoutingState:
         *,
         running_queues: Mapping[int, Ref[PublishBatch]],
         find_queue: Callable[[int], Ref[PublishBatch] | None],
-        lease: CatalogLease,
-        verifier: RouteVerifier,
+        guard: CatalogGuard,
         drops: RecentDrops,
         divert: Callable[[PublishBatch], bool],
     ) -> None:
         """`divert` is offered each unroutable batch of a client, and says whether it took it."""
         self._running_queues = running_queues
-        self._find_queue = find_queue
-        self.lease = lease
-        self.verifier = verifier
-        self.get_router = partial(verifier.routers.router, vhost, name)
+        self.find_queue = find_queue
+        self.guard = guard
+        self.get_router = partial(guard.routers.router, vhost, name)
         self._router: Router | None = None
         self._router_version = -1
         self._divert = divert
@@ -114,14 +111,13 @@ class RoutingState:
 
         To preserve order, all earlier publishes of the channel must be routed already.
         """
-        verifier, version = self.verifier, self.verifier.routers.version
+        version = self.guard.routers.version
         if version != self._router_version:
             self._router, self._router_version = self.get_router(), version
         if self._router is None or batch.cc_keys or batch.firehose_origin is not None:
             return False
         queues = self._router.cached_queues(batch.routing_key)
-        is_outdated = self.lease.is_expired() or (verifier.unverified and verifier.is_behind)
-        if is_outdated or not 0 < len(queues) <= AT_ONCE_QUEUES_MAX:
+        if not (0 < len(queues) <= AT_ONCE_QUEUES_MAX and self.guard.may_route()):
             return False
         batch.is_sent = batch.is_routed = True
         targets = self.admit(batch, queues, version)
@@ -132,14 +128,14 @@ class RoutingState:
         """Count and verify a route that this version of the routers found. Return its targets."""
         targets = deque(queues)
         for queue in queues if len(queues) * WORK_PER_QUEUE <= STEP_MESSAGES_MAX else ():
-            if queue.uid not in self._running_queues and self._find_queue(queue.uid) is None:
+            if queue.uid not in self._running_queues and self.find_queue(queue.uid) is None:
                 targets.remove(queue)
         count = batch.pending_queue_count = batch.queue_count = len(targets)
         self.publish_in += len(batch.records)
         if count > 1:
             batch.charge_fan_out(count)
-        if batch.needs_verification and self.verifier.reads.is_needed:
-            self.verifier.add(batch, queues, self, version)
+        if batch.needs_verification and self.guard.reads.is_needed:
+            self.guard.hold_confirm(batch, queues, self, version)
         elif not count:
             self.complete_unroutable(batch)
         return targets
@@ -149,7 +145,7 @@ class RoutingState:
         self.publish_out += len(batch.records) * count
         for _ in range(count):
             queue = targets[0]
-            ref = self._running_queues.get(queue.uid) or self._find_queue(queue.uid)
+            ref = self._running_queues.get(queue.uid) or self.find_queue(queue.uid)
             copy = batch.copy_for_queue(queue.name)
             try:
                 if ref is not None:
@@ -260,15 +256,15 @@ class ExchangeActor(Actor[PublishBatch]):
         If the work budget runs out, the actor sends itself the batch to resume later. Newer batches
         wait until it is finished.
         """
-        state, verifier = self._state, self._state.verifier
-        if verifier.unverified and verifier.is_behind and not self._is_rejecting:
-            verifier.call_when_current((is_current := Latch()).open)
-            raise self._hold(batch, is_current)
+        state = self._state
+        if not (state.guard.may_route() or self._is_rejecting):
+            if (rerouted := state.guard.reroute()) is not None:
+                raise self._hold(batch, rerouted)
+            if not self._held_count and (renewed := state.guard.renew()) is not None:
+                self._held_count = self.ref.queued + 1
+                raise self._hold(batch, renewed)
         if self._held_count:
             self._held_count -= 1
-        elif state.lease.is_expired() and not self._is_rejecting:
-            self._held_count = self.ref.queued + 1
-            raise self._hold(batch, state.lease.renew())
         if self._is_rejecting and batch is not state.batch:
             batch.reject()
             return
@@ -350,7 +346,7 @@ class ExchangeActor(Actor[PublishBatch]):
             self._paused_routing = None
             return ()
         if self._paused_routing is None:
-            self._version = self._state.verifier.routers.version
+            self._version = self._state.guard.routers.version
             record = batch.records[0]
             headers, properties = partial(headers_of, record), partial(properties_of, record)
             try:
@@ -369,7 +365,7 @@ class ExchangeActor(Actor[PublishBatch]):
             return None
         else:
             destinations, self._paused_routing = found, None
-            self._work_done = STEP_WORK_MAX  # The next batch may have to wait for the verifier.
+            self._work_done = STEP_WORK_MAX  # The next batch may have to wait for the guard.
         if batch.excluded_queues:
             routed = len(destinations)
             destinations = tuple(

@@ -53,6 +53,7 @@ class NodeQueueContext:
         self.node = services.node
         self.drops = services.drops
         self.recorder = services.recorder
+        self.prove_rules = services.catalog_guard.prove_rules
         self.lapses = services.lapses
         self.sync_barrier = services.sync_barrier
         self.now_ms = services.now_ms
@@ -76,10 +77,6 @@ class NodeQueueContext:
     def compile_selector(self, source: bytes) -> Selector:
         """Compile the selector of a consumer."""
         return self._compile_selector(source, self.now_ms)
-
-    def call_when_current(self, callback: Callable[[], object]) -> None:
-        """Call back, in order, once the catalog has every change that is answered now."""
-        self._services.verifier.call_when_current(callback)
 
     def peers(self) -> Collection[int]:
         """Return the nodes to which this node is connected."""
@@ -116,18 +113,10 @@ class NodeQueueContext:
 
     def may_be_outdated(self, uid: int, features: QueueFeatures) -> bool:
         """Return whether an answered change might spare a message that `features` destroy."""
-        actor_state, exchange = self._directory.actor_states.get(uid), features.dead_letter_exchange
+        actor_state = self._directory.actor_states.get(uid)
         if uid in self.outdated_features or (actor_state and actor_state.features is not features):
             return True
-        return self._services.verifier.reads.is_needed and (
-            features.has_lossy_policy
-            # A policy may have added a dead-letter exchange.
-            or (
-                exchange is None and not features.stream and uid not in self._services.system_queues
-            )
-            or (exchange is not None and self.exchange(features.vhost, exchange) is None)
-            or self._services.catalog_lease.is_expired()
-        )
+        return not self._services.catalog_guard.may_destroy(uid, features)
 
     def leads_back(self, target: QueueFeatures, letter: DeadLetter) -> bool:
         """Return whether queues with limits would pass `letter` from `target` to its source."""

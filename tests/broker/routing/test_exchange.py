@@ -87,8 +87,7 @@ def routing_state(found: Router | None, find_queue) -> RoutingState:
         "x",
         running_queues={},
         find_queue=find_queue,
-        lease=Mock(is_expired=lambda: False),
-        verifier=Mock(routers=routers, reads=Mock(is_needed=False), unverified=()),
+        guard=Mock(routers=routers, reads=Mock(is_needed=False), may_route=lambda: True),
         drops=Mock(),
         divert=lambda _: False,
     )

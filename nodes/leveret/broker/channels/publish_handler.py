@@ -389,10 +389,10 @@ class PublishHandler:
             last.on_routed = (routed := Latch()).open
             if not await routed.wait(within_s):
                 return False
-        if self._pending_response_count and self._services.verifier.unverified:
+        if self._pending_response_count:
             # Until then, they could also be routed by the channel's next change.
-            self._services.verifier.call_when_current((verified := Latch()).open)
-            return await verified.wait(within_s)
+            guard = self._services.catalog_guard
+            return await guard.wait_for_routes(self._connection.ref, self._channel, within_s)
         return True
 
     async def wait_stored(self, within_s: float = math.inf) -> bool:

@@ -13,7 +13,7 @@ from leveret.broker.announcements.event_exchange import EventExchange
 from leveret.broker.announcements.firehose import Firehose
 from leveret.broker.announcements.system_publisher import SystemPublisher
 from leveret.broker.arguments import decode_arguments
-from leveret.broker.catalog_lease import CatalogLease
+from leveret.broker.catalog_guard import CatalogGuard
 from leveret.broker.connection_counts import ConnectionCounts
 from leveret.broker.direct_reply_to import RETURN_QUEUE, ReplyRouter
 from leveret.broker.directory import ActorDirectory
@@ -28,7 +28,6 @@ from leveret.broker.queues.logs.spill import SpillStore
 from leveret.broker.queues.peer_dispatch import QueuePeerDispatcher
 from leveret.broker.queues.replicated.balance import Balance
 from leveret.broker.reconnections import Reconnections
-from leveret.broker.route_verifier import RouteVerifier
 from leveret.broker.routing.explain import describe_routes, explain_routing
 from leveret.broker.routing.message_views import headers_of
 from leveret.broker.tracing.fingerprints import TASK_OUTCOMES_ROUTING_KEY
@@ -70,7 +69,7 @@ class BrokerServices:
         "audit",
         "boot",
         "catalog",
-        "catalog_lease",
+        "catalog_guard",
         "connection_counts",
         "consumer_timeout_ms",
         "counters",
@@ -99,7 +98,6 @@ class BrokerServices:
         "system_publisher",
         "system_queues",
         "timers",
-        "verifier",
     )
 
     def __init__(
@@ -171,11 +169,18 @@ class BrokerServices:
         self.reconnections = Reconnections(links, self.supports_format)
         self.links = links
         self.lapses = links.delivery_leases.lapses
-        self.catalog_lease = CatalogLease(catalog, links)
+        self.catalog_guard = CatalogGuard(
+            catalog,
+            links,
+            routers,
+            node=node,
+            features_of=self.queue_features,
+            system_queues=self.system_queues,
+        )
         self.drops = RecentDrops(wall_clock_ms, self.system_queues, catalog.model)
         self.queue_context = create_queue_context(self)
         self.logs = QueueLogs(
-            catalog_barrier=self.catalog_lease,
+            catalog_barrier=self.catalog_guard,
             node=node,
             boot=boot,
             links=links,
@@ -185,9 +190,7 @@ class BrokerServices:
             now_ms=wall_clock_ms,
         )
         routers.is_local_leader = self.logs.is_leader_of
-        self.verifier = RouteVerifier(
-            catalog.quorum_reads, routers, self.logs.shards, directory.queue
-        )
+        self.catalog_guard.shards = self.logs.shards
         self.last_messages = LastMessageReader(links, self.logs.shards)
         self.audit = AuditTrail(catalog, node, wall_clock_ms)
         self.next_consumer_number = itertools.count(1).__next__
@@ -289,8 +292,7 @@ class BrokerServices:
             name,
             running_queues=directory.queue_actors,
             find_queue=directory.queue,
-            lease=self.catalog_lease,
-            verifier=self.verifier,
+            guard=self.catalog_guard,
             drops=self.drops,
             divert=divert,
         )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from functools import partial
-from itertools import takewhile
+from itertools import filterfalse, takewhile
 from typing import TYPE_CHECKING, Final, cast
 
 from leveret.actors import tell
@@ -80,8 +80,8 @@ class EnqueueBatcher:
         """The leader's consumer lag, if this node leads the queue."""
         self.has_no_sync_consumer = False
         """Whether this node has had a consumer whose deliveries don't wait for a disk sync."""
-        self._verified_batches: Container[PublishBatch] | None = ()
-        """The batches for which the features are known to be current. None during that check."""
+        self._is_verified: dict[PublishBatch, bool] = {}
+        """For each batch that is held for its TTL, whether the proof has arrived."""
         self._has_turned_groups_on = False
         self.gate: ForwardingGate | None = None
         """Created for the first forwarded message."""
@@ -96,6 +96,8 @@ class EnqueueBatcher:
         incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
         if self.features.has_ttl_policy and self._context.may_be_outdated(self._uid, self.features):
             incoming = self._take_verified(incoming)
+        elif self._is_verified:
+            self._is_verified.clear()
         for batch in incoming:
             if batch.has_attributes:
                 self._prepare_groups(batch.records)
@@ -121,17 +123,18 @@ class EnqueueBatcher:
 
     def _take_verified(self, batches: list[PublishBatch]) -> list[PublishBatch]:
         """Hold messages until the policy's TTL is verified, because a stored expiry time stays."""
-        verified = self._verified_batches or ()
-        taken = list(takewhile(lambda one: one in verified or not one.needs_verification, batches))
+        asked = self._is_verified
+        taken = list(takewhile(lambda one: asked.get(one) or not one.needs_verification, batches))
         held = self._actor_state.pending_publishes = batches[len(taken) :]
-        if self._verified_batches is not None:
-            self._verified_batches = None if held else ()
-            if held:
-                self._context.call_when_current(partial(self._on_verified, set(held)))
+        for batch in taken:
+            asked.pop(batch, None)
+        if new := list(filterfalse(asked.__contains__, held)):
+            asked.update(dict.fromkeys(new, False))
+            self._context.prove_rules(self._uid, partial(self._on_verified, new))
         return taken
 
-    def _on_verified(self, batches: set[PublishBatch]) -> None:
-        self._verified_batches = batches
+    def _on_verified(self, batches: list[PublishBatch]) -> None:
+        self._is_verified.update((one, True) for one in batches if one in self._is_verified)
         tell(self._ref, ResumeWork())
 
     def _may_be_blocked(self) -> bool:

@@ -170,8 +170,8 @@ class QueueContext(Protocol):
     def may_be_outdated(self, uid: int, features: QueueFeatures) -> bool:
         """Return whether an answered change might spare a message that `features` destroy."""
 
-    def call_when_current(self, callback: Callable[[], object]) -> None:
-        """Call back, in order, once the catalog has every change that is answered now."""
+    def prove_rules(self, uid: int, callback: Callable[[], object]) -> None:
+        """Call back, in order, once no committed change of a queue's rules is missing here."""
 
     def peers(self) -> Collection[int]:
         """Return the nodes to which this node is connected."""

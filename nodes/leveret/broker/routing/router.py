@@ -158,6 +158,8 @@ class Router:
         self._matcher = self._registry.empty_matcher(self.exchange)
         self.pending_changes = deque(zip(self._registry.bindings_of(self.exchange), repeat(True)))
         """The bindings to add to the matcher (True) or to remove, before a message is routed."""
+        self.bound_exchanges: set[str] | None = None
+        """The exchanges among the destinations, or None until somebody needs them."""
         self.clear_cache()
 
     def clear_cache(self) -> None:
@@ -421,18 +423,9 @@ class RouterRegistry:
         routers_to_visit = [start]
         while routers_to_visit:
             router = routers_to_visit.pop()
-            exchange = router.exchange
             if router.matches_per_message:
                 return True
-            onward = {
-                binding.destination
-                for binding in self._model.bindings_from(exchange.vhost, exchange.name)
-                if binding.kind == "exchange"
-            }
-            alternate = self._alternate(exchange)
-            if alternate is not None:
-                onward.add(alternate)
-            for name in onward - seen:
+            for name in self.onward_exchanges(router) - seen:
                 seen.add(name)
                 self._visit_exchange(start, name, routers_to_visit)
                 if len(seen) > HOPS_BEFORE_PAUSE_MAX:
@@ -441,11 +434,21 @@ class RouterRegistry:
                     return True
         return False
 
+    def onward_exchanges(self, router: Router) -> set[str]:
+        """Return the exchanges to which `router` may pass a message. Don't change the set."""
+        if router.bound_exchanges is None:
+            bindings = self.bindings_of(router.exchange)
+            router.bound_exchanges = {one.destination for one in bindings if one.kind == "exchange"}
+        alternate = self._alternate(router.exchange)
+        return router.bound_exchanges if alternate is None else router.bound_exchanges | {alternate}
+
     def _on_binding_changed(self, binding: Binding, *, is_present: bool) -> None:
         router = self._routers.get((binding.vhost, binding.source))
         if router is None:
             return
         router.pending_changes.append((binding, is_present))
+        if binding.kind == "exchange":
+            router.bound_exchanges = None
         if is_present:  # Removals wait, because a deleted queue may have had very many bindings.
             router.compile_step(STEPS_BETWEEN_CLOCK_READS)
         router.clear_cache()

@@ -3,7 +3,7 @@
 A node replies to a metadata request only after committing a command or a barrier to the catalog's
 log, so a partitioned node never replies. A client can at once use what it has declared, through any
 node. Only get and look-ups by key rely on this node's possibly stale catalog, because their outcome
-is decided by the queue's own log. Publishes rely on `CatalogLease`.
+is decided by the queue's own log. Publishes rely on `CatalogGuard`.
 """
 
 from __future__ import annotations

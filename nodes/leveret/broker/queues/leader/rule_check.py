@@ -41,7 +41,7 @@ class RuleCheck:
         """Call `action` once the leader's features are current. It must check its rule again."""
         if self.actions or self._context.may_be_outdated(self._uid, self.features):
             self.actions.append(action)
-            self._context.call_when_current(self._on_current)
+            self._context.prove_rules(self._uid, self._on_current)
         else:
             action()
 
