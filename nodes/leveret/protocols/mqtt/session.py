@@ -469,19 +469,25 @@ class MqttSession:
     async def _set_up_subscription(self, topic_filter: str, subscription: Subscription) -> None:
         """Declare, consume and bind the queue of a subscription."""
         queue, tag = self._queue_and_tag(topic_filter, subscription)
+        await self._ensure_consumer(queue, tag)
+        await self._bind(queue, subscription, is_bind=True)
+
+    async def _ensure_consumer(self, queue: str, tag: str) -> None:
+        """Declare a queue and consume it, unless that is done."""
+        channel = self._get_channel()
+        is_done = tag in channel.consumers and names.lookup_queue(channel, queue) is not None
+        # The lock lets a packet's filters pass one by one, so their bindings would need two syncs.
+        if is_done and not self._declare_lock.locked():
+            return
         async with self._declare_lock:
             if names.lookup_queue(self._get_channel(), queue) is None:
                 await self._declare_queue(queue, tag)
             await self._consume(queue, tag)
-        await self._bind(queue, subscription, is_bind=True)
 
     async def _record_group_membership(self, topic_filter: str, subscription: Subscription) -> None:
         """Record a shared subscription in the session, as a binding that routes nothing."""
         channel, name = self._get_channel(), session_queue_name(self.client_id)
-        async with self._declare_lock:
-            if names.lookup_queue(channel, name) is None:
-                await self._declare_queue(name, QOS1_TAG)
-            await self._consume(name, QOS1_TAG)
+        await self._ensure_consumer(name, QOS1_TAG)
         await requests.change_catalog(
             channel, self._membership_command(Bind, topic_filter, subscription)
         )
