@@ -5,7 +5,9 @@ from __future__ import annotations
 import xml.etree.ElementTree as ET
 
 import pytest
+from msgspec.structs import replace
 
+from leveret.cli.perf.tables import summary_caveats, table_rows
 from leveret.perf.chart import render_svg
 from leveret.perf.plan import LoadPlan
 from leveret.perf.reports import IntervalReport
@@ -149,3 +151,26 @@ def test_the_picture_is_xml_with_a_row_for_each_broker() -> None:
 
 def test_a_run_without_intervals_can_be_drawn() -> None:
     ET.fromstring(render_svg([("A", [])], title=""))
+
+
+@pytest.mark.parametrize(
+    ("rate", "options", "is_limited"),
+    [
+        (420, {}, True),
+        (1_000, {"producers": 4}, True),
+        (420, {"rate_per_s": 1_000}, True),
+        (300, {"rate_per_s": 300}, False),
+        (5_000, {"window": 100}, False),
+        (3_000, {}, False),  # a policy has made the queue `written`
+        (420, {"is_durable": False}, False),
+        (0, {"window": 0}, False),
+    ],
+)
+def test_the_report_says_when_the_disk_limits_the_producers(rate, options, is_limited) -> None:
+    run = result(rate, seconds=1)
+    run = replace(run, plan=replace(run.plan, **{"window": 1, **options}), disk_sync_ms=2.0)
+
+    summary = summarize_runs([run])
+
+    assert ["disk sync, ms", "2.00"] in table_rows([summary])
+    assert is_limited == any("the disk limits" in one for one in summary_caveats(summary))

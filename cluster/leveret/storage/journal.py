@@ -62,6 +62,10 @@ _SECOND_WRITE_TIMEOUT_S = 0.005  # This is how long a sync may wait for an expec
 _UNSYNCED_BYTES_MAX = 8 << 20
 LONG_WRITE_BYTES = 512 << 10
 """A write of this size runs in a thread. It takes about 0.5 ms, and the hand-over about 0.1 ms."""
+# Reading the clock costs calls, so only some syncs are timed. They start with the second, because
+# the first one also creates a segment.
+_SYNCS_PER_SAMPLE = 7
+_SYNC_SAMPLES = 15
 
 
 @dataclass(frozen=True)
@@ -125,6 +129,8 @@ class Journal:
         "_reserve",
         "_reserve_refill_waiters",
         "_segment_listeners",
+        "_sync_started_s",
+        "_sync_times_s",
         "_sync_waiters",
         "_syncing_count",
         "_turn",
@@ -155,6 +161,8 @@ class Journal:
         self.appended_count = 0
         self.durable_count = 0
         self.sync_count = 0
+        self._sync_started_s = 0.0
+        self._sync_times_s: deque[float] = deque(maxlen=_SYNC_SAMPLES)
         self.is_blocked = not self._reserve.is_allocated
         self.sealed_segment_sizes: dict[int, int] = {}
         self.cache = CommandCache(config.cache_bytes)
@@ -267,6 +275,12 @@ class Journal:
     def disk_blocked_s(self) -> float:
         """How long slow reads and writes have blocked the event loop so far."""
         return self._disk.blocked_s
+
+    @property
+    def sync_time_s(self) -> float:
+        """The median duration of recent syncs, or 0 if none was timed yet."""
+        times_s = sorted(self._sync_times_s) or [0.0]
+        return times_s[(len(times_s) - 1) // 2]
 
     @property
     def syncs_per_flush(self) -> int:
@@ -434,6 +448,7 @@ class Journal:
                 if self._written_count > self.durable_count:
                     assert self._active_segment is not None
                     self._syncing_count = self._written_count
+                    self._sync_started_s = trio.current_time()
                     await self._active_segment.sync()
                     with self._turn:
                         self._on_synced()
@@ -517,6 +532,8 @@ class Journal:
         ):
             self._postpone_sync()
         elif not is_syncing:
+            if self.sync_count % _SYNCS_PER_SAMPLE == 1:
+                self._sync_started_s = trio.current_time()
             if not active.start_sync():
                 return False
             self._syncing_count = self._written_count
@@ -753,6 +770,8 @@ class Journal:
 
     def _on_synced(self) -> None:
         self.durable_count = self._syncing_count
+        if self.sync_count % _SYNCS_PER_SAMPLE == 1:
+            self._sync_times_s.append(trio.current_time() - self._sync_started_s)
         self.sync_count += 1
         if self._end_marker.last_written.segment != self._last_segment_number:
             self._update_end_marker()

@@ -76,6 +76,8 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
     broker_memory_bytes: int | None
     """The broker's peak memory use."""
     verdict: VerificationResult | None
+    disk_sync_ms: float | None = None
+    """How long the broker's disk takes for a sync, or None if the broker doesn't say."""
 
 
 class BrokerSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,6 +107,9 @@ class BrokerSummary(msgspec.Struct, frozen=True, kw_only=True):
     client_busiest: float
     """The fraction of a CPU that the busiest client process used."""
     verdict: VerificationResult | None
+    disk_sync_ms: float | None = None
+    is_disk_bound: bool = False
+    """Whether the producers spent much of their time waiting for syncs."""
 
 
 def build_interval_result(
@@ -177,7 +182,23 @@ def summarize_runs(results: Sequence[RunResult]) -> BrokerSummary:
         client_cpu_us=total.client_cpu_s / handled * 1e6 if handled else 0.0,
         client_busiest=total.busiest_cpu_s / seconds if seconds else 0.0,
         verdict=_merge_verdicts([one.verdict for one in results if one.verdict is not None]),
+        disk_sync_ms=results[-1].disk_sync_ms,
+        is_disk_bound=_is_disk_bound(results[-1]),
     )
+
+
+def _is_disk_bound(result: RunResult) -> bool:
+    """Return whether each window of messages took about one or two syncs.
+
+    A message waits for its own sync, and perhaps for one that is running.
+    """
+    plan, rate = result.plan, _rate(result.total.confirmed, result.confirmed_s)
+    is_synced = plan.is_durable and plan.arguments.get("x-durability") != "written"
+    keeps_up = 0 < 0.95 * plan.rate_per_s * plan.producers <= rate
+    if not (result.disk_sync_ms and rate and is_synced) or keeps_up:
+        return False
+    window_ms = plan.producers * plan.window / rate * 1000
+    return 0.9 <= window_ms / result.disk_sync_ms <= 2.5
 
 
 def _rate(count: int, seconds: float) -> float:

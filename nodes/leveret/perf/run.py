@@ -46,6 +46,7 @@ _RECONNECT_TIMEOUT_S: Final = 60.0
 _REPORT_DECODER: Final = msgspec.json.Decoder(WorkerReport)
 _TIMER_TOLERANCE: Final = 0.1
 """How late a timer may fire, as a fraction of the reporting interval."""
+_SYNC_PROPERTY: Final = "disk_sync_us"
 _ALL_INTERVALS: Final = sys.maxsize
 
 
@@ -160,7 +161,7 @@ class LoadRun:
             created = await prepare_topology(connection, plan)
             try:
                 await self._drive_workers(connection)
-                return self._build_result(connection)
+                return self._build_result(connection, await _read_sync_ms(connection, plan))
             finally:
                 if not plan.is_kept:
                     await _clean_up(connection, created)
@@ -349,7 +350,7 @@ class LoadRun:
         self._interval_results.append(frame)
         self._on_interval(frame)
 
-    def _build_result(self, connection: Connection) -> RunResult:
+    def _build_result(self, connection: Connection, disk_sync_ms: float | None) -> RunResult:
         plan = self._plan
         produced = [
             one.producers_report for one in self._workers if one.producers_report is not None
@@ -379,6 +380,7 @@ class LoadRun:
             broker_cpu_s=sum(cpu_s) if cpu_s else None,
             broker_memory_bytes=max(memory, default=None),
             verdict=_verify_run(plan, finished) if plan.verifies else None,
+            disk_sync_ms=disk_sync_ms,
         )
 
 
@@ -392,6 +394,16 @@ def _verify_run(plan: LoadPlan, finished: Sequence[FinalReport]) -> Verification
         for sent_report in one.sent
     ]
     return verify_messages(sent, [received for one in finished for received in one.came], faults)
+
+
+async def _read_sync_ms(connection: Connection, plan: LoadPlan) -> float | None:
+    """Return the current sync time of the broker's disk, which Leveret tells new connections."""
+    sync_us = None
+    if _SYNC_PROPERTY in connection.server_properties:
+        with trio.move_on_after(_CLEANUP_TIMEOUT_S), suppress(ClientError):
+            async with connect(plan.urls, name="leveret perf") as fresh:
+                sync_us = fresh.server_properties.get(_SYNC_PROPERTY)
+    return sync_us / 1000 if isinstance(sync_us, int) and sync_us else None
 
 
 async def _clean_up(connection: Connection, created: CreatedTopology) -> None:

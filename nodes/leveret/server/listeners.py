@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     import trio
 
     from leveret.broker.clients.services import BrokerServices
-    from leveret.catalog.model import CatalogModel
     from leveret.node.configuration.sections import NodeConfig
     from leveret.protocols.amqp10.management import RequestHandler
 
@@ -100,7 +99,7 @@ class ClientListeners:
             )
         self.listener = Listener(
             services,
-            _server_info(config, stack.catalog.model, stack.node, services.supports_format),
+            _server_info(config, stack, services.supports_format),
             _listener_config(config, connections_max=_connection_limit(config, stack.environment)),
             sockets=stack.environment.client_sockets,
         )
@@ -263,8 +262,9 @@ def _listener_config(config: NodeConfig, *, connections_max: int) -> ListenerCon
 
 
 def _server_info(
-    config: NodeConfig, model: CatalogModel, own_id: int, supports_format: Callable[[int], bool]
+    config: NodeConfig, stack: ConsensusStack, supports_format: Callable[[int], bool]
 ) -> ServerInfo:
+    model = stack.catalog.model
     return ServerInfo(
         product=config.amqp.server_product,
         version=config.amqp.server_version,
@@ -274,10 +274,11 @@ def _server_info(
         # The processes of one machine share an address, so remove duplicates.
         addresses=lambda: dict.fromkeys(
             address
-            for node in sorted(model.nodes(), key=lambda node: node.id == own_id)
+            for node in sorted(model.nodes(), key=lambda node: node.id == stack.node)
             for address in node.addresses
         ),
         supports_format=supports_format,
+        sync_time_s=lambda: stack.journal.sync_time_s,
         channel_max=config.amqp.channel_max,
         frame_max=config.amqp.frame_max,
         heartbeat_s=config.amqp.heartbeat_s,

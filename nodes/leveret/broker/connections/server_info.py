@@ -49,6 +49,7 @@ class ServerInfo:
         cluster_name: Callable[[], str],
         addresses: Callable[[], Iterable[str]],
         supports_format: Callable[[int], bool],
+        sync_time_s: Callable[[], float],
         channel_max: int,
         frame_max: int,
         heartbeat_s: int,
@@ -62,6 +63,7 @@ class ServerInfo:
         """
         self._addresses = addresses
         self._supports_format = supports_format
+        self._sync_time_s = sync_time_s
         self._cluster_name = cluster_name
         self._properties: dict[str, Value] = {
             "copyright": "Copyright (c) the authors of Leveret",
@@ -92,6 +94,7 @@ class ServerInfo:
         now: dict[str, Value] = {
             "cluster_name": self._cluster_name(),
             "cluster_addresses": addresses,
+            "disk_sync_us": round(self._sync_time_s() * 1e6),
             "stream_keys": self._supports_format(Format.STREAM_KEYS),
             SYSTEM_QUEUES_PROPERTY: self._supports_format(Format.SYSTEM_QUEUES),
         }

@@ -183,6 +183,11 @@ SUMMARY_ROWS: Final[tuple[RowSpec, ...]] = (
     *_latency_rows("confirm", lambda source: source.confirm_ms),
     *_latency_rows("delivery", lambda source: source.delivery_ms),
     (
+        "disk sync, ms",
+        lambda source: None if source.disk_sync_ms is None else format_ms(source.disk_sync_ms),
+        lambda source: source.disk_sync_ms,
+    ),
+    (
         "broker CPU a message, µs",
         lambda source: None if source.broker_cpu_us is None else f"{source.broker_cpu_us:,.1f}",
         lambda source: source.broker_cpu_us,
@@ -257,6 +262,11 @@ def summary_caveats(summary: BrokerSummary) -> list[str]:
         remarks.append(
             f"a client process used {summary.client_busiest:.0%} of a core, so the clients may be "
             "the bottleneck; try a higher number for --processes"
+        )
+    if summary.is_disk_bound:
+        remarks.append(
+            "the disk limits the producers, because their confirms wait for its syncs; try a "
+            "larger --window, or the less safe --queue-arg x-durability=written"
         )
     return remarks
 

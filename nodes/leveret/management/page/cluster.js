@@ -49,11 +49,13 @@ function NodeCard({ node, hasMajority, mayRemove }) {
       ["Connections", formatNumber(node.sockets_used)],
       ["Memory", `${formatSize(node.mem_used)} of ${formatSize(node.mem_limit)}`],
       ["Free disk space", formatSize(node.disk_free)],
+      ["Disk sync", node.io_sync_avg_time ? `${Number(node.io_sync_avg_time.toPrecision(2))} ms` : "–"],
       ["Open files", `${formatNumber(node.fd_used)} of ${formatNumber(node.fd_total)}`],
       ["Running for", formatDuration(node.uptime)],
       ["Version", node.applications[0]?.version],
       ["Process ID", node.os_pid],
     ]} />
+    ${node.disk_limits_confirms && html`<p>The disk limits a publisher that waits for each confirm to ${pluralize(Number((1000 / node.io_sync_avg_time).toPrecision(2)), "message")} a second at most. Publish several messages before you wait, or use a faster disk. Queues with the durability <code>written</code> don't wait, but are less safe.</p>`}
     ${node.critical_groups.length > 0 && html`<p>Keep this machine running: ${node.critical_groups.includes(CATALOG_GROUP) ? "the whole cluster" : "some queues"} would stop without it.</p>`}
     ${mayRemove && html`<div class="buttons"><${RemoveNode} node=${node} /></div>`}
   </section>`;

@@ -79,7 +79,7 @@ MEMORY_PER_CONNECTION_BYTES: Final = 21_000
 """The approximate memory use of a connection with one channel, in bytes."""
 RABBITMQ_ONLY_COUNTERS: Final = (
     *("io_seek_count", "io_seek_avg_time", "io_reopen_count", "io_read_avg_time"),
-    *("io_write_avg_time", "io_sync_avg_time", "mnesia_ram_tx_count", "mnesia_disk_tx_count"),
+    *("io_write_avg_time", "mnesia_ram_tx_count", "mnesia_disk_tx_count"),
     *("msg_store_read_count", "queue_index_read_count", "queue_index_write_count"),
     *("gc_bytes_reclaimed", "context_switches"),
 )
@@ -123,6 +123,8 @@ class NodeDetails(msgspec.Struct, frozen=True, kw_only=True):
     written_bytes: int = 0
     depths: list[GroupDepth] = []
     """The message counts by Raft group. Earlier versions don't report them."""
+    sync_time_s: float = 0.0
+    """The usual duration of a disk sync, or 0 if unknown."""
 
 
 class ClusterSample(NamedTuple):
@@ -242,6 +244,7 @@ async def describe_local_node(context: NodeContext) -> NodeDetails:
         queues_led=len(model.local_queues(context.identity.node))
         + sum(len(model.queues_in_shard(group)) for group in led),
         journal_bytes=sum(context.journal.sealed_segment_sizes.values()),
+        sync_time_s=context.journal.sync_time_s,
         collections=sum(generation["collections"] for generation in gc.get_stats()),
         **_read_io_counters(),
     )
@@ -563,6 +566,8 @@ def _node_json(node: NodeDetails) -> JsonObject:
         ],
         **stats_json(CHURN_STATS, [(status.totals, status.rates)]),
         **stats_json(DISK_STATS, [(status.totals, status.rates)]),
+        "io_sync_avg_time": round(node.sync_time_s * 1000, 3),
+        "io_sync_avg_time_details": {"rate": 0.0},
         "io_read_count": node.reads,
         "io_read_bytes": node.read_bytes,
         "io_write_count": node.writes,
@@ -580,8 +585,19 @@ def _node_json(node: NodeDetails) -> JsonObject:
         "raft": [_group_json(group) for group in status.groups],
         "copies_wait": status.copies_wait,
         "disk_slow": status.is_disk_slow,
+        "disk_limits_confirms": _disk_limits_confirms(node),
         "relayed": status.relayed,
     }
+
+
+def _disk_limits_confirms(node: NodeDetails) -> bool:
+    """Return whether the disk is syncing most of the time, for publishers that seem to wait.
+
+    Each of them gets at most one confirm per sync. One more allows for inexact rates.
+    """
+    syncs, confirms = node.status.rates.journal_syncs, node.status.rates.confirmed
+    confirms_max = syncs * (node.status.connections + 1)
+    return syncs * node.sync_time_s > 1 / 2 and syncs / 3 <= confirms <= confirms_max
 
 
 def _group_json(group: LocalGroupStatus) -> JsonObject:
