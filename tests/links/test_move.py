@@ -206,6 +206,16 @@ def test_a_worker_that_polls_answers_callers_at_the_old_broker(brokers, leveret_
     assert ctl(brokers.folder, "list_queues", "-q", "name").output.split() == ["jobs", "newest"]
 
 
+@pytest.mark.parametrize(
+    ("kind", "is_durable", "count"),
+    [("classic", True, 1), ("classic", False, 0), ("quorum", True, 0)],
+)
+def test_the_plan_says_that_confirms_of_classic_queues_get_slower(kind, is_durable, count) -> None:
+    queues = [{"vhost": "/", "name": name, "type": kind, "durable": is_durable} for name in "ab"]
+
+    assert count == sum("safer and slower" in one for one in find_cautions(queues, [], []))
+
+
 def test_the_plan_names_what_must_switch_together() -> None:
     listed = {
         "plain": {},

@@ -20,7 +20,7 @@ _PRIVATE_QUEUE_NAME: Final = re.compile(r"^amq\.|^[0-9a-f-]{36}$|^celeryev\.|\.p
 def find_cautions(
     queues: Sequence[Json], exchanges: Sequence[Json], bindings: Sequence[Json]
 ) -> Iterator[str]:
-    """Say what must switch together or drain first. The lists include temporary queues."""
+    """Say what gets slower, must switch together or drain. The lists include temporary queues."""
     temporary = {
         (q["vhost"], q["name"]) for q in queues if q.get("exclusive") or q.get("auto_delete")
     }
@@ -29,6 +29,14 @@ def find_cautions(
             "what a program sends to a permanent queue here waits until that queue's consumers "
             "switch. If callers get their replies in such a queue, or as mandatory messages, "
             "switch them together with their service"
+        )
+    if any(
+        q.get("type") == "classic" and q.get("durable") and not q.get("exclusive") for q in queues
+    ):
+        yield (
+            "confirms of durable classic queues get safer and slower, because here they wait for "
+            "the disk. To measure that, run `leveret perf --window 1`. With the policy key "
+            "`durability: written`, they don't wait, but a power cut may lose the newest messages"
         )
     bound: dict[QueueKey, set[QueueKey]] = defaultdict(set)
     for one in bindings:
