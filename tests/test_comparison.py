@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
-from tests.benchmarks import bench_streams, bench_tasks, bench_workflows
+from tests.benchmarks import bench_ordinary, bench_streams, bench_tasks, bench_workflows
 from tests.benchmarks.comparison import (
     LEVERET,
     LOADS,
@@ -76,6 +76,27 @@ def test_the_readme_shows_the_weakest_load_with_its_spread(tmp_path: Path) -> No
         "| Each message to five queues, one node | RabbitMQ | **0.40 times** "
         "| median of 3 rounds (0.36 to 0.50) |"
     ) in write_readme.table(page.read_text()).splitlines()
+
+
+def test_the_readme_shows_ordinary_programs_beside_both_kinds_of_queue(tmp_path: Path) -> None:
+    page, before = tmp_path / "figures.md", write_readme.FIGURES.read_text()
+    page.write_text(before)
+    classic = {bench_ordinary.OURS: [500, 600, 700], bench_ordinary.THEIRS: [1000] * 3}
+    both = {**classic, (LEVERET, "quorum"): [400] * 3, (RABBITMQ, "quorum"): [200] * 3}
+    rates = {f"{load}, one node": both for load in bench_ordinary.PROGRAMS}
+    rates |= {f"{load}, one node": classic for load in bench_ordinary.CELERY_LOADS}
+    rates["Weakest, three nodes"] = {**both, bench_ordinary.OURS: [100] * 3}
+
+    bench_ordinary.save(page, rates, version="4.2.5", seconds=1, sync_ms=2)
+
+    after = page.read_text()
+    table = write_readme.table(after)
+    for load in write_readme.ORDINARY_HEADLINES:
+        assert f"{load} | RabbitMQ's classic queues | **0.60 times** | median of 3 rounds" in table
+    assert "reply, one node, slow disk | RabbitMQ's quorum queues | 2.00 times" in table
+    assert "Weakest, three nodes, slow disk | RabbitMQ's classic queues | **0.10 times**" in table
+    old, new = (write_readme.section_of(one, write_readme.ORDINARY) for one in (before, after))
+    assert before.replace(old, new) == after
 
 
 def test_each_round_reverses_the_order_of_the_contenders() -> None:

@@ -17,6 +17,10 @@ runs one load on one broker, and prints where the nodes spend their CPU time.
 
 measures a running broker, given the address of each node and the IDs of its processes.
 
+    python tests/benchmarks/bench_brokers.py --baseline ../old/.venv/bin/python --seconds 1
+
+compares this version of Leveret with another one.
+
     python tests/benchmarks/bench_brokers.py --declares 1000
 
 has both brokers declare as many replicated queues, by 20 connections that wait for each answer.
@@ -27,8 +31,8 @@ from __future__ import annotations
 import argparse
 import os
 import select
+import shutil
 import signal
-import statistics
 import sys
 import tempfile
 import time
@@ -68,8 +72,10 @@ from tests.benchmarks.comparison import (
     table_of,
 )
 from tests.benchmarks.single_requests import measure_requests
+from tests.benchmarks.slow_disk import measure_sync_ms
 from tests.benchmarks.traffic import SILENCE_S, Client, cpu_seconds, measure
 
+BASELINE = "baseline"
 DECLARERS = 20
 SAVED_ROUNDS_MIN = 3
 START_WITHIN_S = 120.0
@@ -106,18 +112,6 @@ def declare_many(urls: list[str], count: int, pids: list[int]) -> str:
     return f"{count} queues in {took:.1f} s: {rate:.0f} a second, {cpu_ms:.1f} ms of CPU each"
 
 
-def measure_sync_ms() -> float:
-    """Return the median time to write and sync a block. It limits the loads with a window of 1."""
-    durations_s = []
-    with tempfile.TemporaryFile() as file:
-        for _ in range(200):
-            started_s = time.monotonic()
-            os.pwrite(file.fileno(), bytes(4096), 0)
-            os.fdatasync(file.fileno())
-            durations_s.append(time.monotonic() - started_s)
-    return statistics.median(durations_s) * 1e3
-
-
 def processes_of(cluster: ProcessCluster) -> list[int]:
     """Return the IDs of the nodes' processes. RabbitMQ's are a shell and its children."""
     groups = [node.pid for node in cluster.nodes]
@@ -132,18 +126,23 @@ def processes_of(cluster: ProcessCluster) -> list[int]:
 
 
 @contextmanager
-def running(count: int, options: argparse.Namespace) -> Iterator[dict[str, ProcessCluster]]:
-    """Run a cluster of `count` nodes for each of the chosen brokers."""
+def running(
+    count: int, options: argparse.Namespace, disks: Sequence[Path] = ()
+) -> Iterator[dict[str, ProcessCluster]]:
+    """Run a cluster of `count` nodes for each of the chosen brokers, each node on its disk."""
     with ExitStack() as stack:
         clusters: dict[str, ProcessCluster] = {}
         for name in options.brokers:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="leveret-bench-")))
             cluster: ProcessCluster
-            if name == LEVERET:
+            if name in {LEVERET, BASELINE}:
                 cluster = LeveretCluster(
                     folder, LoopbackHosts(count), count=count, settings=options.set
                 )
-                if options.profile:
+                if name == BASELINE:
+                    for node in cluster.nodes:
+                        node.arguments[node.arguments.index(sys.executable)] = options.baseline
+                elif options.profile:
                     profiled_node.install(cluster)
             elif name == RABBITMQ:
                 cluster = RabbitCluster(folder, count=count, program=options.program)
@@ -151,6 +150,8 @@ def running(count: int, options: argparse.Namespace) -> Iterator[dict[str, Proce
                 cluster = jetstream.NatsCluster(folder, count=count)
             else:
                 continue
+            for node, disk in zip(cluster.nodes, disks, strict=False):
+                node.folder.symlink_to(shutil.move(node.folder, disk / f"{name}-{count}"))
             clusters[name] = stack.enter_context(closing(cluster))
             cluster.launch()
         for name, cluster in clusters.items():
@@ -175,7 +176,7 @@ def measure_load(
         return measure_requests(urls, load, **common)
     if name == NATS:
         return jetstream.measure_jetstream(urls, load, writes_singly=options.write_singly, **common)
-    quorum = name != LEVERET and load.uses_quorum_queues
+    quorum = name not in {LEVERET, BASELINE} and load.uses_quorum_queues
     return measure(urls, load, quorum=quorum, writes_singly=options.write_singly, **common)
 
 
@@ -211,7 +212,7 @@ def compare(loads: Sequence[Load], options: argparse.Namespace) -> list[Row]:
     return rows
 
 
-def parse_options() -> argparse.Namespace:
+def parse_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
     add = parser.add_argument
     add("urls", nargs="*", help="the nodes of a running broker")
@@ -223,6 +224,7 @@ def parse_options() -> argparse.Namespace:
         choices=(LEVERET.lower(), RABBITMQ.lower(), NATS.lower()),
         help="run only this broker",
     )
+    add("--baseline", metavar="PYTHON", help="compare only with the Leveret of this Python")
     add("--seconds", type=float, default=5, help="the duration of each load")
     add("--rounds", type=int, default=SAVED_ROUNDS_MIN, help="how often each load runs")
     add("--settle", type=float, default=SETTLE_S, help="seconds to wait after a cluster's start")
@@ -232,12 +234,14 @@ def parse_options() -> argparse.Namespace:
     add("--declares", type=int, help="declare so many replicated queues instead")
     add("--save", type=Path, help="the page that gets the table and its plot")
     add("--rabbitmq", type=Path, default=PROGRAM.parent, help="the folder of its rabbitmq-server")
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     if options.rounds < (SAVED_ROUNDS_MIN if options.save else 1):
         parser.error(f"--rounds must be at least 1, and with --save at least {SAVED_ROUNDS_MIN}")
     options.program = options.rabbitmq / PROGRAM.name
     installed = (LEVERET, RABBITMQ, NATS) if jetstream.PROGRAM else (LEVERET, RABBITMQ)
     options.brokers = [name for name in installed if options.broker in {None, name.lower()}]
+    if options.baseline:
+        options.brokers = [LEVERET, BASELINE]
     if not options.brokers:
         parser.error("there is no nats-server. Install it: apt-get install nats-server")
     if RABBITMQ in options.brokers and not options.urls:
@@ -279,7 +283,7 @@ def main() -> None:
         print(f"the disk takes {sync_ms:.2f} ms for a sync", flush=True)
         rows = compare(loads, options)
         print(table_of(rows))
-        if options.save and len(loads) == len(LOADS) and not options.broker:
+        if options.save and len(loads) == len(LOADS) and not (options.broker or options.baseline):
             save(options.save, rows, seconds=options.seconds, sync_ms=sync_ms)
             print(f"saved in {options.save}")
 

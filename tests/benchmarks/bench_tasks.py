@@ -263,17 +263,22 @@ def running(
         yield caller, worker.pid, time.perf_counter() - begun
 
 
+def call(caller: subprocess.Popen[str], what: str, count: int) -> tuple[float, list[float]]:
+    """Have the caller run `count` tasks. Return the seconds for all, and for each if it waits."""
+    assert caller.stdin is not None
+    assert caller.stdout is not None
+    caller.stdin.write(f"{what} {count}\n")
+    caller.stdin.flush()
+    return json.loads(caller.stdout.readline())
+
+
 def measure(
     caller: subprocess.Popen[str], worker: int, broker: int, what: str, count: int
 ) -> Figures:
     """One run of `count` tasks."""
     pids = [caller.pid, worker, broker]
     before = [cpu_s(pid) for pid in pids]
-    assert caller.stdin is not None
-    assert caller.stdout is not None
-    caller.stdin.write(f"{what} {count}\n")
-    caller.stdin.flush()
-    wall_s, times = json.loads(caller.stdout.readline())
+    wall_s, times = call(caller, what, count)
     used = [(cpu_s(pid) - old) / count * 1e6 for pid, old in zip(pids, before, strict=True)]
     at = [times[int(len(times) * part)] * 1000 if times else 0.0 for part in (0.5, 0.99)]
     return Figures(count / wall_s, *used, *at)

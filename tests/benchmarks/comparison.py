@@ -8,9 +8,11 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
 from pathlib import Path
 from statistics import median
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from leveret.perf.svg import SvgCanvas, log_axis
+
+T = TypeVar("T")
 
 LEVERET, RABBITMQ, NATS = "Leveret", "RabbitMQ", "NATS"
 COLORS = {LEVERET: "#0072b2", RABBITMQ: "#e69f00", NATS: "#009e73"}
@@ -182,7 +184,7 @@ def table_of(rows: Sequence[Row]) -> str:
     return "\n".join(lines)
 
 
-def in_turn(names: Iterable[str], round_number: int) -> list[str]:
+def in_turn(names: Iterable[T], round_number: int) -> list[T]:
     """Return the contenders' order in a round. Each round reverses the one before."""
     return list(names)[:: -1 if round_number % 2 else 1]
 
@@ -269,8 +271,6 @@ def plot_of(rows: Sequence[Row]) -> str:
 
 def save(page: Path, rows: Sequence[Row], *, seconds: float, sync_ms: float) -> None:
     """Put table and plot in the place of the page's section, and leave its other ones."""
-    processor = re.search(r"^model name\s*: (.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
-    machine = "unknown processor" if processor is None else processor[1].strip()
     peers = {
         f"{name} {one.version}": None
         for row in rows
@@ -279,8 +279,8 @@ def save(page: Path, rows: Sequence[Row], *, seconds: float, sync_ms: float) -> 
     }
     against = f" against {' and '.join(peers)}" if peers else ""
     about = (
-        f"Measured with `make bench`{against}, on an {machine} with "
-        f"{os.cpu_count()} cores, whose disk takes {sync_ms:.2f} ms for a sync. "
+        f"Measured with `make bench`{against}, on {describe_machine()}, "
+        f"whose disk takes {sync_ms:.2f} ms for a sync. "
         "All brokers were running during the whole measurement. "
         f"The figures are medians of {len(rows[0].rounds[LEVERET])} rounds. In a round, each load "
         f"ran for {seconds:g} s on each broker, and the next round reversed the brokers' order. "
@@ -301,11 +301,19 @@ def save(page: Path, rows: Sequence[Row], *, seconds: float, sync_ms: float) -> 
         "The rows with ÷ show Leveret's figure divided by that of the row above."
     )
     alternative = "Bars for each load: messages a second, and the median time to a delivery"
-    section = f"{HEADING}\n\n{about}\n\n![{alternative}]({PLOT})\n\n{table_of(rows)}\n\n"
-    text = page.read_text()
-    before, _, rest = text.partition(HEADING + "\n")
-    _, _, after = rest.partition("\n## ")
+    replace_section(page, HEADING, f"{about}\n\n![{alternative}]({PLOT})\n\n{table_of(rows)}")
     plot = page.parent / PLOT
     plot.parent.mkdir(exist_ok=True)
     plot.write_text(plot_of(rows))
-    page.write_text(before + section + (f"## {after}" if after else ""))
+
+
+def describe_machine() -> str:
+    processor = re.search(r"^model name\s*: (.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    name = "unknown processor" if processor is None else processor[1].strip()
+    return f"an {name} with {os.cpu_count()} cores"
+
+
+def replace_section(page: Path, heading: str, text: str) -> None:
+    before, _, rest = page.read_text().partition(heading + "\n")
+    _, _, after = rest.partition("\n## ")
+    page.write_text(f"{before}{heading}\n\n{text}\n\n" + (f"## {after}" if after else ""))

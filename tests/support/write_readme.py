@@ -2,7 +2,8 @@
 
     python -m tests.support.write_readme
 
-It shows the loads in HEADLINES, and the weakest everyday load against each peer.
+It shows the loads in HEADLINES and ORDINARY_HEADLINES, and the weakest everyday load against
+each peer.
 """
 
 from __future__ import annotations
@@ -42,6 +43,13 @@ HEADLINES = {
     (TASK_LOADS["Celery on Leveret"], "Celery on RabbitMQ"),
     ("Workflows of 100 steps, 20 at a time", "DBOS on PostgreSQL"),
 }
+ORDINARY = "Ordinary programs on a slow disk"
+ORDINARY_HEADLINES = {
+    "Request and reply, one node, slow disk",
+    "Waiting for each confirm, one node, slow disk",
+    "Unchanged Celery with `rpc://`, one node, slow disk",
+}
+"""These are shown beside both kinds of queue."""
 
 
 class Comparison(NamedTuple):
@@ -70,7 +78,9 @@ def with_spread(method: str, cell: str) -> str:
 def rows_of(figures: str, heading: str) -> list[list[str]]:
     """Return the cells of the widest table in a section, without its head."""
     tables = re.findall(r"(?:^\|.*\n)+", section_of(figures, heading), re.MULTILINE)
-    lines = max(tables, key=lambda table: table.partition("\n")[0].count("|")).splitlines()
+    lines = max(
+        tables, key=lambda table: table.partition("\n")[0].count("|"), default=""
+    ).splitlines()
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[2:]]
 
 
@@ -92,6 +102,19 @@ def compare_brokers(figures: str) -> Iterator[Comparison]:
                 number(ratios[3]),
                 with_spread(method, ratios[8]),
             )
+
+
+def compare_ordinary(figures: str) -> Iterator[Comparison]:
+    method = method_of(figures, ORDINARY)
+    for load, _, _, classic, _, quorum in rows_of(figures, ORDINARY):
+        for peer, cell in (
+            ("RabbitMQ's classic queues", classic),
+            ("RabbitMQ's quorum queues", quorum),
+        ):
+            if cell != "-":
+                yield Comparison(
+                    f"{load}, slow disk", peer, number(cell), with_spread(method, cell)
+                )
 
 
 def compare_tasks(figures: str) -> Iterator[Comparison]:
@@ -124,7 +147,13 @@ def compare_streams(figures: str) -> Iterator[Comparison]:
 def table(figures: str) -> str:
     comparisons = [
         comparison
-        for compare in (compare_brokers, compare_tasks, compare_workflows, compare_streams)
+        for compare in (
+            compare_brokers,
+            compare_ordinary,
+            compare_tasks,
+            compare_workflows,
+            compare_streams,
+        )
         for comparison in compare(figures)
     ]
     assert HEADLINES <= {(one.load, one.peer) for one in comparisons}
@@ -132,7 +161,7 @@ def table(figures: str) -> str:
     weakest = {one.peer: one.load for one in comparisons}
     lines = ["| Load | Compared with | Leveret's speed | Measured as |", "|---|---|---|---|"]
     for load, peer, speed, method in comparisons:
-        if (load, peer) in HEADLINES or load == weakest[peer]:
+        if (load, peer) in HEADLINES or load in {*ORDINARY_HEADLINES, weakest[peer]}:
             shown = f"**{speed:.2f} times**" if speed < 1 else f"{speed:.2f} times"
             lines.append(f"| {load} | {peer} | {shown} | {method} |")
     return "\n".join(lines) + "\n\n"
