@@ -21,6 +21,7 @@ from leveret.consensus.membership import Members
 from leveret.consensus.state.applier import HasLongCommands
 from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.table import OperationTable
+from leveret.node.members.cluster_clock import ClusterClock
 from leveret.server import boot, consensus_stack
 from leveret.storage import Journal
 from leveret.transport import NodeId, Peers
@@ -66,11 +67,11 @@ class ApplyRecorder:
                 f" {node_name} {(timestamp_ms, digest, reply)}"
             )
 
-    def check_time(self, node_name: str, group: Group) -> None:
+    def check_time(self, node_name: str, group: Group, clock: ClusterClock) -> None:
         """Check the time by which a leader expires, releases and deletes messages."""
         if group.is_leader and not self.problems and (true_ms := self.true_time_ms()) is not None:
             error_ms = group.now_ms() - true_ms
-            if abs(error_ms) > TIME_ERROR_MAX_MS:
+            if max(error_ms, -error_ms - clock.corrections.margin_ms) > TIME_ERROR_MAX_MS:
                 self.problems.append(
                     f"group {group.group_id}: the time of {node_name} is off by {error_ms} ms"
                 )
@@ -122,8 +123,9 @@ class InstrumentedReplicas(Replicas):
         super().__init__(machines=machines, **arguments)
         for machine in machines:
             _count_snapshot_installs(machine, process.apply_recorder)
+        clock = arguments["wall_clock_ms"].__self__
         for group in self.groups:
-            check = partial(process.apply_recorder.check_time, process.name, group)
+            check = partial(process.apply_recorder.check_time, process.name, group, clock)
             group.on_applied(check)
         self.machines = tuple(machines)
         self.journal: Journal = arguments["journal"]

@@ -7,6 +7,7 @@ from collections import Counter
 from leveret.broker.queues.dead_letters import DeadLetterReason
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
+from leveret.consensus import ClockCorrections, LogDates
 from leveret.storage import SyncBarrier
 from leveret.transport import LapseCounter
 
@@ -36,6 +37,7 @@ class Alone:
     lapses = LapseCounter()
     sync_barrier = SyncBarrier()
     lapse_barrier = None
+    clock_corrections, dates = ClockCorrections(), LogDates()
 
     def __init__(self, clock_ms: int) -> None:
         self.machine = ShardMachine()

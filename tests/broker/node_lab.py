@@ -36,7 +36,7 @@ from leveret.broker.routing.router import RouterRegistry
 from leveret.catalog import Catalog, CatalogMachine
 from leveret.catalog.commands import AnyCommand, Bootstrap, RegisterNode
 from leveret.catalog.model import PasswordHash, Queue
-from leveret.consensus import Durability
+from leveret.consensus import ClockCorrections, Durability, LogDates
 from leveret.protocols.amqp091.connection import Amqp091Connection
 from leveret.protocols.amqp10.filters import compile_selector
 from leveret.protocols.stream.messages import to_stored_record
@@ -58,6 +58,7 @@ class Group:
         self.is_leader = True
         self.term = 1
         self.is_held = False
+        self.dates = LogDates()
         self.clock_ahead_ms = 0
         """How far the leader's clock was put forward."""
         self.entries: list[bytes] = []
@@ -256,6 +257,7 @@ class Lab:
             supervisor=cast("Supervisor", self.spawner),
             timers=self.timers,
             wall_clock_ms=wall_clock_ms,
+            clock_corrections=ClockCorrections(),
             access=AccessControl(
                 self.catalog.model, cache_key=b"k", in_thread=SYSTEM_ENVIRONMENT.in_thread
             ),

@@ -46,7 +46,7 @@ from leveret.broker.queues.protocol import AdjustPrefetch, DeliveriesWritten, Re
 from leveret.broker.queues.queue import QueueActor, QueueMessage
 from leveret.broker.queues.replicated.machine import Effect, ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
-from leveret.consensus import NEWEST_FORMAT
+from leveret.consensus import NEWEST_FORMAT, ClockCorrections, LogDates
 from leveret.storage import SyncBarrier
 from leveret.transport import LapseCounter
 from tests.broker.alone import Unrecorded
@@ -136,6 +136,7 @@ class Node:
     lapses = LapseCounter()
     sync_barrier = SyncBarrier()
     lapse_barrier = None
+    clock_corrections, dates = ClockCorrections(), LogDates()
 
     outdated_features: frozenset[int] = frozenset()
 

@@ -48,3 +48,30 @@ def test_a_new_leader_brings_no_time_along_that_the_log_never_had() -> None:
     stamps.reset_to_log()
 
     assert stamps.now_ms() == 2_000
+
+
+def test_timestamps_that_are_ahead_convert_to_their_dates_and_back() -> None:
+    clock = Clock(1_000_000)
+    stamps = GroupClock(clock, lambda: clock.now_ms / 1000)
+    stamps.advance_to(1_060_000)
+    dates = {}
+    for clock.now_ms in range(1_001_000, 2_500_000, 7_001):
+        dates[stamps.now_ms()] = clock.now_ms
+        stamps.advance_to(stamps.now_ms())
+
+    for timestamp_ms, date_ms in dates.items():
+        assert abs(stamps.dates.date_of(timestamp_ms) - date_ms) <= 2
+        assert (
+            0 <= timestamp_ms - stamps.dates.timestamp_at(stamps.dates.date_of(timestamp_ms)) <= 2
+        )
+
+
+def test_a_clock_that_was_behind_the_log_leaves_no_wrong_dates() -> None:
+    clock = Clock(1_000)
+    stamps = GroupClock(clock, lambda: 0)
+    stamps.advance_to(9_000_000)
+
+    clock.now_ms = 9_000_000
+    stamps.on_clock_step()
+
+    assert 9_000_000 == stamps.dates.date_of(9_000_000)

@@ -25,7 +25,8 @@ from leveret.consensus.errors import (
     MachineFailed,
     SafetyViolation,
 )
-from leveret.consensus.group.clock import SLEW_RATE, GroupClock
+from leveret.consensus.group.clock import CLOCK_TOLERANCE_MS, SLEW_RATE, GroupClock, LogDates
+from leveret.consensus.group.clock_corrections import ClockCorrections
 from leveret.consensus.group.group import Group
 from leveret.consensus.group.status import GroupStatus, PeerStatus
 from leveret.consensus.membership import Configuration, Members
@@ -39,11 +40,13 @@ from leveret.transport.formats import NEWEST_FORMAT as NEWEST_FORMAT
 from leveret.transport.formats import FormatVersions
 
 __all__ = [
+    "CLOCK_TOLERANCE_MS",
     "NEWEST_FORMAT",
     "SLEW_RATE",
     "BadEntry",
     "BadMessage",
     "BadSnapshot",
+    "ClockCorrections",
     "Command",
     "Configuration",
     "ConsensusError",
@@ -58,6 +61,7 @@ __all__ = [
     "GroupClock",
     "GroupConfig",
     "GroupStatus",
+    "LogDates",
     "MachineFailed",
     "Members",
     "PeerStatus",

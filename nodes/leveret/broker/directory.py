@@ -77,6 +77,7 @@ class ActorDirectory:
         """The running queue actors, by uid."""
         self.role_changes = PacedQueue(self._tell_role_changed)
         """The uids of the running queues that haven't yet been told of their shard's new leader."""
+        self._stale_timers = PacedQueue(self._fire_timer)
         self._exchanges: dict[tuple[str, str], Ref[PublishBatch]] = {}
         self.routing_states: dict[tuple[str, str], RoutingState] = {}
         """The routing state and counters of each running exchange actor."""
@@ -233,6 +234,14 @@ class ActorDirectory:
             if self.role_changes.waiting:
                 self.role_changes.handle_now(uid)  # An earlier leader must not get these effects.
             tell(ref, CommandsApplied(effects))
+
+    def on_clock_step(self) -> None:
+        """Make the queues set their timers again, because those run on the monotonic clock."""
+        self._stale_timers.extend(self.queue_actors)
+
+    def _fire_timer(self, uid: int) -> None:
+        if (ref := self.queue_actors.get(uid)) and uid not in self._quarantine_errors:
+            tell(ref, LeaderTimerFired())
 
     def _tell_role_changed(self, uid: int) -> None:
         ref = self.queue_actors.get(uid)

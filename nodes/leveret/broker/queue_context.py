@@ -56,6 +56,7 @@ class NodeQueueContext:
         self.prove_rules = services.catalog_guard.prove_rules
         self.lapses = services.lapses
         self.sync_barrier = services.sync_barrier
+        self.clock_corrections = services.clock_corrections
         self.now_ms = services.now_ms
         self.cluster_format = services.cluster_format
         self.after = services.timers.send_after

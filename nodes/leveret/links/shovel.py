@@ -214,7 +214,7 @@ class Shovel(Link):
             return "busy consumer" if is_own and not leader.wants_messages else "consumer"
         # Nobody can count the clients that poll at the source, so leave the backlog there.
         ready = leader.messages.ready.count if is_own else 0
-        is_polled = broker.now_ms() - leader.polled_ms < POLLER_LINGER_MS
+        is_polled = broker.now_ms() - leader.date_of(leader.polled_ms) < POLLER_LINGER_MS
         if not is_polled or ready > shovel.src_prefetch_count:
             return "none"
         return "busy consumer" if ready else "consumer"

@@ -406,7 +406,7 @@ async def _run_broker(
             peer_address = await nursery.start(stack.peers.run)
         async with supervise() as supervisor:
             cache_key = stack.environment.secure_random_bytes(32)
-            auth_chain = AuthChain(config, now_ms=stack.clock.now_ms, cache_key=cache_key)
+            auth_chain = AuthChain(config, clock=stack.clock, cache_key=cache_key)
             auth_chain.start(nursery)
             services = _build_services(stack, supervisor, timers, auth_chain, cache_key)
             listeners = ClientListeners(
@@ -566,6 +566,7 @@ def _build_services(
         supervisor=supervisor,
         timers=timers,
         wall_clock_ms=stack.clock.now_ms,
+        clock_corrections=stack.clock.corrections,
         create_queue_context=partial(
             NodeQueueContext,
             compile_selector,

@@ -266,7 +266,9 @@ def build_consensus_stack(
         replicas=replicas,
         catalog=catalog,
     )
+    clock.corrections.listeners += (group.member.clock.on_clock_step for group in replicas.groups)
     clock.start(
+        logged_ms=lambda: max(group.member.applier.timestamp_ms for group in replicas.groups),
         members=stack.one_member_per_machine,
         voters=lambda: replicas.groups[0].configuration.voters or membership.members,
     )

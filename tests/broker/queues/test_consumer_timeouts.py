@@ -6,6 +6,7 @@ import math
 
 from leveret.broker.queues.leader.consumer import Consumer
 from leveret.broker.queues.leader.consumer_timeouts import ACK_TIMEOUT_GRACE_MS, ConsumerTimeouts
+from leveret.consensus import ClockCorrections
 
 
 def consumer(*, own_ms: int | None = None, node_ms: int = 0) -> Consumer:
@@ -20,7 +21,7 @@ def consumer(*, own_ms: int | None = None, node_ms: int = 0) -> Consumer:
 
 
 def test_without_a_timeout_nothing_is_looked_at() -> None:
-    timeouts, holder = ConsumerTimeouts(None), consumer()
+    timeouts, holder = ConsumerTimeouts(None, ClockCorrections()), consumer()
     holder.held_messages[1] = 0
     timeouts.add_consumer(holder, 0)
 
@@ -37,7 +38,7 @@ def test_the_consumers_own_timeout_goes_before_the_queues_and_that_before_the_no
         (None, 0, 300, 300),
         (0, 200, 300, None),
     ]:
-        timeouts = ConsumerTimeouts(queue_ms)
+        timeouts = ConsumerTimeouts(queue_ms, ClockCorrections())
         timeouts.add_consumer(consumer(own_ms=own_ms, node_ms=node_ms), 0)
         assert timeouts.deadline_ms == (
             math.inf if due_ms is None else due_ms + ACK_TIMEOUT_GRACE_MS
@@ -45,7 +46,7 @@ def test_the_consumers_own_timeout_goes_before_the_queues_and_that_before_the_no
 
 
 def test_what_is_held_for_too_long_is_found_and_the_next_look_is_at_the_next_oldest() -> None:
-    timeouts, holder = ConsumerTimeouts(100), consumer()
+    timeouts, holder = ConsumerTimeouts(100, ClockCorrections()), consumer()
     timeouts.add_consumer(holder, 0)
     holder.held_messages.update({1: 0, 2: 50, 3: 60})
 
@@ -55,7 +56,7 @@ def test_what_is_held_for_too_long_is_found_and_the_next_look_is_at_the_next_old
 
 
 def test_what_is_handed_out_between_two_looks_is_found_in_time() -> None:
-    timeouts, holder = ConsumerTimeouts(100), consumer()
+    timeouts, holder = ConsumerTimeouts(100, ClockCorrections()), consumer()
     timeouts.add_consumer(holder, 0)
     due_ms = ACK_TIMEOUT_GRACE_MS + 100
     assert timeouts.find_overdue([holder], due_ms) == []
@@ -68,7 +69,7 @@ def test_what_is_handed_out_between_two_looks_is_found_in_time() -> None:
 
 
 def test_another_timeout_of_the_queue_holds_for_the_consumers_that_are_there() -> None:
-    timeouts, holder = ConsumerTimeouts(None), consumer()
+    timeouts, holder = ConsumerTimeouts(None, ClockCorrections()), consumer()
     timeouts.add_consumer(holder, 0)
     timeouts.set_queue_timeout(50, 10)
     assert timeouts.find_overdue([holder], 10) == []

@@ -88,6 +88,7 @@ class Group(Actor[GroupMessage]):
         self.group_id = member.group_id
         self.member = member
         member.wake = self.wake
+        self.dates = member.clock.dates
         self.now_ms = member.clock.now_ms
         """A function that returns the timestamp that a new log entry would get now."""
         self._heartbeats, self.is_quiesced = heartbeats, False

@@ -34,6 +34,7 @@ from leveret.broker.tracing.fingerprints import TASK_OUTCOMES_ROUTING_KEY
 from leveret.broker.tracing.recorder import TraceRecorder
 from leveret.catalog.delay_queues import delaying_exchange
 from leveret.catalog.model import Queue
+from leveret.consensus import ClockCorrections
 from leveret.storage import SyncBarrier
 from leveret.transport import Peers
 
@@ -70,6 +71,7 @@ class BrokerServices:
         "boot",
         "catalog",
         "catalog_guard",
+        "clock_corrections",
         "connection_counts",
         "consumer_timeout_ms",
         "counters",
@@ -112,6 +114,7 @@ class BrokerServices:
         supervisor: Supervisor,
         timers: TimerWheel,
         wall_clock_ms: Callable[[], int],
+        clock_corrections: ClockCorrections,
         create_queue_context: Callable[[BrokerServices], QueueContext],
         access: AccessControl,
         random_bytes: Callable[[int], bytes],
@@ -142,6 +145,8 @@ class BrokerServices:
         self.timers = timers
         self._durability = durability
         self.default_delivery_limit = default_delivery_limit
+        self.clock_corrections = clock_corrections
+        clock_corrections.listeners.append(directory.on_clock_step)
         self.now_ms = wall_clock_ms
         """Returns the cluster's time."""
         self.node = node
@@ -212,6 +217,10 @@ class BrokerServices:
         # The event exchange subscribes to the catalog after the routers do, so that a new binding
         # already routes the event that announces it.
         self.events = EventExchange(catalog, self.system_publisher, node=node, now_ms=wall_clock_ms)
+
+    def latest_ms(self) -> int:
+        """Return the latest time that can be true now. A stored wait starts from it."""
+        return self.now_ms() + self.clock_corrections.margin_ms
 
     def cluster_format(self) -> int:
         """Return the data format version that the cluster has agreed on."""

@@ -190,15 +190,16 @@ class EnqueueBatcher:
             is_always_traced = is_always_traced or batch.is_always_traced
         if is_always_traced or self._uid not in self._context.recorder.untraced_queues:
             self._context.recorder.on_published(self._uid, batches)
+        margin_ms = self._context.clock_corrections.margin_ms
         if features.bound and limit and self._context.cluster_format() >= Format.SYSTEM_QUEUES:
-            own = None if features.stream else read_attributes(records, features)
+            own = None if features.stream else read_attributes(records, features, margin_ms)
             command = machine.enqueue_bounded(
                 self._uid, records, publisher_ranges(batches), own, limit
             )
         elif features.stream is not None:
             command = machine.enqueue_stream(self._uid, records, publisher_ranges(batches))
         elif has_attributes:
-            attributes = read_attributes(records, features)
+            attributes = read_attributes(records, features, margin_ms)
             fields = self._uid, records, publisher_ranges(batches), attributes
             if limit is None or not self._can_admit_singly():
                 command = machine.enqueue_with_attributes(*fields, limit)

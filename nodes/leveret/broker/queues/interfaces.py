@@ -6,7 +6,7 @@ import itertools
 from collections import defaultdict, deque
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
-from leveret.consensus import Command, Durability
+from leveret.consensus import ClockCorrections, Command, Durability, LogDates
 
 from .features import DEFAULT_FEATURES
 
@@ -52,6 +52,8 @@ class QueueLog(Protocol):
     For a durable queue, this is a shard's Raft log. For a transient queue, it is a stand-in on the
     one node that stores the queue.
     """
+
+    dates: LogDates
 
     @property
     def is_durable(self) -> bool:
@@ -154,6 +156,7 @@ class QueueContext(Protocol):
     node: int
     dead_letter_counts: Counter[DeadLetterReason]
     """Counts of dead-lettered messages by reason, for metrics."""
+    clock_corrections: ClockCorrections
     drops: RecentDrops
     recorder: TraceRecorder
     lapses: LapseCounter

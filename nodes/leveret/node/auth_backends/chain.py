@@ -8,12 +8,13 @@ import trio
 
 from leveret.broker.outside_users import AuthBackend, ChainLink
 from leveret.node.configuration.sections import NodeConfig
+from leveret.node.members.cluster_clock import ClusterClock
 
 
 class AuthChain:
     """A node's back ends, in the order in which a login tries them."""
 
-    def __init__(self, config: NodeConfig, *, now_ms: Callable[[], int], cache_key: bytes) -> None:
+    def __init__(self, config: NodeConfig, *, clock: ClusterClock, cache_key: bytes) -> None:
         """Create the back ends. Each is imported only if it is used, because it needs an extra.
 
         cache_key: a random key, new at each start, for the digests of cached passwords.
@@ -23,7 +24,7 @@ class AuthChain:
         if config.auth.uses("oauth2"):
             from .oauth2 import OAuth2Backend  # noqa: PLC0415
 
-            backends["oauth2"] = oauth2 = OAuth2Backend(config.oauth2, now_ms)
+            backends["oauth2"] = oauth2 = OAuth2Backend(config.oauth2, clock)
             self._background_work.append(oauth2.provider.run)
         if config.auth.uses("http"):
             from .http_backend import HttpBackend  # noqa: PLC0415

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,6 +16,7 @@ from leveret.broker.outside_users import Grant, LoginAttempt
 from leveret.node.auth_rules.scopes import ScopeRules
 from leveret.node.auth_rules.signing_keys import SigningKey, read_key_file
 from leveret.node.configuration.auth_sections import OAuth2Section
+from leveret.node.members.cluster_clock import ClusterClock
 
 from .code_flow import CodeFlow
 from .openid_provider import OpenIdProvider
@@ -34,9 +35,9 @@ class OAuth2Backend:
 
     name = "oauth2"
 
-    def __init__(self, settings: OAuth2Section, now_ms: Callable[[], int]) -> None:
+    def __init__(self, settings: OAuth2Section, clock: ClusterClock) -> None:
         self._settings = settings
-        self._now_ms = now_ms
+        self._clock = clock
         self._file_keys = {kid: read_key_file(Path(path)) for kid, path in settings.signing_keys}
         self._aliases = dict(settings.scope_aliases)
         self.provider = OpenIdProvider(settings)
@@ -113,8 +114,8 @@ class OAuth2Backend:
         for name in claims.keys() & {"exp", "nbf"}:
             if type(claims[name]) not in {int, float} or abs(claims[name]) > 1e15:
                 raise LoginRefused(f"the token's claim '{name}' is not a time")
-        now_s = self._now_ms() / 1000
-        if claims.get("nbf", 0) > now_s + CLOCK_SKEW_S:
+        now_s = self._clock.now_ms() / 1000
+        if claims.get("nbf", 0) > now_s + self._clock.corrections.margin_ms / 1000 + CLOCK_SKEW_S:
             raise LoginRefused(f"the token becomes valid only in {claims['nbf'] - now_s:.0f} s")
         if "exp" not in claims:
             if self._settings.require_expiry:

@@ -12,23 +12,25 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection
-from typing import Final, NamedTuple
+from math import inf
+from typing import Final, NamedTuple, cast
 
 import trio
 
 from leveret.actors import current_turn
-from leveret.consensus import SLEW_RATE
+from leveret.consensus import CLOCK_TOLERANCE_MS, SLEW_RATE, ClockCorrections
 from leveret.transport import Format, Identity, NodeId, Peers
 
 log = logging.getLogger(__name__)
 
 CHANNEL: Final = "clock"
 POLL_INTERVAL_S: Final = 5.0
-UNSET_POLL_INTERVAL_S: Final = 0.2
-TOLERANCE_MS: Final = 2_000
-"""Clocks that differ by no more than this agree."""
-SLEW_MAX_MS: Final = 600_000
-"""A larger correction is applied at once: the machines have slept, or have had their time set."""
+UNSURE_POLL_INTERVAL_S: Final = 0.2
+DISPUTE_WAIT_S: Final = 5.0
+"""How long starting nodes whose clocks disagree wait for the others, which spares them a margin."""
+
+_Corrections = tuple[bool, int, Collection[tuple[int, int]]]
+"""The end of an answer from format 9 on: whether the time is disputed, its margin and its steps."""
 
 
 class Interval(NamedTuple):
@@ -42,6 +44,8 @@ class ClusterClock:
     """This node's view of the cluster's time.
 
     is_set: fires when the node has learned the time. Until then, `now_ms` is only its own guess.
+    is_disputed: whether no majority has agreed since the start. `now_ms` is then the earliest time
+        that can be true.
     problem: says what is wrong with this node's wall clock, if anything.
     """
 
@@ -49,34 +53,46 @@ class ClusterClock:
         self._me, self._peers, self._wall_clock_ms = me, peers, wall_clock_ms
         self._members: Callable[[], Collection[NodeId]] = tuple
         self._voters: Callable[[], Collection[NodeId]] = tuple
+        self._logged_ms: Callable[[], int] = int
+        self._wait_until_s = inf
         self._turn = current_turn()
         self._read_s = self._round_started_s = trio.current_time()
         self._offset = self._target = self._own_offset = wall_clock_ms() - self._read_s * 1000
         self._samples: dict[NodeId, Interval] = {}
         """The wall clocks in this round. Older ones would let errors in turn form a majority."""
         self.is_set = trio.Event()
+        self.is_disputed = False
+        self.corrections = ClockCorrections()
         self.problem = ""
         peers.on_message(CHANNEL, self._receive)
         peers.on_up(lambda _: self._poll())
+        peers.on_tick(self._check_for_jump)
 
     def start(
-        self, *, members: Callable[[], Collection[NodeId]], voters: Callable[[], Collection[NodeId]]
+        self,
+        *,
+        members: Callable[[], Collection[NodeId]],
+        voters: Callable[[], Collection[NodeId]],
+        logged_ms: Callable[[], int],
     ) -> None:
-        """Name the nodes whose majority corrects the time, and those whose majority can set it."""
-        self._members, self._voters = members, voters
+        """Name the nodes whose majority corrects the time, and those whose majority can set it.
+
+        logged_ms: returns the latest timestamp in this node's logs.
+        """
+        self._members, self._voters, self._logged_ms = members, voters, logged_ms
         self._poll()
 
     async def run(self) -> None:
         """Compare the clocks periodically, until cancelled."""
         while True:
-            await trio.sleep(POLL_INTERVAL_S if self.is_set.is_set() else UNSET_POLL_INTERVAL_S)
+            await trio.sleep(POLL_INTERVAL_S if self._is_agreed() else UNSURE_POLL_INTERVAL_S)
             # A round stays open until a majority has answered, so that slow links count, too.
             members = self._members()
             is_complete = 2 * len(self._samples_of(members)) > len(members)
-            self._poll(is_new_round=is_complete and self.is_set.is_set())
+            self._poll(is_new_round=is_complete and self._is_agreed())
 
     def now_ms(self) -> int:
-        """Return the milliseconds since 1970. Only a large correction makes them decrease."""
+        """Return the milliseconds since 1970. Only a step back makes them decrease."""
         now_s = self._turn.now_s()
         if now_s != self._read_s or not self._turn.is_running:
             if error := self._target - self._offset:
@@ -84,14 +100,21 @@ class ClusterClock:
                 self._offset += step if error > step else max(error, -step)
             self._read_s = now_s
             jump_ms = self._wall_clock_ms() - now_s * 1000 - self._own_offset
-            if not -TOLERANCE_MS <= jump_ms <= TOLERANCE_MS:
+            if not -CLOCK_TOLERANCE_MS <= jump_ms <= CLOCK_TOLERANCE_MS:
                 self._poll(is_new_round=True)
         return int(now_s * 1000 + self._offset)
+
+    def _is_agreed(self) -> bool:
+        return self.is_set.is_set() and not self.is_disputed
+
+    def _check_for_jump(self) -> None:
+        """Spare an idle node's next message the old time, which lasts until the peers answer."""
+        self.now_ms()
 
     def _poll(self, *, is_new_round: bool = False) -> None:
         now_s = trio.current_time()
         own = self._wall_clock_ms() - now_s * 1000
-        if abs(jump_ms := own - self._own_offset) > TOLERANCE_MS:
+        if abs(jump_ms := own - self._own_offset) > CLOCK_TOLERANCE_MS:
             is_new_round = True
             fields = {"node": self._me.name, "seconds": round(jump_ms / 1000)}
             log.warning("the clock of this node has jumped", extra=fields)
@@ -109,19 +132,36 @@ class ClusterClock:
         now_ms = self.now_ms()
         match message:
             case (float(asked_s),):
-                answer = asked_s, self._wall_clock_ms(), now_ms, self.is_set.is_set()
-                self._peers.send(node, CHANNEL, answer)
-            case (float(asked_s), int(wall_ms), int(time_ms), is_set):
+                answer = asked_s, self._wall_clock_ms(), now_ms, self._is_agreed()
+                more = self.is_disputed, self.corrections.margin_ms, list(self.corrections.steps)
+                self._peers.send(
+                    node, CHANNEL, answer + more if self._knows_steps(node) else answer
+                )
+            case ("stepped", int(time_ms)):
+                # The peer's next commands have a smaller margin, so this can't wait for a poll.
+                if (step_ms := min(time_ms - now_ms, self.corrections.margin_ms)) > 0:
+                    self._step_to(self._offset + step_ms)
+                self._poll(is_new_round=self._is_agreed())
+            case (float(asked_s), int(wall_ms), int(time_ms), is_agreed, *rest):
                 if asked_s >= self._round_started_s:
                     self._samples[node] = _measure(wall_ms, asked_s)
-                    self._update(_measure(time_ms, asked_s) if is_set else None)
+                    is_disputed, margin_ms, steps = cast("_Corrections", rest or (False, 0, ()))
+                    time = _measure(time_ms, asked_s) if is_agreed or is_disputed else None
+                    if time and not self.is_set.is_set():
+                        self.corrections.margin_ms = margin_ms
+                        self.corrections.steps.extend(steps)
+                        self._set(time, is_disputed=is_disputed)
+                    self._update(time)
+
+    def _knows_steps(self, node: NodeId) -> bool:
+        return min(self._me.newest_format, self._peers.newest_format(node)) >= Format.CLOCK_STEPS
 
     def _update(self, peer_time: Interval | None) -> None:
         """Act on the samples. `peer_time` is the cluster's time according to a running node."""
-        if not self.is_set.is_set():
-            if (first_time := peer_time or self._find_first_time()) is None:
+        if not self._is_agreed():
+            self._seek_agreement(peer_time)
+            if not self._is_agreed():
                 return
-            self._set(first_time)
         members = self._members()
         formats = map(self._peers.newest_format, members)
         older_count = sum(0 < one < Format.CLUSTER_CLOCK for one in formats)
@@ -133,38 +173,74 @@ class ClusterClock:
         earliest = sorted(one.low for one in samples)[-quorum]
         latest = sorted(one.high for one in samples)[quorum - 1]
         self._target = min(max(self._target, earliest), latest)
-        if abs(self._target - self._offset) > SLEW_MAX_MS:
-            self._offset = self._target
+        if abs(self._target - self._offset) > CLOCK_TOLERANCE_MS:
+            self._step_to(self._target)
         elif peer_time is not None:  # catch up, if this machine alone has slept
             self._offset = max(self._offset, min(peer_time.low, earliest))
         error_ms = self._own_offset - self._target
         side = "ahead of" if error_ms > 0 else "behind"
         text = f"is {abs(error_ms) / 1000:,.0f} s {side} the cluster's time, so it is ignored"
-        self._report(text if abs(error_ms) > TOLERANCE_MS else "")
+        self._report(text if abs(error_ms) > CLOCK_TOLERANCE_MS else "")
 
-    def _find_first_time(self) -> Interval | None:
-        """Return the voters' median time, unless a missing voter has to settle a disagreement."""
-        voters = self._voters()
+    def _seek_agreement(self, peer_time: Interval | None) -> None:
+        """Take the voters' median time. While missing voters could move it, take the earliest."""
+        voters, now_s = self._voters(), trio.current_time()
         samples, quorum = self._samples_of(voters), len(voters) // 2 + 1
         if len(samples) < quorum:
-            return None
-        if len(samples) == len(voters) or any(
-            sum(low <= one.low <= high + TOLERANCE_MS for low, high in samples) >= quorum
-            for one in samples
-        ):
-            return Interval(*(sorted(bounds)[-quorum] for bounds in zip(*samples, strict=True)))
-        self._report("and those of the other running nodes disagree, so it waits for another node")
-        return None
+            return
+        lows, highs = map(sorted, zip(*samples, strict=True))
+        earliest, latest = Interval(lows[-quorum], highs[-quorum]), highs[quorum - 1]
+        gap_ms = lows[quorum - 1] - earliest.high
+        is_disputed = gap_ms > CLOCK_TOLERANCE_MS
+        if is_disputed:
+            self._wait_until_s = min(self._wait_until_s, now_s + DISPUTE_WAIT_S)
+            if now_s < self._wait_until_s and len(samples) < len(voters) and not self.is_disputed:
+                return
+        self._set(earliest, is_disputed=is_disputed)
+        if not self.is_disputed:
+            return
+        # The true time isn't before a stored entry, or before a peer's earliest time.
+        reached = max(self._logged_ms() - now_s * 1000, peer_time.low if peer_time else -inf)
+        self._step_to(min(max(self._offset, earliest.low, reached), latest))
+        self.is_disputed = is_disputed
+        self.corrections.margin_ms = int(latest - self._offset) if is_disputed else 0
+        if is_disputed:
+            self._report(
+                f"and those of the other running nodes disagree by {gap_ms / 1000:,.0f} s, so "
+                "messages may expire or become due that much too late"
+            )
+        else:
+            self.problem = ""
+            log.info("a majority of the nodes' clocks agrees again")
+            self._announce_step()
+
+    def _step_to(self, offset: float) -> None:
+        size_ms, self._offset, self._target = int(offset - self._offset), offset, offset
+        if self.is_disputed:
+            self.corrections.margin_ms = max(self.corrections.margin_ms - size_ms, 0)
+        if size_ms > CLOCK_TOLERANCE_MS:
+            self.corrections.steps.append((int(self._turn.now_s() * 1000 + offset), size_ms))
+        if abs(size_ms) > CLOCK_TOLERANCE_MS:
+            log.info("the cluster's time has stepped", extra={"seconds": round(size_ms / 1000)})
+            self._announce_step()
+
+    def _announce_step(self) -> None:
+        for node in filter(self._knows_steps, sorted(self._peers.up_nodes)):
+            self._peers.send(node, CHANNEL, ("stepped", self.now_ms()))
+        for listener in self.corrections.listeners:
+            listener()
 
     def _samples_of(self, nodes: Collection[NodeId]) -> list[Interval]:
         return [sample for node, sample in self._samples.items() if node in nodes]
 
-    def _set(self, time: Interval) -> None:
+    def _set(self, time: Interval, *, is_disputed: bool = False) -> None:
         if not self.is_set.is_set():
             is_plausible = time.low <= self._own_offset <= time.high
             self._offset = self._target = self._own_offset if is_plausible else time.low
-            self.problem = ""
+            self.is_disputed = is_disputed
             self.is_set.set()
+            for listener in self.corrections.listeners:
+                listener()
 
     def _report(self, text: str) -> None:
         if text and not self.problem:

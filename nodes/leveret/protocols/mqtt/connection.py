@@ -439,7 +439,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         """
         channel = self.channel
         self._channels_to_flush[ONLY_CHANNEL] = channel
-        now_ms = self.services.now_ms() if props else 0
+        now_ms = self.services.latest_ms() if props else 0
         publisher = (
             self._mqtt_session.client_id if self._mqtt_session.subscriptions.no_local_count else ""
         )
@@ -471,7 +471,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             self._is_next_retained = False
             return []
         self.permissions.authorize_publish(self._exchange, key)
-        route, now_ms = _encode_route(self._exchange, key), self.services.now_ms()
+        route, now_ms = _encode_route(self._exchange, key), self.services.latest_ms()
         copy = encode_retained_copy(route, packet.payload, packet.qos, packet.properties, now_ms)
         if self._retained.is_ready(self.vhost, key):
             return [self._publish_to_queue(RETAINED_STREAM, encode_stream_record(key, *copy))]

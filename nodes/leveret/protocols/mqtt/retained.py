@@ -223,7 +223,7 @@ class RetainedStore:
                 tell(actor, ResumeWork())
             return None
         if index is None or index.leader is not leader:
-            index = RetainedIndex(leader, shard)
+            index = RetainedIndex(leader, shard, self._services.now_ms)
         self._indexes[vhost] = index
         return index
 

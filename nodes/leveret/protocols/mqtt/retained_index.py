@@ -21,7 +21,7 @@ from .messages import parse_content_header
 from .topics import SortedKeys
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from leveret.amqp.fields import Value
     from leveret.broker.queues.leader.key_indexer import KeyedMessage
@@ -54,9 +54,10 @@ class RetainedIndex:
     The methods raise `DamagedEntry` while a message is being repaired.
     """
 
-    def __init__(self, leader: StreamLeader, shard: Shard) -> None:
+    def __init__(self, leader: StreamLeader, shard: Shard, now_ms: Callable[[], int]) -> None:
         self.leader = leader
         self._shard = shard
+        self._now_ms = now_ms
         self._keys = SortedKeys()
         self._sequences: dict[str, int] = {}
         self._deadlines: list[tuple[int, int, str]] = []
@@ -78,7 +79,7 @@ class RetainedIndex:
                 self._add(sequence)
                 self._next_sequence = sequence + 1
             yield
-        while self._deadlines and self._deadlines[0][0] <= self._shard.now_ms():
+        while self._deadlines and self._deadlines[0][0] <= self._now_ms():
             _, sequence, key = self._deadlines[0]
             if self._sequences.get(key) == sequence:
                 # A tombstone could overtake a newer message, and delete it too.
@@ -141,7 +142,7 @@ class RetainedIndex:
         headers = message.headers
         header, deadline_ms = headers.get(PROPERTIES_HEADER), headers[DEADLINE_HEADER]
         assert isinstance(deadline_ms, int), "only such messages are indexed"
-        if not isinstance(header, bytes) or 0 < deadline_ms <= self._shard.now_ms():
+        if not isinstance(header, bytes) or 0 < deadline_ms <= self._now_ms():
             return None
         try:
             parse_content_header(header)

@@ -140,7 +140,7 @@ class WillRegistry:
         key = topic_to_routing_key(will.topic, keeps_dots=self._keeps_dots)
         props = dict(will.properties)
         props.pop(Property.WILL_DELAY, None)
-        route, now_ms = encode_route(self._exchange, key), self._services.now_ms()
+        route, now_ms = encode_route(self._exchange, key), self._services.latest_ms()
         size = len(will.payload)
         if will.retain:
             copy = encode_retained_copy(route, will.payload, will.qos, props, now_ms)

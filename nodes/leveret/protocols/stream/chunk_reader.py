@@ -55,9 +55,9 @@ def is_property_true(properties: Mapping[str, str], name: str) -> bool:
     return properties.get(name, "").strip().lower() == "true"
 
 
-def resolve_offset(state: QueueState | None, spec: OffsetSpec) -> int:
+def resolve_offset(log: Shard, uid: int, spec: OffsetSpec) -> int:
     """Return the sequence number at which a subscription starts."""
-    if state is None:
+    if (state := log.queue_state(uid)) is None:
         return 1
     match spec.start:
         case OffsetType.FIRST:
@@ -67,7 +67,7 @@ def resolve_offset(state: QueueState | None, spec: OffsetSpec) -> int:
         case OffsetType.OFFSET:
             return max(min(spec.value + 1, state.next_sequence), state.first_sequence)
         case OffsetType.TIMESTAMP:
-            return _first_sequence_since(state, max(spec.value, 0))
+            return _first_sequence_since(state, log.dates.timestamp_at(max(spec.value, 0)))
     return state.next_sequence
 
 

@@ -147,8 +147,8 @@ class StreamRequestHandler:
                 return encode_map({"first_chunk_id": result.first_offset, **last}, i64)
             case frames.ResolveOffsetSpec():
                 queue = await self.find_replica(request.stream)
-                state = self._hub.shard_of(queue).queue_state(queue.uid)
-                return u16(frames.OffsetType.OFFSET) + u64(resolve_offset(state, request.spec) - 1)
+                sequence = resolve_offset(self._hub.shard_of(queue), queue.uid, request.spec)
+                return u16(frames.OffsetType.OFFSET) + u64(sequence - 1)
             case frames.Route():
                 await self.check_permission(request.super_stream, "write", kind="exchange")
                 return encode_list(

@@ -85,7 +85,7 @@ class StreamSubscription:
 
     def start(self, spec: OffsetSpec) -> None:
         """Start reading at the position that `spec` describes."""
-        self.position = resolve_offset(self.shard.queue_state(self.queue.uid), spec)
+        self.position = resolve_offset(self.shard, self.queue.uid, spec)
 
     def deliver(self, budget_bytes: int, *, version: int) -> int:
         """Send chunks while there is credit and budget; return the remaining budget."""
@@ -126,7 +126,7 @@ class StreamSubscription:
                     entries=chunk.entry_count,
                     size=chunk.size,
                     crc=chunk.crc,
-                    stamp_ms=chunk.timestamp_ms,
+                    stamp_ms=self.shard.dates.date_of(chunk.timestamp_ms),
                     reference_size=chunk.reference_size,
                     committed=committed,
                 )

@@ -255,6 +255,7 @@ class _MoveTask:
             leader.submit(machine.set_groups(self._destination.uid, {}), lambda _: None)
         attributes = read_attributes(records, features)
         attributes.clear_delays()
+        attributes.add_margin(leader.clock_margin_ms)
         limit = (features.max_length, features.max_length_bytes)
         if self._destination.uid == leader.uid:
             limit = (None, None)  # the queue's length doesn't change

@@ -59,12 +59,12 @@ def observe(leader: QueueLeader) -> QueueObservation:
         consumers=dispatcher.subscribed_count,
         unread=len(full) - len(at_limit),
         prefetch=max((one.prefetch or len(one.held_messages) for one in at_limit), default=0),
-        oldest_ms=min(since, default=0),
+        oldest_ms=leader.date_of(min(since, default=0)),
         slows_publishers=leader.lag.is_behind,
         most_held=max(held, default=0),
         idle_consumers=max(dispatcher.subscribed_count - len(held), 0) if is_shared else 0,
         requeues=leader.requeue_sample.highest_count(state),
-        polled_ms=leader.polled_ms,
+        polled_ms=leader.date_of(leader.polled_ms),
         dead_letters=leader.dead_letterer.waiting_count,
     )
 

@@ -127,10 +127,10 @@ def peek_message(
     return describe_record(position, sequence, status, record, body_bytes)._replace(
         redelivered=messages.ready.is_redelivered(sequence),
         returns=state.requeue_counts.get(sequence, 0),
-        due_ms=state.attribute("due", sequence) if status == "delayed" else 0,
-        expires_ms=state.attribute("deadline", sequence),
+        due_ms=leader.date_of(state.attribute("due", sequence)) if status == "delayed" else 0,
+        expires_ms=leader.date_of(state.attribute("deadline", sequence)),
         holder=None if holder is None else holder.key,
-        held_since_ms=0 if holder is None else holder.held_messages[sequence],
+        held_since_ms=0 if holder is None else leader.date_of(holder.held_messages[sequence]),
     )
 
 
@@ -172,7 +172,7 @@ class CountDelayed(LeaderAction[tuple[int, list[int]]]):
         """Reply at once. The times are in milliseconds since 1970."""
         leader.scan_new_messages()
         first = next_delayed(leader, self._count)
-        times = [leader.state.attribute("due", sequence) for sequence in first]
+        times = [leader.date_of(leader.state.attribute("due", sequence)) for sequence in first]
         self.reply((len(leader.messages.timers.delayed) + len(leader.dead_letterer.overdue), times))
 
     def execute_on_stream(self, leader: StreamLeader) -> None:

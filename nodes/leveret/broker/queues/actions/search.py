@@ -74,7 +74,11 @@ class SearchStep(LeaderAction[SearchStepResult]):
             for sequence, (at, offset, size) in state.live_from(self._after + 1):
                 if at != index:
                     index, entry = at, leader.read_entry(at)
-                    arrived_ms = payload_timestamp(entry) if self._is_replicated else None
+                    arrived_ms = (
+                        leader.dates.date_of(payload_timestamp(entry))
+                        if self._is_replicated
+                        else None
+                    )
                     # The entry may have to be read from disk.
                     self._matcher.work_done += 4 + (len(entry) >> 12)
                 yield sequence, entry[offset : offset + size], arrived_ms
@@ -100,7 +104,9 @@ class SearchStep(LeaderAction[SearchStepResult]):
             (
                 sequence,
                 record,
-                None if arrivals is None else arrivals.latest_arrival_time_ms(sequence) - 1000,
+                None
+                if arrivals is None
+                else leader.dates.date_of(arrivals.latest_arrival_time_ms(sequence) - 1000),
             )
             for sequence, record in leader.records_from(self._after + 1, self._cursor)
         )

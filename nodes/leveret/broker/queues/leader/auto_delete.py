@@ -48,8 +48,8 @@ class AutoDeleter:
         self._context = context
         self.last_used_ms = log.now_ms()
         """When a client last used the queue."""
-        self._grace_ends_ms: float = math.inf
-        """The time at which the queue is deleted if it still has no consumer."""
+        self._grace_started_ms: int | None = None
+        """The start of the period after which the queue is deleted if it has no consumer."""
         self._is_auto_delete_deferred = self._is_needed = False
         self.deadline_ms: float = 0
         """When `on_deadline` should be called next. Using the queue doesn't move it."""
@@ -77,7 +77,7 @@ class AutoDeleter:
 
     def start_grace_period(self) -> None:
         """Delete the queue soon, unless it has a consumer by then."""
-        self._grace_ends_ms, self.deadline_ms = self._log.now_ms() + GRACE_PERIOD_MS, 0
+        self._grace_started_ms, self.deadline_ms = self._log.now_ms(), 0
 
     def on_consumer_left(
         self, subscribed_before: int, on_done: Callable[[object], None] | None = None
@@ -101,12 +101,16 @@ class AutoDeleter:
         if self._features.is_delay_queue:
             self._check_delay_queue(now_ms)
             return
+        self.deadline_ms, end_of_wait = math.inf, self._context.clock_corrections.end_of_wait
         if self._dispatcher.subscribed_count:
-            self.deadline_ms = self._grace_ends_ms = math.inf
+            self._grace_started_ms = None
             return
-        self.deadline_ms = self._grace_ends_ms
+        if self._grace_started_ms is not None:
+            self.deadline_ms = end_of_wait(self._grace_started_ms, GRACE_PERIOD_MS, now_ms)
         if (expires_ms := self._features.expires_ms) is not None:
-            self.deadline_ms = min(self.deadline_ms, self.last_used_ms + expires_ms)
+            self.deadline_ms = min(
+                self.deadline_ms, end_of_wait(self.last_used_ms, expires_ms, now_ms)
+            )
         if self.deadline_ms <= now_ms:
             self.deadline_ms = now_ms + DELETE_RETRY_DELAY_MS
             self._rule_check.run(

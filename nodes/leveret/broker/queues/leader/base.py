@@ -56,6 +56,7 @@ class Leader(ABC):
         self.uid = uid
         self._features = features
         self._log = log
+        self.dates = log.dates
         self._context = context
         self._ref = ref
         self._sender = DeliverySender(
@@ -105,6 +106,15 @@ class Leader(ABC):
         """Submit a command for this queue to the log."""
         self._log.submit(command, done)
 
+    def date_of(self, time_ms: int) -> int:
+        """Return the date that is as far from now as `time_ms` is in the log's time. 0 stays 0."""
+        return time_ms and max(time_ms - self._log.now_ms() + self._context.now_ms(), 1)
+
+    @property
+    def clock_margin_ms(self) -> int:
+        """How much longer a stored wait must be, because the nodes' clocks disagree."""
+        return self._context.clock_corrections.margin_ms
+
     def outcome(self, reason: Reason, fate: Fate = "ended") -> int:
         """Return the outcome for a command that removes messages."""
         return outcome_of(reason, fate, version=self._context.cluster_format())
@@ -115,7 +125,7 @@ class Leader(ABC):
 
     def on_timer(self) -> None:
         """Record that the leader's timer has fired. The caller flushes afterwards."""
-        self._timer.on_fired()
+        self._timer.cancel()  # After a step of the clock, it is still set.
 
     def on_congestion_timer(self) -> None:
         """Record that congested nodes should be retried. The caller flushes afterwards."""

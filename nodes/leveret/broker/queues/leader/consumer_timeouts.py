@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Final
 
 from leveret.actors.pacing import STEP_MESSAGES_MAX
+from leveret.consensus import ClockCorrections
 
 from .consumer import Consumer
 
@@ -24,12 +25,13 @@ leader."""
 class ConsumerTimeouts:
     """Finds the consumers of a queue that have exceeded their ack timeout."""
 
-    def __init__(self, queue_timeout_ms: int | None) -> None:
+    def __init__(self, queue_timeout_ms: int | None, corrections: ClockCorrections) -> None:
         """Use `queue_timeout_ms` for consumers without their own timeout.
 
         If it is None, the default of the consumer's node applies.
         """
         self._queue_timeout_ms = queue_timeout_ms
+        self._corrections = corrections
         self.deadline_ms: float = math.inf
         """When `find_overdue` should be called next."""
         self._unchecked: list[Consumer] = []
@@ -64,12 +66,13 @@ class ConsumerTimeouts:
             if timeout_ms := self._timeout_of(consumer):
                 held = consumer.held_messages  # They are in the order of their delivery.
                 oldest_ms = next(iter(held.values()), now_ms)
-                if oldest_ms + timeout_ms <= now_ms:
+                if oldest_ms <= (late_ms := self._corrections.start_of_wait(timeout_ms, now_ms)):
                     times = [*held.values(), now_ms]
-                    count = bisect_right(times, now_ms - timeout_ms)
+                    count = bisect_right(times, late_ms)
                     late.append((consumer, list(islice(held, count))))
                     oldest_ms = times[count]
-                self.add_consumer(consumer, oldest_ms)
+                end_ms = self._corrections.end_of_wait(oldest_ms, timeout_ms, now_ms)
+                self._next_scan_ms = min(self._next_scan_ms, end_ms)
         del self._unchecked[:STEP_MESSAGES_MAX]
         self.deadline_ms = now_ms if self._unchecked else self._next_scan_ms
         return late

@@ -383,7 +383,7 @@ class DeadLetterer:
                         ref=cast("Ref[ConnectionMessage]", self._ref),
                         features=features,
                         reason=reason,
-                        now_s=self._log.now_ms() // 1000,
+                        now_s=self._context.now_ms() // 1000,
                         owner=self,
                         due_ms=self._state.attribute("due", sequence),
                         lines=self._lines,

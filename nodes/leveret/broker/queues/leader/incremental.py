@@ -124,10 +124,6 @@ class WakeTimer:
             max(time_ms - now_ms, 1) / 1000, self._ref, LeaderTimerFired()
         )
 
-    def on_fired(self) -> None:
-        """Record that the timer has fired."""
-        self._timer, self.due_ms = None, math.inf
-
     def cancel(self) -> None:
         """Cancel the timer."""
         if self._timer is not None:

@@ -33,7 +33,7 @@ from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.key_index import BUCKET_COUNT, hash_key
 from leveret.broker.queues.replicated.state import Location, QueueState
 from leveret.broker.stream_keys import DELETE_HEADER
-from leveret.consensus import Durability
+from leveret.consensus import ClockCorrections, Durability
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -117,6 +117,7 @@ class KeyIndexer:
         "_batch_count",
         "_buckets_to_compact",
         "_cached_entry",
+        "_corrections",
         "_hashes_to_compact",
         "_is_caught_up",
         "_is_compacting",
@@ -151,12 +152,14 @@ class KeyIndexer:
         ref: Ref[LeaderEvent],
         timer: WakeTimer,
         rule_check: RuleCheck,
+        corrections: ClockCorrections,
     ) -> None:
         """Continue where the replicated index ends. `ref` is the stream's actor."""
         self._state = state
         self._log = log
         self._ref = ref
         self._timer = timer
+        self._corrections = corrections
         self._rule_check = rule_check
         self.next_sequence = 1 if state.keys is None else state.keys.next_sequence
         """The first message that look-ups can't find yet."""
@@ -438,7 +441,8 @@ class KeyIndexer:
             message = self.read(sequence)
             if message is not None and message.is_tombstone and self._tombstone_ms is not None:
                 assert arrivals is not None
-                end_ms = arrivals.latest_arrival_time_ms(sequence) + self._tombstone_ms
+                arrived_ms = arrivals.latest_arrival_time_ms(sequence)
+                end_ms = self._corrections.end_of_wait(arrived_ms, self._tombstone_ms, now_ms)
                 if end_ms > now_ms:
                     self._next_tombstone_ms = end_ms
                     return

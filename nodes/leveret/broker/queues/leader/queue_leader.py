@@ -121,7 +121,7 @@ class QueueLeader(Leader):
         # The queue has delivered before, so give the previously active consumer time to reattach.
         if features.single_active_consumer and self._state.delivery_watermark > 1:
             self.dispatcher.single_active.deadline_ms = log.now_ms() + REATTACH_GRACE_MS
-        self._timeouts = ConsumerTimeouts(features.consumer_timeout_ms)
+        self._timeouts = ConsumerTimeouts(features.consumer_timeout_ms, context.clock_corrections)
         self.auto_deleter = AutoDeleter(
             uid, features, self.dispatcher, log=log, context=context, rule_check=self.rule_check
         )
@@ -434,7 +434,7 @@ class QueueLeader(Leader):
             if taken:
                 self._requeue_waiters = []
                 self._log.submit(
-                    machine.count_requeue(self.uid, to_ranges(taken), retry),
+                    machine.count_requeue(self.uid, to_ranges(taken), retry, self.clock_margin_ms),
                     partial(self._on_requeue_applied, taken, self._requeue_waiters),
                 )
                 # A consumer that takes over the whole queue must get these messages first.

@@ -328,7 +328,7 @@ class StreamLeader(Leader):
             case ("sequence", sequence):
                 found = sequence
             case ("time", time_ms) if state.arrivals is not None:
-                found = state.arrivals.first_since(time_ms)
+                found = state.arrivals.first_since(self.dates.timestamp_at(time_ms))
             case ("ago", span_ms) if state.arrivals is not None:
                 found = state.arrivals.first_since(max(self._log.now_ms() - span_ms, 0))
         return state.next_sequence if found is None else found
@@ -398,7 +398,12 @@ class StreamLeader(Leader):
         """The indexer of the stream's keys. The first use creates it."""
         if self._indexer is None:
             self._indexer = KeyIndexer(
-                self.state, self._log, self._ref, self._timer, self.rule_check
+                self.state,
+                self._log,
+                self._ref,
+                self._timer,
+                self.rule_check,
+                self._context.clock_corrections,
             )
         self._indexer.outcome = self._indexer.outcome or self.outcome("compacted")
         return self._indexer
@@ -475,11 +480,13 @@ class StreamLeader(Leader):
             span = state.first_sequence, self._truncating_through
             self.rule_check.run(partial(self._truncate, span, self._retention))
         elif self._retention.max_age_ms is not None and state.arrivals is not None:
-            over_ms = (
-                state.arrivals.latest_arrival_time_ms(state.first_sequence)
-                + self._retention.max_age_ms
+            now_ms = self._log.now_ms()
+            over_ms = self._context.clock_corrections.end_of_wait(
+                state.arrivals.latest_arrival_time_ms(state.first_sequence),
+                self._retention.max_age_ms,
+                now_ms,
             )
-            self._timer.wake_no_later_than(over_ms, self._log.now_ms())
+            self._timer.wake_no_later_than(over_ms, now_ms)
             self._next_to_expire = state.first_sequence
 
     def _truncate(self, span: tuple[int, int], retention: Retention) -> None:
@@ -500,7 +507,10 @@ class StreamLeader(Leader):
     def _first_within_max_age(self, state: QueueState) -> int:
         if self._retention.max_age_ms is None or state.arrivals is None:
             return 0
-        until = state.arrivals.first_after(self._log.now_ms() - self._retention.max_age_ms)
+        start_of_wait = self._context.clock_corrections.start_of_wait
+        until = state.arrivals.first_after(
+            start_of_wait(self._retention.max_age_ms, self._log.now_ms())
+        )
         return state.next_sequence if until is None else until
 
     def _first_within_max_bytes(self, state: QueueState) -> int:

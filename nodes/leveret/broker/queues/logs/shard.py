@@ -13,7 +13,7 @@ from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.balance import Totals
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.model import CatalogModel
-from leveret.consensus import Command, Configuration, Durability
+from leveret.consensus import Command, Configuration, Durability, LogDates
 from leveret.storage import ALL_RECORDS, EntryView
 from leveret.transport import LapseCounter
 
@@ -64,6 +64,10 @@ class ReplicatedGroup(Protocol):
     def barrier(self, on_done: Callable[[], None]) -> None:
         """Call `on_done` once this node has applied all entries committed before this call."""
 
+    @property
+    def dates(self) -> LogDates:
+        """Converts between the timestamps of entries and dates."""
+
     def now_ms(self) -> int:
         """Return the timestamp that a new log entry would get now."""
 
@@ -110,6 +114,7 @@ class Shard:
         self._group = group
         # Both are called for every message, so avoid a wrapper method.
         self.now_ms, self.submit = group.now_ms, group.submit
+        self.dates = group.dates
         self._machine = shard_machine
         self._on_effects = on_applied
         self._on_role_changed = on_role_changed

@@ -24,7 +24,7 @@ from leveret.broker.queues.replicated.machine import (
     settle,
 )
 from leveret.broker.queues.replicated.state import QueueState, Range
-from leveret.consensus import Command, Durability
+from leveret.consensus import Command, Durability, LogDates
 from leveret.storage import EntryView
 
 from .spill import SPILL_BYTES_MIN, SpilledEntries, SpillStore
@@ -48,6 +48,7 @@ class LocalTransientLog:
 
     leader: int
     is_durable = False
+    dates = LogDates()
     lapse_barrier = None
     is_leader = True
     leader_epoch = term = 0
@@ -219,6 +220,7 @@ class RemoteTransientLog:
     """
 
     is_durable = False
+    dates = LogDates()
     lapse_barrier = None
     is_leader = False
     leader_epoch = term = 0

@@ -350,12 +350,14 @@ def settle_and_report(uid: int, ranges: Iterable[Range], outcome: int = 0) -> by
     return _encode_command((SETTLE_AND_REPORT, uid, [*chain.from_iterable(ranges)]), outcome)
 
 
-def count_requeue(uid: int, ranges: Iterable[Range], retry: DelayedRetry | None = None) -> bytes:
+def count_requeue(
+    uid: int, ranges: Iterable[Range], retry: DelayedRetry | None = None, margin_ms: int = 0
+) -> bytes:
     """Return the command that counts a requeue of the messages in `ranges`.
 
-    retry: the delay before their redelivery, or None.
+    retry: the delay before their redelivery, or None. It is lengthened by `margin_ms`.
     """
-    wait = () if retry is None else (retry.min_ms, retry.max_ms)
+    wait = () if retry is None else [ms and ms + margin_ms for ms in (retry.min_ms, retry.max_ms)]
     return _encode_command(
         (COUNT_REQUEUE, uid, [bound for pair in ranges for bound in pair], *wait)
     )

@@ -76,6 +76,14 @@ class MessageAttributes:
         """Make the messages due at once. A due time tells the leader to negate `x-delay`."""
         self.delays = array("Q", map(bool, self.delays))
 
+    def add_margin(self, margin_ms: int) -> None:
+        """Lengthen each message's first wait: its delay, or else its TTL. A wait of 0 ms stays."""
+        for at, delay in enumerate(self.delays):
+            if delay > 1:
+                self.delays[at] += margin_ms
+            elif self.ttls[at] > 1:
+                self.ttls[at] += margin_ms
+
     def to_columns(self, timestamp_ms: int) -> AttributeColumns:
         """Return the columns that a queue stores for messages that arrive at `timestamp_ms`.
 
@@ -102,7 +110,9 @@ class MessageAttributes:
         return stored
 
 
-def read_attributes(records: Iterable[bytes], features: QueueFeatures) -> MessageAttributes:
+def read_attributes(
+    records: Iterable[bytes], features: QueueFeatures, margin_ms: int = 0
+) -> MessageAttributes:
     """Extract the attributes of messages that arrive at a queue with `features`."""
     attributes = MessageAttributes()
     for data in records:
@@ -126,6 +136,8 @@ def read_attributes(records: Iterable[bytes], features: QueueFeatures) -> Messag
         attributes.body_sizes.append(
             len(data) - body_at if features.max_length_bytes is not None else 0
         )
+    if margin_ms:
+        attributes.add_margin(margin_ms)
     return attributes
 
 

@@ -97,8 +97,11 @@ def _read(context: NodeContext, queue: Queue, sequence: int) -> tuple[Record, in
     state = context.services.queue_state(queue.uid)
     if state is None or (location := state.locate(sequence)) is None:
         return None
-    entry = context.services.logs.log_for(queue).read(location.entry)
-    arrived_ms = payload_timestamp(entry) if queue.shard else context.services.now_ms()
+    log = context.services.logs.log_for(queue)
+    entry = log.read(location.entry)
+    arrived_ms = (
+        log.dates.date_of(payload_timestamp(entry)) if queue.shard else context.services.now_ms()
+    )
     return Record(entry[location.offset : location.offset + location.size]), arrived_ms
 
 

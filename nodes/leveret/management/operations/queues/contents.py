@@ -28,7 +28,8 @@ async def sample_contents(context: NodeContext, queue: Queue, state: QueueState,
         return
     head = first = state.first_sequence
     if state.attribute("due", first):
-        times, now_ms = islice(state.times_from(first), DELAYED_SKIPPED_MAX), services.now_ms()
+        times = islice(state.times_from(first), DELAYED_SKIPPED_MAX)
+        now_ms = services.logs.log_for(queue).dates.timestamp_at(services.now_ms())
         head = next((sequence for sequence, _, due_ms in times if due_ms <= now_ms), 0)
     known = samples.get(queue.uid)
     version = head, state.next_sequence, state.live_count, size

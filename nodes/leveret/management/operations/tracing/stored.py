@@ -57,7 +57,8 @@ def _message_steps(
     logs, arrived_ms = context.services.logs, context.services.now_ms()
     state = logs.state(queue)
     if queue.shard and state is not None and (location := state.locate(message.sequence)):
-        arrived_ms = payload_timestamp(logs.log_for(queue).read(location.entry))
+        log = logs.log_for(queue)
+        arrived_ms = log.dates.date_of(payload_timestamp(log.read(location.entry)))
     events: list[tuple[EventKind, int]] = [("published", arrived_ms)]
     if message.holder is not None:
         events.append(("delivered", message.held_since_ms))
