@@ -13,6 +13,7 @@ from chaos.simulation import gray_failures, maintenance
 from chaos.simulation.delays import DELAY_KINDS
 from chaos.simulation.faults import FAULT_KINDS
 from chaos.simulation.mutations import MUTATIONS, mutated
+from chaos.simulation.odd_nodes import ODD_KINDS
 from chaos.simulation.scenario import simulate
 from chaos.simulation.seed_runner import SeedJob, SeedSummary, run_job, run_seeds
 
@@ -38,6 +39,7 @@ def _parse_fault_kinds(text: str) -> tuple[str, ...]:
         *maintenance.MAINTENANCE_KINDS,
         *gray_failures.GRAY_FAILURE_KINDS,
         *DELAY_KINDS,
+        *ODD_KINDS,
     )
     unknown = [kind for kind in kinds if kind not in known]
     if unknown:
@@ -61,6 +63,8 @@ def _parse_fault_kinds(text: str) -> tuple[str, ...]:
             f"{', '.join(DELAY_KINDS)} have their own clients, so they run without other faults. "
             "To combine faults, use lag, half-open and pause"
         )
+    if {*kinds} & {*ODD_KINDS} and {*kinds} - {*ODD_KINDS}:
+        raise click.BadParameter("an odd node needs healthy peers, so it runs without other faults")
     return kinds
 
 

@@ -20,6 +20,7 @@ from typing import Final
 from chaos.simulation.delays import DELAY_KINDS
 from chaos.simulation.faults import FAULT_KINDS
 from chaos.simulation.maintenance import MAINTENANCE_KINDS as PLANNED_WORK
+from chaos.simulation.odd_nodes import LAG_KINDS
 from chaos.simulation.replica_moves import PLACEMENT_KINDS as PLACED
 
 SCRIPTED: Final = "scripted"
@@ -484,10 +485,23 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "slow-disks-swap-leaders": Mutation(
         "a node with a slow disk gives its leaders to nodes that are just as slow",
-        SourceEdit(
-            _LEADER_BALANCER_TARGET + "_yield_to_faster_node", "self._disk.is_faster_on", "None"
-        ),
+        SourceEdit(_LEADER_BALANCER_TARGET + "_yield_to_faster_node", "self._is_faster_on", "None"),
         kinds=("all-disks-slow",),
+    ),
+    "slow-link-leads": Mutation(
+        "a node with a slow network keeps its leaders",
+        SourceEdit(_LEADER_BALANCER_TARGET + "tick", "self._links.is_slow_on(self._node)", "False"),
+        kinds=LAG_KINDS,
+    ),
+    "slow-node-keeps-lease": Mutation(
+        "a slow node renews its lease for routing, so each declaration must revoke it",
+        SourceEdit("leveret.transport.leases:Leases._renew", "self.is_wanted()", "True"),
+        kinds=LAG_KINDS,
+    ),
+    "slow-node-is-awaited": Mutation(
+        "a declaration waits until a slow node has applied it",
+        SourceEdit("leveret.catalog.apply_tracker:ApplyTracker.wait", "links.slow_nodes", "set()"),
+        kinds=LAG_KINDS,
     ),
     "no-relay": Mutation(
         "nobody relays a broken link",

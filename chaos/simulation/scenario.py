@@ -31,6 +31,7 @@ from chaos.simulation.faults import FAULT_KINDS, Nemesis, ScheduledFault, genera
 from chaos.simulation.load import generate_load
 from chaos.simulation.message_groups import GroupClients, uses_message_groups
 from chaos.simulation.network import NetworkConditions
+from chaos.simulation.odd_nodes import OddRun, OddScenario, generate_odd_scenario
 from chaos.simulation.route_changes import RouteClients
 from chaos.simulation.storage_invariants import StorageInvariants
 from chaos.simulation.stream_keys import StreamKeyClients, uses_stream_keys
@@ -82,6 +83,7 @@ class SimulationPlan:
     maintenance: planned maintenance steps, instead of faults.
     gray_failure: a slow disk or a broken link, instead of other faults.
     delays: a scenario with long delays and random timing settings, which has its own clients.
+    odd_node: a scenario in which one node must not slow down the others, also with its own clients.
     """
 
     seed: int
@@ -101,6 +103,7 @@ class SimulationPlan:
     maintenance: tuple[str, ...] = ()
     gray_failure: str = ""
     delays: DelayScenario | None = None
+    odd_node: OddScenario | None = None
 
     @property
     def has_stream_protocol(self) -> bool:
@@ -184,6 +187,13 @@ def generate_plan(
     kinds: the faults to choose from.
     nodes: the cluster's size; by default random, and usually three.
     """
+    if odd_node := generate_odd_scenario(seed, kinds):
+        return replace(
+            generate_plan(seed, kinds=(), nodes=nodes),
+            odd_node=odd_node,
+            network_conditions=NetworkConditions(),
+            release_installs=(),
+        )
     if delays := generate_delay_scenario(
         seed, kinds, is_default=kinds == FAULT_KINDS and nodes is None
     ):
@@ -377,7 +387,9 @@ async def _run_until_broken(
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch)
-        if plan.delays is None:
+        if plan.odd_node is not None:
+            problems += await OddRun(world, plan.odd_node, history).run()
+        elif plan.delays is None:
             problems += await _run_phases(world, plan, history)
         else:
             problems += await DelayRun(world, plan.delays, history).run()

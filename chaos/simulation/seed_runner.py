@@ -126,7 +126,7 @@ def run_job(job: SeedJob, run_model: Callable[[int], str] | None = None) -> Seed
         cpu_s=time.process_time() - started_s,
         counts=counts,
         faults=(
-            *map(str, filter(None, [planned.gray_failure, planned.delays])),
+            *map(str, filter(None, [planned.gray_failure, planned.delays, planned.odd_node])),
             *planned.maintenance,
             *(f"{f.at_s:.1f}:{f.kind}/{f.node}/{f.duration_s:.1f}" for f in planned.faults),
         ),

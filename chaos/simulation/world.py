@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import gc
 import hashlib
+import inspect
 import logging
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator
@@ -75,6 +76,8 @@ PASSWORD_HASH_S = 0.03
 """The simulated time that it takes to hash a password."""
 RESTART_DELAY_RANGE_S = (0.1, 0.6)
 """The range of the delay before a host restarts a node that has exited."""
+REFUSED_RESTART_DELAY_S = 3.0
+"""The extra delay if the node has refused to run. Each start costs much real time."""
 SMALL_TRANSPORT_CONFIG = TransportConfig(
     unfragmented_bytes_max=600, fragment_bytes=200, queue_congested_bytes=8 * 1024
 )
@@ -124,6 +127,10 @@ class SimulatedHost:
         """The setting `node.join` after the host has moved. It replaces `node.cluster`."""
         self.is_retired = False
         """Whether the host's node was removed from the cluster."""
+        self.may_exit = False
+        """Whether the node may refuse to run, for example with the folder of another cluster."""
+        self.foreign_recorder: ApplyRecorder | None = None
+        """Takes the place of the cluster's recorder while the disk belongs to another cluster."""
         self.node_id = NodeId(number)
         self.name = f"n{number}"
         self.address = f"127.0.0.{number}"
@@ -238,13 +245,16 @@ class SimulatedCluster:
                 host.start_allowed = trio.Event()
                 await host.start_allowed.wait()
             await self.run_node(host)
+            if host.may_exit and host.exit_text:
+                await trio.sleep(REFUSED_RESTART_DELAY_S)
             await trio.sleep(self._restart_rng.uniform(*RESTART_DELAY_RANGE_S))
 
     async def run_node(self, host: SimulatedHost) -> None:
         """Run a host's node once, until it exits or is killed."""
         host.start_count += 1
         self._has_run_old_release |= host.newest_format < Format.CLUSTER_CLOCK
-        process = host.process = SimulatedNodeProcess(host.name, host.address, self.apply_recorder)
+        recorder = host.foreign_recorder or self.apply_recorder
+        process = host.process = SimulatedNodeProcess(host.name, host.address, recorder)
         self.trace(f"{host.name} starts, life {host.start_count}")
 
         def on_ready(_: Endpoints) -> None:
@@ -284,7 +294,7 @@ class SimulatedCluster:
         text = "; ".join(f"{type(cause).__name__}: {cause}" for cause in causes)
         self.trace(f"{host.name} ended: {text}")
         host.exit_text = text
-        if host.is_retired:
+        if host.is_retired or host.may_exit:
             return
         if host.has_bad_disk and all(isinstance(cause, DISK_ERRORS) for cause in causes):
             self.expected_exit_count += 1
@@ -406,6 +416,8 @@ class SimulatedCluster:
 
     async def operate(self, node: NodeId, operation: Any, **arguments: object) -> Any:  # noqa: ANN401
         """Run an operation of `leveret ctl` in a node's process, or raise `OperationError`."""
+        if "vhost" in inspect.signature(operation.function).parameters:
+            arguments = {"vhost": "/", **arguments}
         process = self.hosts[node].process
         if process is not None and process.cluster_rpc is not None and process.is_serving:
             token = CURRENT_PROCESS.set(process)
@@ -415,7 +427,7 @@ class SimulatedCluster:
                     await trio.lowlevel.checkpoint()  # The process may be paused.
                     if not process.is_dead:
                         call: Callable[..., Awaitable[Any]] = process.cluster_rpc.call
-                        return await call(node, operation, timeout_s=10, vhost="/", **arguments)
+                        return await call(node, operation, timeout_s=10, **arguments)
             except ActorStopped:
                 pass
             finally:

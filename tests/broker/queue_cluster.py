@@ -152,6 +152,9 @@ class Node:
     def peers(self) -> set[int]:
         return self.up
 
+    def slow_nodes(self) -> set[int]:
+        return set()
+
     def known_nodes(self) -> set[int]:
         return set(NODES) - {self.node}
 

@@ -22,6 +22,7 @@ class LinksWithLeases:
 
     config = TransportConfig()
     up_nodes: Collection[int]
+    slow_nodes: frozenset[int] = frozenset()
 
     def __init__(self) -> None:
         self.routing_leases, self.delivery_leases = InstantLeases(), InstantLeases()

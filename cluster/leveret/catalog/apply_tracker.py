@@ -77,7 +77,7 @@ class ApplyTracker:
             return True
         for node in (asked := lagging_nodes & links.up_nodes):
             links.send(NodeId(node), CHANNEL, ("tell", index))
-        expected = asked - self._unresponsive_nodes - links.overdue_nodes
+        expected = asked - self._unresponsive_nodes - links.overdue_nodes - links.slow_nodes
         absent = {n for n in lagging_nodes - expected if self._assured_indexes.get(n, 0) < index}
         if not ((expected or absent) and links.config.waits_for_leases):
             return True

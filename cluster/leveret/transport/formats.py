@@ -77,6 +77,7 @@ class Format:
     FORK_TERMS: Final = 9  # entries without a timestamp are compared by their terms
     PENDING_CHANGES: Final = 9  # the answer to a quorum read names them
     CLOCK_STEPS: Final = 9
+    LINK_HEALTH: Final = 9
 
 
 @dataclass(frozen=True, slots=True)

@@ -126,6 +126,8 @@ class Leases:
     ) -> None:
         """duration_max_s: how long a lease may become if the links are slow."""
         self.lapses = LapseCounter()
+        self.is_wanted: Callable[[], bool] = lambda: True
+        """Returns whether this node should renew its lease."""
         self._links = links
         self._channel = channel
         self._node = node
@@ -202,15 +204,28 @@ class Leases:
             if self._links.newest_format(node) >= Format.LEASES:
                 self._links.send(node, self._channel, ("release",))
 
-    def _duration_s(self) -> float:
-        """Return how long a lease must last until a majority has answered the next request."""
+    def round_trip_s(self, node: NodeId) -> float:
+        """Return how long a peer took for its last answer, or has taken for the next one so far."""
+        grant = self._grants.get(node) or _Grant()
+        waited_s = 0.0 if grant.asked_s is None else trio.current_time() - grant.asked_s
+        return max(grant.round_trip_s, waited_s)
+
+    def majority_round_trip_s(self) -> float:
+        """Return how long most of the connected voters take to answer."""
+        return self._majority_s(self.round_trip_s)
+
+    def _majority_s(self, round_trip_s: Callable[[NodeId], float]) -> float:
         voters = self._voters()
         trips_s = [0.0] * (self._node in voters) + [
-            grant.round_trip_s
-            for node, grant in self._grants.items()
-            if node in voters and node in self._links.up_nodes
+            round_trip_s(node)
+            for node in self._links.up_nodes
+            if node in voters and node in self._grants
         ]
-        majority_s = _nth_lowest(trips_s or [0.0], len(trips_s) // 2 + 1)
+        return _nth_lowest(trips_s or [0.0], len(trips_s) // 2 + 1)
+
+    def _duration_s(self) -> float:
+        """Return how long a lease must last until a majority has answered the next request."""
+        majority_s = self._majority_s(lambda node: self._grants[node].round_trip_s)
         return min(LEASE_S + 2 * majority_s, self._duration_max_s)
 
     def _renew(self) -> None:
@@ -219,7 +234,7 @@ class Leases:
             grant = self._grants.setdefault(node, _Grant())
             if links.newest_format(node) < Format.LEASES:
                 grant.ends_s = now_s + LEASE_S if links.is_responsive(node) else -math.inf
-            elif grant.asked_s is None and duration_s:
+            elif grant.asked_s is None and duration_s and self.is_wanted():
                 grant.asked_s, grant.duration_s = now_s, duration_s
                 # The peer keeps only the last request, which may be for a shorter lease.
                 grant.ends_s = min(grant.ends_s, now_s + duration_s)

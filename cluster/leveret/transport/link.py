@@ -262,6 +262,16 @@ class Link:
         self._scope.cancel()
 
     @property
+    def received_bytes(self) -> int:
+        """The number of bytes that have arrived so far."""
+        return self._received_bytes
+
+    @property
+    def has_partial_message(self) -> bool:
+        """Whether only a part of a message has arrived."""
+        return self._decoder.buffered_bytes > 0
+
+    @property
     def queued_bytes(self) -> int:
         """The number of bytes not yet written. A partly written batch counts in full."""
         return self._batch_bytes + self._fragment_bytes + self._sending_bytes

@@ -38,6 +38,7 @@ from .join_frames import JOIN_CHANNEL
 from .join_server import JoinServer
 from .leases import Leases
 from .link import PAUSE_CHANNEL, Link, tick_interval_s
+from .link_health import LinkHealth
 from .listener import accept_forever, is_loopback, listen
 from .log_filter import RepeatedLogFilter
 from .relay import RELAY_CHANNEL, Tunnel, TunnelManager
@@ -113,6 +114,7 @@ class Peers:
         "config",
         "delivery_leases",
         "is_serving",
+        "link_health",
         "overdue_nodes",
         "routing_leases",
         "tls_files",
@@ -221,6 +223,9 @@ class Peers:
         # Routing goes on without a lease, only more slowly. Deliveries don't.
         self.routing_leases = leases("routing-lease", duration_max_s=LEASE_S)
         self.delivery_leases = leases("delivery-lease", duration_max_s=SLOW_LEASE_MAX_S)
+        self.link_health = LinkHealth(self, self._links, identity.node)
+        # Each declaration would have to wait until it has revoked a slow node's lease.
+        self.routing_leases.is_wanted = lambda: not self.link_health.is_slow
 
     def on_message(self, channel: str, handler: Callable[[NodeId, object], None]) -> None:
         """Call `handler(node, payload)` for each message on `channel`. One handler per channel."""
@@ -355,6 +360,11 @@ class Peers:
     def relay_by_node(self) -> dict[NodeId, NodeId]:
         """Maps each node that is reached through a relay to that relay."""
         return {node: link.via for node, link in self._links.items() if link.via is not None}
+
+    @property
+    def slow_nodes(self) -> frozenset[NodeId]:
+        """The other nodes whose network is so slow that clients shouldn't wait for them."""
+        return self.link_health.slow_nodes & self.up_nodes
 
     @property
     def silent_nodes(self) -> set[NodeId]:

@@ -83,6 +83,10 @@ class NodeQueueContext:
         """Return the nodes to which this node is connected."""
         return self._links.up_nodes
 
+    def slow_nodes(self) -> Collection[int]:
+        """Return the nodes whose network is far slower than that of the others."""
+        return self._links.slow_nodes
+
     def known_nodes(self) -> Collection[int]:
         """Return all other nodes, whether they are connected or not."""
         return self._links.known_nodes

@@ -234,13 +234,14 @@ class Group(Actor[GroupMessage]):
         """The last index that a saved snapshot covers, or 0 if there is no snapshot."""
         return self.member.retention.snapshot_index
 
-    def transfer_leadership(self, node: NodeId) -> bool:
+    def transfer_leadership(self, node: NodeId, *, waits_for_ack: bool = True) -> bool:
         """Start to transfer the leadership to `node`.
 
         Return False if this node isn't the leader, or if `node` is down.
         """
-        self.member.submissions.propose_all(self.member.engine, self.member.connected_nodes)
-        has_started = self.member.engine.transfer_leadership(node)
+        if waits_for_ack:  # Otherwise, the new entries would arrive too late.
+            self.member.submissions.propose_all(self.member.engine, self.member.connected_nodes)
+        has_started = self.member.engine.transfer_leadership(node, waits_for_ack=waits_for_ack)
         self.wake()
         return has_started
 

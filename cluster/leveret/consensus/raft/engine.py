@@ -439,12 +439,18 @@ class RaftEngine:
         """The last round from `start_read_round` that a majority has confirmed in this term."""
         return self._replication.confirmed_round() if self._core.is_leader else 0
 
-    def transfer_leadership(self, node: NodeId) -> bool:
-        """Start transferring the leadership to a connected voter. Return False if impossible."""
+    def transfer_leadership(self, node: NodeId, *, waits_for_ack: bool = True) -> bool:
+        """Start transferring the leadership to a connected voter. Return False if impossible.
+
+        waits_for_ack: if False, the voter campaigns with the entries that are on their way to it.
+            That saves a round trip, but another voter that has received more may refuse its vote.
+        """
         is_eligible = node in self.configuration.voters and node in self._links.connected_members
         if not self.is_ready or self.transferring_to is not None or not is_eligible:
             return False
         self.transferring_to, self._is_timeout_now_sent = node, False
+        if not waits_for_ack:
+            self._send_timeout_now(node)
         self._transfer_deadline_s = self._now_s() + self._config.election_timeout_s[1]
         self._needs_advance = True
         return True
@@ -595,5 +601,8 @@ class RaftEngine:
             not self._is_timeout_now_sent
             and self.match_indexes().get(target) == self._log.last_index
         ):
-            self._guard.send_now(target, TimeoutNow(self._core.term))
-            self._is_timeout_now_sent = True
+            self._send_timeout_now(target)
+
+    def _send_timeout_now(self, target: NodeId) -> None:
+        self._guard.send_now(target, TimeoutNow(self._core.term))
+        self._is_timeout_now_sent = True

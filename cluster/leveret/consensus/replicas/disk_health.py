@@ -67,6 +67,10 @@ class DiskHealth:
         is_slow, sync_s = self._peer_reports.get(node, (False, 0.0))
         return is_slow or sync_s > 2 * self.longest_sync_s
 
+    def is_hanging_on(self, node: NodeId) -> bool:
+        """Return whether another node reports that its disk hangs or is very slow."""
+        return self._peer_reports.get(node, (False, 0.0))[0]
+
     def is_faster_on(self, node: NodeId) -> bool:
         """Return whether another node's disk is at least twice as fast as this one."""
         return 2 * self._peer_reports.get(node, (False, 0.0))[1] < self._longest_single_sync_s

@@ -1,8 +1,8 @@
 """Balances the leadership of Raft groups across nodes, and hands it over at shutdown.
 
 Each group has a preferred leader, chosen by its placement or its number. That node requests the
-leadership, unless this would unbalance the load (see `leader_load`). A node whose disk is slow or
-short of space gives its groups to other nodes, and requests none until it has recovered.
+leadership, unless this would unbalance the load (see `leader_load`). A node with a slow disk, a
+slow link or too little space gives its groups to others, and requests none until it has recovered.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ LOAD_CHANNEL = "loads"
 TRANSFER_POLL_INTERVAL_S = 0.02
 """How often a stopping node checks whether its leadership transfer has finished."""
 
-SLOW_DISK_GRACE_S = 0.15
+SLOW_GRACE_S = 0.15
 """How long a node with a slow disk keeps leading its groups, in case the other nodes' disks turn
 out to be slow too."""
 
-SLOW_DISK_BACKOFF_RANGE_S = (30.0, 600.0)
-"""The minimum and maximum time before a node whose disk was repeatedly slow may request leadership
-again. The time doubles each time the disk turns slow again, and is reset once the disk has been
-fast for the maximum time."""
+SLOW_BACKOFF_RANGE_S = (30.0, 600.0)
+"""The minimum and maximum time before a node that was repeatedly slow may request leadership again.
+The time doubles each time the node turns slow again, and is reset once the node has been fast
+for the maximum time."""
 
 
 class LeaderBalancer:
@@ -61,9 +61,10 @@ class LeaderBalancer:
         self._groups = groups
         self._peers = peers
         self._disk = disk
+        self._links = peers.link_health
         self._slow_since_s: float | None = None
         self._slow_until_s = -math.inf
-        self._slow_disk_backoff_s = 0.0
+        self._slow_backoff_s = 0.0
         self._next_candidate: dict[int, int] = {}
         self._placement = placement
         self._draining_nodes = draining_nodes
@@ -111,7 +112,7 @@ class LeaderBalancer:
                     return
                 roomy = [node for node in connected if node not in self._low_nodes] or connected
                 self._start_transfer(
-                    group, [node for node in roomy if not self._disk.is_slow_on(node)] or roomy
+                    group, [node for node in roomy if not self._is_slow_on(node)] or roomy
                 )
             await trio.sleep(TRANSFER_POLL_INTERVAL_S)
 
@@ -124,8 +125,17 @@ class LeaderBalancer:
         rotation = self._next_candidate.get(group.group_id, group.group_id)
         # Move to the next candidate only if this transfer started.
         self._next_candidate[group.group_id] = rotation + group.transfer_leadership(
-            eligible[rotation % len(eligible)]
+            eligible[rotation % len(eligible)], waits_for_ack=not self._links.is_slow
         )
+
+    def _is_slow_on(self, node: NodeId) -> bool:
+        return self._disk.is_slow_on(node) or self._links.is_slow_on(node)
+
+    def _is_faster_on(self, node: NodeId) -> bool:
+        """Return whether `node` has the faster network or disk. A hanging disk weighs most."""
+        if self._links.is_slow_on(self._node) and not self._disk.is_slow:
+            return not self._disk.is_hanging_on(node)
+        return self._disk.is_faster_on(node)
 
     def _caught_up_voters(
         self, group: Group, *, lag_max: int | None = LEADERSHIP_TRANSFER_LAG_MAX
@@ -140,24 +150,24 @@ class LeaderBalancer:
     # Normal operation.
 
     def tick(self, now_s: float) -> None:
-        """Give up this node's leaderships while its disk is slow or short of space."""
+        """Give up this node's leaderships while it is slow or short of space."""
         self._disk.tick(now_s)
         if self._node in self._low_nodes:
             for group in self._groups:
                 if group.is_leader:
                     self._yield_to_node_with_room(group)
-        if not (self._disk.is_slow or self._disk.is_lagging):
+        if not (self._disk.is_slow or self._disk.is_lagging or self._links.is_slow_on(self._node)):
             self._slow_since_s = None
             return
         if self._slow_since_s is None:
-            minimum_s, maximum_s = SLOW_DISK_BACKOFF_RANGE_S
-            is_relapse = now_s < self._slow_until_s + self._slow_disk_backoff_s + maximum_s
-            self._slow_disk_backoff_s = (
-                min(max(2 * self._slow_disk_backoff_s, minimum_s), maximum_s) * is_relapse
+            minimum_s, maximum_s = SLOW_BACKOFF_RANGE_S
+            is_relapse = now_s < self._slow_until_s + self._slow_backoff_s + maximum_s
+            self._slow_backoff_s = (
+                min(max(2 * self._slow_backoff_s, minimum_s), maximum_s) * is_relapse
             )
             self._slow_since_s = now_s
         self._slow_until_s = now_s
-        if now_s - self._slow_since_s >= SLOW_DISK_GRACE_S:
+        if now_s - self._slow_since_s >= SLOW_GRACE_S:
             for group in self._groups:
                 if group.leader == self._node:
                     self._yield_to_faster_node(group)
@@ -173,16 +183,16 @@ class LeaderBalancer:
             self._start_transfer(group, caught_up)
 
     def _yield_to_faster_node(self, group: Group) -> None:
-        """Give up a group's leadership if the nodes with faster disks form a majority."""
+        """Give up a group's leadership if the faster nodes form a majority."""
         members = group.configuration
-        faster = sorted(
-            filter(self._disk.is_faster_on, self._peers.up_nodes & members.voters.keys())
-        )
+        faster = sorted(filter(self._is_faster_on, self._peers.up_nodes & members.voters.keys()))
         if not members.is_majority(len(faster)):
             return
         if group.is_leader:
-            if roomy := [node for node in faster if node not in self._low_nodes]:
-                self._start_transfer(group, roomy)
+            roomy = [node for node in faster if node not in self._low_nodes]
+            near = [node for node in roomy if not self._links.is_slow_on(node)]
+            if near or (roomy and self._disk.is_slow):
+                self._start_transfer(group, near or roomy)
         elif self._disk.longest_sync_s >= SLOW_TOTAL_S:
             # A transfer isn't possible until the first entry of this term is on disk.
             group.step_down()
@@ -202,8 +212,10 @@ class LeaderBalancer:
             self._shed_load(now_s)
             if (
                 self._disk.is_slow
+                or self._links.is_slow_on(self._node)
+                or self._links.may_turn_slow
                 or self._node in self._low_nodes
-                or now_s < self._slow_until_s + self._slow_disk_backoff_s
+                or now_s < self._slow_until_s + self._slow_backoff_s
             ):
                 continue
             for group in self._groups:
@@ -249,7 +261,7 @@ class LeaderBalancer:
         excluded = {
             *self._draining_nodes(),
             *self._low_nodes,
-            *filter(self._disk.is_slow_on, self._peers.up_nodes),
+            *filter(self._is_slow_on, self._peers.up_nodes),
         }
         eligible = {
             group.group_id: [node for node in self._caught_up_voters(group) if node not in excluded]

@@ -42,8 +42,8 @@ OLDER_NODE_TIMEOUT_MS: Final = 500
 SILENT_NODE_TIMEOUT_MS: Final = round(1000 * SILENT_REPORT_TIMEOUT_S)
 """The timeout for the report of a node that has probably failed.
 
-This applies if there is no link to the node, or if it has sent nothing since an unplanned leader
-change."""
+This applies if there is no link to the node, if its network is slow, or if it has sent nothing
+since an unplanned leader change."""
 NODE_TIMEOUT_MS: Final = 5_000
 """The timeout for the report of a node that appears to be healthy."""
 REATTACH_TIMEOUT_S: Final = 0.2
@@ -137,6 +137,7 @@ class LeaderRecovery:
             self.awaited_nodes.clear()
         elif self._waited_ms >= SILENT_NODE_TIMEOUT_MS:
             self.awaited_nodes &= {context.node, *context.peers()}
+            self.awaited_nodes.difference_update(context.slow_nodes())
             if not self._is_planned_handoff:
                 self.awaited_nodes &= {context.node, *self._responded_nodes}
         if self.awaited_nodes:

@@ -33,6 +33,7 @@ PEER_CHANNEL: Final = "admin"
 CONCURRENT_REQUESTS_MAX: Final = 64
 """The maximum number of requests from other nodes that may run at once. Further requests are
 refused."""
+SLOW_NODE_TIMEOUT_S: Final = 0.5
 
 
 class RemoteOperation(Protocol[R_co]):
@@ -81,6 +82,11 @@ class ClusterRpc:
     def connected_peers(self) -> list[NodeId]:
         """The IDs of the connected peers, sorted."""
         return sorted(self._links.up_nodes)
+
+    def survey_timeout_s(self, node: NodeId, timeout_s: float) -> float:
+        """Return how long a question to all nodes waits for `node`: briefly, if that is slow."""
+        is_slow = node in self._links.slow_nodes
+        return min(timeout_s, SLOW_NODE_TIMEOUT_S) if is_slow else timeout_s
 
     async def run(self) -> None:
         """Serve requests from other nodes, until cancelled."""

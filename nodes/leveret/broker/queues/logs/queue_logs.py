@@ -103,7 +103,7 @@ class QueueLogs:
             queue.home,
             lambda node, command: self._send(node, queue.uid, command),
             is_up=queue.home in self._links.up_nodes,
-            is_overdue=lambda: queue.home in self._links.overdue_nodes,
+            is_overdue=lambda: queue.home in self._links.overdue_nodes | self._links.slow_nodes,
         )
 
     def is_home_node(self, queue: Queue) -> bool:

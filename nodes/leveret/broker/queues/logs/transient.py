@@ -266,7 +266,7 @@ class RemoteTransientLog:
     def submit_fan_out(self, command: Command, done: Callable[[object], None]) -> None:
         """Submit messages that also go to other queues.
 
-        If the home node has been silent for too long, `done` is called without waiting for it.
+        If the home node is slow or has long been silent, `done` is called without waiting for it.
         """
         pending = _PendingCommand(bytes(command), done, is_urgent=True, may_confirm_early=True)
         self._submit(pending)

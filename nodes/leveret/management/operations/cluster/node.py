@@ -144,6 +144,7 @@ class NodeHealth(msgspec.Struct, frozen=True, kw_only=True):
     stream: list[str] = []
     stream_tls: list[str] = []
     is_disk_slow: bool = False
+    is_network_slow: bool = False
     has_majority: bool = True
 
 
@@ -164,6 +165,7 @@ async def health(context: NodeContext) -> NodeHealth:
         stream_tls=[str(address) for address in context.endpoints.stream_tls],
         management=list(context.endpoints.management),
         is_disk_slow=context.replicas.disk_health.is_slow,
+        is_network_slow=context.peers.link_health.is_slow,
         has_majority=not context.alarms.has_lost_quorum,
     )
 
@@ -326,6 +328,8 @@ async def check_service(_: ApiCall, reply: NodeHealth) -> object:
         return failed_check_reply(f"the node is {reply.phase}")
     if reply.is_disk_slow:
         return failed_check_reply("the node's disk hangs or is very slow")
+    if reply.is_network_slow:
+        return failed_check_reply("the node's network is far slower than that of the other nodes")
     if not reply.has_majority:
         return failed_check_reply("the node cannot reach a majority of the cluster's nodes")
     return CHECK_PASSED

@@ -58,7 +58,7 @@ async def scrub(context: NodeContext, *, start: bool) -> ClusterScrubStatus:
       leveret ctl scrub --status    shows the progress, and starts nothing
     """
     answers, silent = await call_all_nodes(
-        context, scrub_local_node, timeout_s=RPC_TIMEOUT_S, start=start
+        context, scrub_local_node, timeout_s=RPC_TIMEOUT_S, needs_all=True, start=start
     )
     return ClusterScrubStatus([answer for _, answer in sorted(answers.items())], silent)
 
@@ -99,7 +99,9 @@ async def repair(context: NodeContext, *, agreed: tuple[tuple[int, int], ...] = 
       leveret ctl repair
       leveret ctl repair --data-dir /var/lib/leveret --yes
     """
-    answers, _ = await call_all_nodes(context, list_lost_entries, timeout_s=RPC_TIMEOUT_S)
+    answers, _ = await call_all_nodes(
+        context, list_lost_entries, timeout_s=RPC_TIMEOUT_S, needs_all=True
+    )
     losses = Losses()
     for node, entries in sorted(answers.items()):
         new = [

@@ -110,7 +110,8 @@ async def collect_statuses(rpc: ClusterRpc) -> dict[int, NodeStatus]:
 
     async def fetch_status(node: NodeId) -> None:
         try:
-            reported[node] = await rpc.call(node, status, timeout_s=RPC_TIMEOUT_S)
+            timeout_s = rpc.survey_timeout_s(node, RPC_TIMEOUT_S)
+            reported[node] = await rpc.call(node, status, timeout_s=timeout_s)
         except OperationError:
             return  # the node is shown without its status
 

@@ -209,7 +209,9 @@ async def list_clients(
 
 
 @operation(access=ConnectionAccess())
-async def index_clients(context: NodeContext, vhost: str | None = None) -> list[ClientKey]:
+async def index_clients(
+    context: NodeContext, vhost: str | None = None, *, needs_all: bool = False
+) -> list[ClientKey]:
     """Return the keys of all connections, or of those to a virtual host."""
 
     async def fallback(node: NodeId) -> list[ClientKey]:
@@ -217,7 +219,11 @@ async def index_clients(context: NodeContext, vhost: str | None = None) -> list[
         return await map_cooperatively(clients, _key_of)
 
     replies, _ = await call_all_nodes(
-        context, index_local_clients, timeout_s=RPC_TIMEOUT_S, fallback=fallback
+        context,
+        index_local_clients,
+        timeout_s=RPC_TIMEOUT_S,
+        fallback=fallback,
+        needs_all=needs_all,
     )
     return [key for node in sorted(replies) for key in replies[node] if vhost in {None, key.vhost}]
 
@@ -541,6 +547,7 @@ async def close_all_connections(
         context,
         close_all_local_connections,
         timeout_s=CLOSE_TIMEOUT_S,
+        needs_all=True,
         reason=reason,
         vhost=vhost,
     )
@@ -789,7 +796,9 @@ async def _list_clients(call: ApiCall, *, vhost: str | None = None) -> list[Clie
         raise not_found()
     return [
         client
-        for client in await call.invoke(index_clients, vhost=vhost)
+        for client in await call.invoke(
+            index_clients, vhost=vhost, needs_all=call.request.method == "DELETE"
+        )
         if path_vhost in {None, client.vhost} and user in {None, client.user}
     ]
 

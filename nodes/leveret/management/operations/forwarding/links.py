@@ -364,7 +364,12 @@ async def _restart(
     context: NodeContext, vhost: str | None, link_id: str, title: str
 ) -> ChangeOutcome:
     replies, _ = await call_all_nodes(
-        context, restart_local_link, timeout_s=RPC_TIMEOUT_S, vhost=vhost, link_id=link_id
+        context,
+        restart_local_link,
+        timeout_s=RPC_TIMEOUT_S,
+        needs_all=True,
+        vhost=vhost,
+        link_id=link_id,
     )
     if not any(replies.values()):
         raise OperationError(

@@ -19,7 +19,13 @@ from leveret.management.operations.rows import format_utc_time
 from leveret.management.operations.table import Principal
 
 from .drops import drop_problems
-from .nodes import certificate_problems, cluster_problems, placement_problems, resource_problems
+from .nodes import (
+    certificate_problems,
+    cluster_problems,
+    network_problems,
+    placement_problems,
+    resource_problems,
+)
 from .queues import queue_problems
 from .work import link_problems, processor_problems, run_problems
 
@@ -69,7 +75,7 @@ async def list_problems(context: NodeContext) -> list[Problem]:
             since_ms=context.services.now_ms(),
         )
         for name in silent
-        if ("node_down", "", name) not in merged
+        if ("node_down", "", name) not in merged and ("slow_link", "", name) not in merged
     ]
     return sorted(
         [*merged.values(), *incomplete], key=lambda one: (one.severity, one.vhost, one.key)
@@ -93,6 +99,7 @@ async def local_problems(context: NodeContext) -> list[Problem]:
     # The problems of nodes are cheap to find, so they are never outdated.
     found = [
         *cluster_problems(context),
+        *network_problems(context),
         *placement_problems(context),
         *resource_problems(context),
         *certificate_problems(context),

@@ -96,6 +96,24 @@ def cluster_problems(context: NodeContext) -> Iterator[Problem]:
             "Once you are sure that you won't go back to the previous version, run "
             f"`leveret ctl clear_global_parameter {HOLD_FORMAT}`.",
         )
+
+
+def network_problems(context: NodeContext) -> Iterator[Problem]:
+    """Yield the slow and the relayed links."""
+    me, peers = context.identity, context.peers
+    for node in sorted(peers.link_health.slow_nodes):
+        name = node_name(context, node)
+        yield Problem(
+            "slow_link",
+            name,
+            f"The network of {name} is far slower than that of the other nodes, so they lead its "
+            "queues. Lists may lack its clients and its other problems.",
+            "Check its network, and connect clients to the other nodes meanwhile.",
+        )
+    for link in peers.link_health.slow_links:
+        pair = " and ".join(sorted(node_name(context, node) for node in link))
+        text = f"The link between {pair} is far slower than their other links."
+        yield Problem("slow_link", pair, text, "Check the network between the two.")
     for other, via in peers.relay_by_node.items():
         pair = " and ".join(sorted((me.name, node_name(context, other))))
         yield Problem(

@@ -1,0 +1,212 @@
+"""Finds the links that are far slower than the others, and the nodes that have only such links.
+
+A node can't tell its own slow network from everybody's. So each node compares its links with each
+other, and reports the slow ones. A node is slow if a majority reports it, unless it answers that it
+is only busy. Healthy nodes send nothing. The result affects speed, but never safety.
+
+Spec: docs/decisions/0031-slow-disks-give-up-leaders-and-links-are-relayed.md.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import Counter, deque
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import trio
+
+from .formats import Format
+from .identity import NodeId
+from .link import Link, tick_interval_s
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from .peers import Peers
+
+log = logging.getLogger("leveret.transport")
+
+CHANNEL: Final = "link health"
+
+SLOW_ROUND_TRIP_S: Final = 0.2
+SLOW_FACTOR: Final = 4
+"""A slow link takes at least `SLOW_ROUND_TRIP_S`, and this many times as long as a majority needs
+to answer. It has recovered below half of that limit."""
+SAMPLE_COUNT: Final = 5
+"""For how many ticks in a row a link must be slow, or fast again."""
+REPORT_WAIT_S: Final = 10.0
+"""How long after its round trips have grown a node must expect to be reported."""
+FULL_TICKS_MAX: Final = 20
+PEAK_DECAY: Final = 0.99
+"""The factor by which each tick lowers a link's remembered peak rate."""
+
+
+class _Traffic:
+    """Tells a link that is slow because it is full, as it would be with any node as the leader.
+
+    A mere delay lets messages arrive whole. A full link is mostly in the middle of one, and carries
+    about as much as it ever has.
+    """
+
+    def __init__(self) -> None:
+        self._received_bytes = 0
+        self._peak_bytes = 0.0
+        self._full_ticks = 0
+        """By how many the recent ticks at which the link looked full outnumber the others."""
+
+    @property
+    def is_saturated(self) -> bool:
+        return self._full_ticks > 1
+
+    def sample(self, link: Link) -> None:
+        size, self._received_bytes = link.received_bytes - self._received_bytes, link.received_bytes
+        self._peak_bytes = max(size, PEAK_DECAY * self._peak_bytes)
+        if SLOW_FACTOR * size <= self._peak_bytes:
+            self._full_ticks //= 2
+        elif link.has_partial_message:
+            self._full_ticks = min(self._full_ticks + 1, FULL_TICKS_MAX)
+        else:
+            self._full_ticks = max(self._full_ticks - 1, 0)
+
+
+class _Report(NamedTuple):
+    slow_peers: tuple[NodeId, ...] = ()
+    is_busy: bool = False
+
+
+class LinkHealth:
+    """Judges the round trips that the leases measure.
+
+    slow_nodes: the nodes that a majority reaches only slowly. This node may be one of them.
+    slow_links: the slow links between the remaining nodes, as pairs with the lower ID first.
+    """
+
+    def __init__(self, peers: Peers, links: Mapping[NodeId, Link], node: NodeId) -> None:
+        self.slow_nodes: frozenset[NodeId] = frozenset()
+        self.slow_links: list[tuple[NodeId, NodeId]] = []
+        self._peers, self._links, self._node = peers, links, node
+        self._traffic: dict[NodeId, _Traffic] = {}
+        self._reports = {node: _Report()}
+        self._slow_peers: set[NodeId] = set()
+        self._contrary_ticks: Counter[NodeId] = Counter()
+        """For how many ticks in a row each link has contradicted `_slow_peers`."""
+        self._loop_delays_s: deque[float] = deque(maxlen=SAMPLE_COUNT)
+        self._next_tick_s = math.inf
+        self._fast_at_s = -math.inf
+        peers.on_message(CHANNEL, self._receive)
+        peers.on_tick(self._tick)
+        peers.on_up(self._on_link_up)
+        peers.on_down(self._on_link_down)
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether this node is one of `slow_nodes`."""
+        return self._node in self.slow_nodes
+
+    @property
+    def may_turn_slow(self) -> bool:
+        """Whether this node's round trips have grown so recently that reports may be on the way."""
+        return (
+            trio.current_time() < self._fast_at_s + REPORT_WAIT_S
+            and self._peers.delivery_leases.majority_round_trip_s() >= SLOW_ROUND_TRIP_S
+        )
+
+    def is_slow_on(self, node: NodeId) -> bool:
+        """Return whether a node is slow, or at one end of a slow link."""
+        return node in self.slow_nodes or any(node in link for link in self.slow_links)
+
+    def _tick(self) -> None:
+        peers, now_s = self._peers, trio.current_time()
+        self._loop_delays_s.append(max(now_s - self._next_tick_s, 0.0))
+        self._next_tick_s = now_s + tick_interval_s(peers.config)
+        majority_s = peers.delivery_leases.majority_round_trip_s()
+        if majority_s < SLOW_ROUND_TRIP_S:
+            self._fast_at_s = now_s
+        for node in filter(peers.is_responsive, peers.up_nodes):
+            self._sample(node, limit_s=max(SLOW_ROUND_TRIP_S, SLOW_FACTOR * majority_s))
+        self._update()
+
+    def _sample(self, node: NodeId, *, limit_s: float) -> None:
+        was_slow, traffic = node in self._slow_peers, self._traffic[node]
+        traffic.sample(self._links[node])
+        round_trip_s = self._peers.delivery_leases.round_trip_s(node)
+        if was_slow:
+            is_slow = round_trip_s >= limit_s / 2
+        else:
+            is_slow = round_trip_s >= limit_s and not traffic.is_saturated
+        self._contrary_ticks[node] = 0 if is_slow == was_slow else self._contrary_ticks[node] + 1
+        if self._contrary_ticks[node] == SAMPLE_COUNT:
+            self._contrary_ticks[node] = 0
+            self._slow_peers ^= {node}
+
+    def _is_busy(self) -> bool:
+        """Return whether others report this node, although its network isn't to blame."""
+        reporters = self._reporters(self._node)
+        if not reporters or self.is_slow:
+            return False
+        round_trip_s = max(map(self._peers.delivery_leases.round_trip_s, reporters))
+        # A request and its answer wait for several turns of the event loop.
+        network_s = round_trip_s - SLOW_FACTOR * max(self._loop_delays_s, default=0.0)
+        is_flooded = all(self._traffic[node].is_saturated for node in reporters)
+        return network_s < SLOW_ROUND_TRIP_S / 2 or is_flooded
+
+    def _reporters(self, node: NodeId) -> set[NodeId]:
+        return {other for other, report in self._reports.items() if node in report.slow_peers}
+
+    def _update(self) -> None:
+        peers, reports = self._peers, self._reports
+        report = _Report(tuple(sorted(self._slow_peers)), self._is_busy())
+        if report != reports[self._node]:
+            reports[self._node] = report
+            for node in sorted(peers.up_nodes):
+                self._send_report(node)
+        reporters = {
+            node: self._reporters(node)
+            for one in reports.values()
+            for node in one.slow_peers
+            if node in reports and not reports[node].is_busy
+        }
+        node_count = len(peers.known_nodes) + 1
+        slow_nodes = frozenset(node for node, by in reporters.items() if 2 * len(by) > node_count)
+        if slow_nodes != self.slow_nodes:
+            self._set_slow_nodes(slow_nodes)
+        self.slow_links = sorted(
+            (node, other)
+            for node in reporters.keys() - slow_nodes
+            for other in reporters[node] - slow_nodes
+            if node < other and node in reporters.get(other, ())
+        )
+
+    def _set_slow_nodes(self, slow_nodes: frozenset[NodeId]) -> None:
+        was_slow, self.slow_nodes = self.is_slow, slow_nodes
+        if self.is_slow and not was_slow:
+            log.warning(
+                "the network of this node is far slower than that of the other nodes. Until it "
+                "recovers, the node fails its health check, and lets the others lead its queues. "
+                "Check the network, and what else uses it"
+            )
+        elif was_slow and not self.is_slow:
+            log.warning("the other nodes no longer report the network of this node as slow")
+
+    def _send_report(self, node: NodeId) -> None:
+        if self._peers.newest_format(node) >= Format.LINK_HEALTH:
+            self._peers.send(node, CHANNEL, tuple(self._reports[self._node]))
+
+    def _on_link_up(self, node: NodeId) -> None:
+        self._reports[node], self._traffic[node] = _Report(), _Traffic()
+        if self._reports[self._node] != _Report():
+            self._send_report(node)
+        self._update()
+
+    def _on_link_down(self, node: NodeId) -> None:
+        """Keep the node in `_slow_peers`, because a slow link often breaks and comes back."""
+        del self._reports[node], self._traffic[node]
+        self._update()
+
+    def _receive(self, sender: NodeId, payload: object) -> None:
+        match payload:
+            case ([*nodes], bool(is_busy), *_) if sender in self._reports:
+                known = (self._node, *map(NodeId, self._peers.known_nodes))
+                self._reports[sender] = _Report(tuple(n for n in known if n in nodes), is_busy)
+                self._update()

@@ -1,0 +1,147 @@
+"""Whole nodes with slow links, in the simulator."""
+
+from __future__ import annotations
+
+import math
+from itertools import combinations
+
+import pytest
+import trio
+
+from chaos.simulation.network import Lag
+from chaos.simulation.world import SimulatedCluster, wait_until
+from leveret.amqp import Ack, spec
+from leveret.management.operations.cluster.node import health
+from leveret.management.operations.problems.listing import list_problems
+from leveret.transport import NodeId, TransportConfig
+from tests.support.node.gray_failures import QUEUE, play, term
+from tests.support.node.replication import SHARD, connected, is_confirmed, start
+
+
+def delay(world: SimulatedCluster, node: NodeId, others: list[NodeId], round_trip_s: float) -> None:
+    lag = Lag(trio.current_time(), math.inf, round_trip_s / 2, growth=0.4)
+    for other in others:
+        ends = world.hosts[node].address, world.hosts[other].address
+        world.network.lags |= {ends: lag, ends[::-1]: lag}
+
+
+async def failing_nodes(world: SimulatedCluster) -> list[NodeId]:
+    return [node for node in world.nodes if (await world.operate(node, health)).is_network_slow]
+
+
+async def problems(world: SimulatedCluster, node: NodeId) -> list[tuple[str, str]]:
+    return [(one.kind, one.subject) for one in await world.operate(node, list_problems)]
+
+
+@pytest.mark.parametrize(("nodes", "round_trip_s"), [(3, 0.3), (3, 6), (5, 2)])
+def test_a_slow_node_is_reported_and_leads_nothing_until_it_recovers(nodes, round_trip_s) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        slow, *others = await start(world)
+        before = term(world)
+        delay(world, slow, others, round_trip_s)
+        for wait_s in 8, 20:
+            await trio.sleep(wait_s)
+            assert {world.leader(0), world.leader(SHARD)} <= {*others}
+            assert ([slow], before + 1) == (await failing_nodes(world), term(world))
+            with trio.fail_after(0.6):
+                assert [("slow_link", f"n{slow}")] == await problems(world, others[0])
+
+        world.network.lags.clear()
+        assert await wait_until(lambda: world.leader(SHARD) == slow, within_s=15)
+        assert [] == await failing_nodes(world) == await problems(world, others[0])
+
+    play(main, nodes=nodes)
+
+
+def test_both_ends_of_one_slow_link_leave_the_leaders_to_the_third_node() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        one, other, third = await start(world)
+        delay(world, one, [other], 2)
+        await trio.sleep(10)
+
+        assert third == world.leader(0) == world.leader(SHARD)
+        assert [] == await failing_nodes(world)
+        pair = f"n{min(one, other)} and n{max(one, other)}"
+        assert [("slow_link", pair)] == await problems(world, third)
+        assert await is_confirmed(await connected(world, other), QUEUE, b"x", 0.1)
+
+    play(main)
+
+
+@pytest.mark.parametrize("round_trip_s", [0.2, 2])
+def test_equally_slow_links_move_no_leader(round_trip_s: float) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        nodes, before = await start(world), term(world)
+        for one, other in combinations(nodes, 2):
+            delay(world, one, [other], round_trip_s)
+        await trio.sleep(20)
+        assert [] == await failing_nodes(world)
+        world.network.lags.clear()
+        await trio.sleep(10)
+
+        assert before == term(world)
+
+    play(main)
+
+
+@pytest.mark.parametrize("pause_s", [0.25, 0.4])
+def test_a_busy_node_keeps_its_leaders(pause_s: float) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        (busy, *_), before = await start(world), term(world)
+        for _ in range(80):
+            process = world.pause(busy)
+            await trio.sleep(pause_s)
+            process.resume()
+            await trio.sleep(0.0001)
+
+        assert ([], before) == (await failing_nodes(world), term(world))
+
+    play(main)
+
+
+def test_a_load_that_fills_the_links_moves_no_leader() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        world.transport_config = TransportConfig()
+        client, before = await connected(world, (await start(world))[0]), term(world)
+        world.network.conditions.peer_bytes_per_s = 200_000
+        for _ in range(20):
+            await client.publish("", QUEUE, bytes(50_000))
+        for _ in range(60):
+            await client.publish("", QUEUE, bytes(50_000))
+            await client.next_event(within_s=0.25)
+
+        assert before == term(world)
+
+    play(main)
+
+
+def test_a_slow_node_serves_again_when_the_majority_needs_it() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        slow, one, other = await start(world)
+        delay(world, slow, [one, other], 0.4)
+        await trio.sleep(10)
+        world.retire(other)
+
+        assert await is_confirmed(await connected(world, one), QUEUE, b"x", 8)
+        assert [] == await failing_nodes(world)
+
+    play(main)
+
+
+def test_a_fan_out_does_not_wait_for_a_transient_queue_on_a_slow_node() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        world.client_heartbeat_s = 0
+        slow, *others = await start(world)
+        owner, publisher = await connected(world, slow), await connected(world, others[0])
+        await owner.call(spec.QueueDeclare(queue="own", exclusive=True), spec.QueueDeclareOk)
+        for queue in "own", QUEUE:
+            await owner.call(spec.QueueBind(queue=queue, exchange="amq.fanout"), spec.QueueBindOk)
+        await owner.call(spec.BasicConsume(queue="own"), spec.BasicConsumeOk)
+        delay(world, slow, others, 2)
+        await trio.sleep(10)
+        await publisher.publish("amq.fanout", "", b"x")
+
+        assert isinstance(await publisher.next_event(within_s=0.1), Ack)
+        assert (await owner.next_event(within_s=10)).body == b"x"
+
+    play(main)
