@@ -15,7 +15,7 @@ from chaos.checkers.confirm_gaps import (
     longest_gaps,
     longest_gaps_overall,
 )
-from chaos.checkers.delays import check_confirm_delays
+from chaos.checkers.delays import check_confirm_delays, check_lag_recovery
 from chaos.checkers.linearizability import check_linearizable
 from chaos.checkers.redeliveries import check_maintenance_redeliveries
 from chaos.checkers.stale_deliveries import check_fencing_tokens, check_stale_deliveries
@@ -38,6 +38,7 @@ class LivenessLimits:
     may_grow: whether the nodes' resource usage is allowed to grow, which is normal in a short run.
     wait_s: the longest wait of an application while a majority of the nodes is up.
     stale_s: how much later than another delivery a delivery must be to count as stale.
+    lag_s: the longest wait for a healthy node's confirm, once another node has lagged for 10 s.
     """
 
     silence_s: float = 30.0
@@ -46,6 +47,7 @@ class LivenessLimits:
     may_grow: bool = True
     wait_s: float = 5.0
     stale_s: float = 2.0
+    lag_s: float = 1.5
 
 
 @dataclass
@@ -200,6 +202,7 @@ def check_history(
         *cluster.check_replicas(events),
         *check_confirm_gaps(events, node_count=node_count, within_s=limits.silence_s),
         *check_confirm_delays(events, within_s=limits.silence_s),
+        *check_lag_recovery(events, within_s=limits.lag_s),
         *check_linearizable(events),
         *growth.check_task_results(events),
         *(() if limits.may_grow else growth.check_resource_growth(events)),

@@ -38,7 +38,7 @@ STRICT_LIMITS: Final = LivenessLimits(silence_s=3.0, recovery_s=10.0, grace_s=20
 """The limits for an otherwise idle machine."""
 LENIENT_LIMITS: Final = LivenessLimits()
 """Generous limits for the cluster's recovery. Safety and the applications' waits stay strict."""
-BUSY_LIMITS: Final = replace(LENIENT_LIMITS, wait_s=60.0, stale_s=30.0)
+BUSY_LIMITS: Final = replace(LENIENT_LIMITS, wait_s=60.0, stale_s=30.0, lag_s=60.0)
 """Limits that hold however busy the machine is."""
 SMALL_STORAGE: Final = {
     "storage.segment_bytes=4MiB": "so that a short run deletes log segments",

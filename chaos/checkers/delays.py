@@ -1,11 +1,16 @@
-"""Checks that a hanging disk or one broken link doesn't delay confirms on healthy nodes."""
+"""Checks that a hanging disk, a broken link or a lag doesn't delay confirms on healthy nodes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import Final
 
+from chaos.checkers.confirm_gaps import Intervals
 from chaos.checkers.messages import format_id, summarize_violations
 from chaos.history import Event, Fault, Outcome, Publish
+
+ODD_NODE_RECOVERY_S: Final = 10.0
+"""After this time, one odd node must cost the others no more than a dead one."""
 
 
 def check_confirm_delays(events: Sequence[Event], *, within_s: float) -> Iterator[str]:
@@ -32,4 +37,22 @@ def check_confirm_delays(events: Sequence[Event], *, within_s: float) -> Iterato
         < min(outcome_times.get(event.id, fault.until), fault.until) - within_s
         and (fault.kind == "broken-link" or event.node not in fault.nodes)
     ]
+    yield from summarize_violations("delayed", violations)
+
+
+def check_lag_recovery(events: Sequence[Event], *, within_s: float) -> Iterator[str]:
+    """Report publishes through healthy nodes that still wait long after a `lag` has begun."""
+    faults = [event for event in events if isinstance(event, Fault)]
+    outcome_times = {event.id: event.t for event in events if isinstance(event, Outcome)}
+    publishes = [one for one in events if isinstance(one, Publish) and one.id in outcome_times]
+    violations = []
+    for lag in (fault for fault in faults if fault.kind == "lag"):
+        others = Intervals((f.t, f.until + ODD_NODE_RECOVERY_S) for f in faults if f is not lag)
+        begin, end = others.longest_outside(lag.t + ODD_NODE_RECOVERY_S, lag.until)
+        violations += [
+            f"{format_id(one.id)} through node {one.node} at {one.t:.3f}, during lag"
+            for one in publishes
+            if one.node not in (0, *lag.nodes)
+            and min(outcome_times[one.id], end) - max(one.t, begin) > within_s
+        ]
     yield from summarize_violations("delayed", violations)

@@ -1,10 +1,10 @@
-"""The checker that finds confirms which a hanging disk or a broken link has delayed."""
+"""The checkers that find confirms which a hanging disk, a broken link or a lag has delayed."""
 
 from __future__ import annotations
 
 import pytest
 
-from chaos.checkers.delays import check_confirm_delays
+from chaos.checkers.delays import check_confirm_delays, check_lag_recovery
 from chaos.history import Event, Fault, MessageId, Outcome, Publish
 
 
@@ -28,3 +28,22 @@ def test_a_late_confirm_through_a_healthy_node_is_found(
         events.append(Outcome(confirmed_s, message, "ok"))
 
     assert is_delayed == any(check_confirm_delays(events, within_s=3.0))
+
+
+@pytest.mark.parametrize(
+    ("node", "confirmed_s", "other_faults", "is_delayed"),
+    [
+        (2, 11.0, [], False),
+        (2, 12.0, [], True),
+        (1, 12.0, [], False),
+        (2, 12.0, [Fault(8.0, 9.0, "kill", (3,))], False),
+    ],
+)
+def test_healthy_nodes_must_confirm_quickly_after_ten_seconds_of_lag(
+    node: int, confirmed_s: float, other_faults: list[Fault], is_delayed: bool
+) -> None:
+    message = MessageId("p", 1, 1)
+    events = [Publish(5.0, message, ("q",), node), Outcome(confirmed_s, message, "ok")]
+    events += [Fault(0.0, 20.0, "lag", (1,)), *other_faults]
+
+    assert is_delayed == any(check_lag_recovery(events, within_s=1.5))

@@ -72,7 +72,7 @@ FAULT_PARAMETERS: Final[dict[str, FaultParameters]] = {
         "one", is_down=False, duration_range_s=(0.5, 2.0), can_overlap=False, weight=2
     ),
     "delay": FaultParameters("any"),
-    "lag": FaultParameters("one", duration_range_s=LONG_RANGE_S),
+    "lag": FaultParameters("one", duration_range_s=(16.0, 20.0)),
     "reorder": FaultParameters("any", is_down=False),
     "reset": FaultParameters("all", is_down=False, duration_range_s=(0.0, 0.1)),
     # Faults in a process's clock, disk space and other resources.
