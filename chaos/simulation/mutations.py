@@ -291,6 +291,11 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ),
         kinds=("power", "outage"),
     ),
+    "lone-peer-believed": Mutation(
+        "a node that serves in a majority stops on one peer's word",
+        SourceEdit("leveret.transport.peers:Peers._serves_without", "self.is_serving", "False"),
+        simulator=SCRIPTED,
+    ),
     "fork-unnoticed": Mutation(
         "two logs count as equal if their terms are",
         SourceEdit(

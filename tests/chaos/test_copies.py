@@ -232,6 +232,19 @@ def test_a_folder_from_a_copy_of_the_whole_cluster_stops_only_its_own_node(odd: 
         assert "SafetyViolation" in world.hosts[odd].exit_text
 
     run_simulated_cluster(1, main)
+    with mutated("lone-peer-believed"), pytest.RaisesGroup(AssertionError):
+        run_simulated_cluster(1, main)
+
+
+def test_a_survivor_is_refused_by_a_majority_that_has_no_cluster_id() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        await found(world, 8)
+        world.kill(TWO)
+        await request_force_new_cluster(world.hosts[TWO].disk)
+
+        await assert_shut_out(world, TWO, world.hosts[TWO].disk)
+
+    run_simulated_cluster(1, main)
 
 
 def test_an_upgrade_agrees_on_one_id_and_a_survivor_leaves_with_another() -> None:

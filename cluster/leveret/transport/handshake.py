@@ -67,6 +67,8 @@ class Hello:
     """The sender's knowledge of the receiver. Releases before format 8 ignore it."""
     cluster_id: int = 0
     """The random ID of the sender's cluster. It is 0 in a new folder, and before format 9."""
+    is_only_voter: bool = False
+    """Whether the sender forms a majority by itself, for example after `cluster survive`."""
 
     def payload(self) -> dict[str, object]:
         """Return the frame's payload."""
@@ -89,6 +91,7 @@ class Hello:
             "nonce": self.nonce,
             "resume": self.resume_session,
             **({"cluster_id": self.cluster_id} if self.cluster_id else {}),
+            **({"only_voter": 1} if self.is_only_voter else {}),
             **({"seen": (*map(int, known[:4]), *known.sighting)} if known else {}),
             **(self.address._asdict() if self.address and self.address.port else {}),
         }
@@ -118,8 +121,18 @@ class Hello:
             if seen
             else None
         )
-        nonce, cluster_id = fields.nonce(), fields.optional_integer("cluster_id")
-        return cls(identity, dial, version, oldest, nonce, resume, address, known, cluster_id)
+        return cls(
+            identity,
+            dial,
+            version,
+            oldest,
+            fields.nonce(),
+            resume,
+            address,
+            known,
+            fields.optional_integer("cluster_id"),
+            bool(fields.optional_integer("only_voter")),
+        )
 
 
 @dataclass(frozen=True)
@@ -133,6 +146,7 @@ class Handshaker:
     address: Address | None = None
     cluster_id: Callable[[], int] = lambda: 0
     admitted_incarnation: Callable[[NodeId], int | None] = lambda _: None
+    is_only_voter: Callable[[], bool] = lambda: False
 
     def is_foreign(self, hello: Hello) -> bool:
         """Return whether the sender's folder belongs to another cluster with the same name.
@@ -220,6 +234,7 @@ class Handshaker:
             self.address,
             testimony,
             self.cluster_id(),
+            self.is_only_voter(),
         )
         return await send_frame(wire, HELLO_CHANNEL, hello.payload())
 

@@ -27,7 +27,7 @@ from .identity import NodeId
 from .timing import LEASE_S, TICK_S, lease_wait_s
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable, Mapping
 
     from .config import TransportConfig
 
@@ -40,7 +40,7 @@ class _Links(Protocol):
 
     config: TransportConfig
     up_nodes: frozenset[NodeId]
-    voters: Callable[[], Collection[NodeId]]
+    voters: Callable[[], Mapping[NodeId, int]]
 
     @property
     def known_nodes(self) -> frozenset[int]: ...

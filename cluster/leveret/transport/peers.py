@@ -170,6 +170,7 @@ class Peers:
             members.get(identity.node),
             lambda: self.cluster_id,
             self._incarnations.get,
+            lambda: self.voters() == {identity.node: identity.incarnation},
         )
         self.tls_files = tls = credentials.tls
         self._server_tls = tls.create_ssl_context(server_side=True) if tls else None
@@ -217,8 +218,8 @@ class Peers:
             sockets=sockets,
         )
         self._nursery: trio.Nursery | None = None
-        self.voters: Callable[[], Collection[NodeId]] = tuple
-        """Returns the nodes of which a majority must grant a lease, if they are known."""
+        self.voters: Callable[[], Mapping[NodeId, int]] = dict
+        """Returns the catalog's voters and their incarnations, if they are known."""
         leases = partial(Leases, self, node=identity.node, boot=identity.boot)
         # Routing goes on without a lease, only more slowly. Deliveries don't.
         self.routing_leases = leases("routing-lease", duration_max_s=LEASE_S)
@@ -530,7 +531,9 @@ class Peers:
         # If other members accept the witness, they go on with it while this node catches up.
         is_alone = peer.is_recovering or not self._relays.relays_to(peer.node)
         contradicts = (accuses and is_alone) or self._overruled_peers.get(peer.node) == peer
-        if contradicts and self._serves_without(peer.node):
+        # Without IDs, only this shows that the peer has become a cluster of its own.
+        has_left = peer_hello.is_only_voter and not (peer_hello.cluster_id and self.cluster_id)
+        if (contradicts or has_left) and self._serves_without(peer.node):
             raise HandshakeRefused(_overruled_reason(peer.node, by=me))
 
     def _on_refused(self, reason: str) -> None:
