@@ -84,6 +84,18 @@ class Group:
 
     is_current = False
 
+    def record_number(self, index: int) -> int:
+        return 0
+
+    def send_deferred(self) -> None:
+        self._work.set()
+
+    def next_batch(self, size_bytes: int) -> tuple[int, int]:
+        return 1, len(self.entries) + len(self._pending) + 1
+
+    def last_applied_batch(self, node: int) -> tuple[int, int]:
+        return 1, len(self.entries)
+
     def barrier(self, on_done: Callable[[], None]) -> None:
         self.submit(b"", lambda _: on_done())
 

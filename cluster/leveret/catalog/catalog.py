@@ -38,6 +38,9 @@ class CatalogGroup(ApplyProgress, Protocol):
         required_format: the oldest format version that supports the command.
         """
 
+    def record_number(self, index: int) -> int:
+        """Return the record for which output that depends on an applied entry must wait, or 0."""
+
     def barrier(self, on_done: Callable[[], None]) -> None:
         """Call `on_done` once this node has applied everything that is committed now."""
 
@@ -212,6 +215,11 @@ class Catalog:
     def is_current(self) -> bool:
         """Whether a barrier is needless."""
         return self._group.is_current
+
+    @property
+    def required_record(self) -> int:
+        """The journal record that must be on disk before a client learns of `model`, or 0."""
+        return self._group.record_number(self._group.applied_index)
 
     @property
     def is_behind(self) -> bool:

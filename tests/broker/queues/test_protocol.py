@@ -66,6 +66,7 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
     (protocol.Cancel(1, 4), ("cancel", 1, 4)),
     (protocol.Get(1, 4, no_ack=True), ("get", 1, 4, True)),
     (protocol.GetCounts(1), ("count", 1)),
+    (protocol.CountSubmitted(1, 2, [(7, 3)]), ("submitted", 1, 2, ((7, 3),))),
     (protocol.PeekCounts(1), ("peek-count", 1)),
     (protocol.Purge(1), ("purge", 1)),
     (protocol.PurgeWithId(1, "2.1.7"), ("purge-id", 1, "2.1.7")),

@@ -163,7 +163,23 @@ class Group(Actor[GroupMessage]):
         self.member.outbox.add(
             command, on_done, durability, max(required_format, self.member.formats.agreed())
         )
-        (self.unquiesce if durability.waits_for_batch else self.wake)()
+        if durability.waits_for_batch and not self.member.outbox.has_full_batch:
+            self.unquiesce()
+        else:
+            self.wake()
+
+    def send_deferred(self) -> None:
+        """Let the deferred commands wait no longer."""
+        self.member.outbox.end_deferral()
+        self.wake()
+
+    def next_batch(self, size_bytes: int) -> tuple[int, int] | None:
+        """Return the (boot, sequence) of the batch for the next command, or None if uncertain."""
+        return self.member.outbox.next_batch(size_bytes)
+
+    def last_applied_batch(self, node: int) -> tuple[int, int]:
+        """Return the (boot, sequence) of the last batch from `node` that this node has applied."""
+        return self.member.applier.sessions.last_applied_batch(NodeId(node))
 
     def barrier(self, on_done: Callable[[], None]) -> None:
         """Call `on_done` once this node has applied everything that is committed now.

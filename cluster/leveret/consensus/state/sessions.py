@@ -217,6 +217,7 @@ class CommandOutbox:
     pending_bytes: the size of the commands that aren't applied yet, including headers.
     is_only_voter: whether this node is the group's only voter. A batch then waits only for one disk
         sync, so sending a second batch during that sync would gain nothing.
+    has_full_batch: whether the latest command has filled a batch, so that deferring gains nothing.
     waits_for_idle_disk: whether all unsent commands may wait for a running sync to end.
     """
 
@@ -238,6 +239,7 @@ class CommandOutbox:
         self._last_progress_s = 0.0
         self.pending_bytes = 0
         self.is_only_voter = False
+        self.has_full_batch = False
         self.waits_for_idle_disk = True
 
     def add(
@@ -264,14 +266,28 @@ class CommandOutbox:
         self._unbatched_commands.append((command, on_done, apply_before_commit))
         size = len(command) + COMMAND_HEADER_SIZE
         self._unbatched_bytes += size
+        self.has_full_batch = self._unbatched_bytes >= FULL_BATCH_BYTES
         self.pending_bytes += size
+
+    def next_batch(self, size_bytes: int) -> tuple[int, int] | None:
+        """Return the (boot, sequence) of the batch for the next command, or None if uncertain."""
+        if (
+            len(self._unbatched_commands) >= BATCH_COMMANDS_MAX
+            or self._unbatched_bytes + size_bytes + COMMAND_HEADER_SIZE > BATCH_BYTES_MAX
+        ):
+            return None
+        return self.boot, self._last_sequence + 1
+
+    def end_deferral(self) -> None:
+        """Make the deferred commands due for sending."""
+        self._has_urgent_command = bool(self._unbatched_commands)
 
     def tick(self, now_s: float, resend_timeout_s: float) -> None:
         """Make the deferred commands due for sending, and resend batches that have stalled.
 
         resend_timeout_s: how long to wait without progress. Large batches get extra time.
         """
-        self._has_urgent_command = bool(self._unbatched_commands)
+        self.end_deferral()
         in_flight = self.pending_bytes - self._unbatched_bytes
         if (
             self._pending_batches

@@ -13,6 +13,7 @@ from leveret.amqp.codec import summarize_records
 from leveret.amqp.delivery import Record
 from leveret.amqp.events import split_route
 from leveret.broker.publishing.batch import ChannelIdentity, PublishBatch
+from leveret.broker.publishing.deferral import NO_DEFERRAL, Deferral
 from leveret.broker.queues.dead_letters import adopt_death_history
 from leveret.broker.tracing.fingerprints import TASK_OUTCOMES_ROUTING_KEY
 
@@ -27,6 +28,8 @@ from .property_checks import (
 from .shared_prefetch import WaitTimeout
 
 if TYPE_CHECKING:
+    from collections.abc import Sized
+
     from leveret.actors import Ref
     from leveret.broker.clients.counters import ChannelCounts
     from leveret.broker.publishing.publisher_sequence import PublisherSequence
@@ -80,6 +83,7 @@ class PublishHandler:
         "_connection",
         "_counters",
         "_counts",
+        "_deferral",
         "_delivery_handler",
         "_epoch",
         "_flow",
@@ -99,6 +103,7 @@ class PublishHandler:
         "_services",
         "_target_queue",
         "_transaction",
+        "_unacked",
         "_vhost",
         "confirms",
         "in_flight",
@@ -113,6 +118,7 @@ class PublishHandler:
         *,
         publisher_sequence: PublisherSequence | None,
         delivery_handler: DeliveryHandler,
+        unacked: Sized,
         transaction: Transaction,
         counts: ChannelCounts,
     ) -> None:
@@ -133,6 +139,8 @@ class PublishHandler:
         self._publisher_sequence = publisher_sequence
         self._target_queue = connection.session.target_queue
         self._delivery_handler = delivery_handler
+        self._unacked = unacked
+        self._deferral: Deferral | None = None
         self._transaction = transaction
         self.confirms: ConfirmTracker | None = None
         """The tracker of publisher confirms, or None until the client sends confirm.select."""
@@ -324,6 +332,11 @@ class PublishHandler:
         self.in_flight += count
         if batch.needs_response:
             self._pending_response_count += count
+        if self.confirms is None and not self._transaction.is_selected:
+            # A lone message is often followed by a close. And an ack shouldn't reach the disk
+            # before the message that its consumer has forwarded.
+            batch.deferral = self._deferral if self._deferral and not self._unacked else NO_DEFERRAL
+            self._deferral = self._deferral or Deferral()
         counters.published += count
         self._counts.published += count
         if not self._has_published:
@@ -339,6 +352,9 @@ class PublishHandler:
             batch.is_sent = True
             if not tell(actor, batch):
                 batch.reject()
+        elif batch.mandatory and batch.deferral and batch.queue_count:  # It won't be returned.
+            batch.needs_response = False
+            self._pending_response_count -= count
 
     def on_batch_complete(self, batch: PublishBatch) -> None:
         """Handle a batch that every destination queue has stored or refused."""
@@ -389,7 +405,7 @@ class PublishHandler:
             last.on_routed = (routed := Latch()).open
             if not await routed.wait(within_s):
                 return False
-        if self._pending_response_count:
+        if self.in_flight:
             # Until then, they could also be routed by the channel's next change.
             guard = self._services.catalog_guard
             return await guard.wait_for_routes(self._connection.ref, self._channel, within_s)
@@ -401,11 +417,24 @@ class PublishHandler:
         The client's next request to a queue must see these messages. Return False on a timeout.
         """
         while self.in_flight and not self._is_closed:
+            self.end_deferral()
             if self._all_stored is None:
                 self._all_stored = Latch()
             if not await self._all_stored.wait(within_s):
                 return False
         return True
+
+    def end_deferral(self) -> None:
+        """Have the channel's publishes written now, because the client waits for them."""
+        if self._deferral is not None:
+            self._deferral.end()
+            self._deferral = None
+
+    @property
+    def is_handed_off(self) -> bool:
+        """Whether all publishes in flight have reached their queues, and need no response."""
+        last = self._last_batch
+        return not self._pending_response_count and (last is None or last.is_routed)
 
     @property
     def has_pending_responses(self) -> bool:

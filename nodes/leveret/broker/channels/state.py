@@ -67,6 +67,11 @@ class ChannelState:
             epoch,
             publisher_sequence=publisher_sequence,
             delivery_handler=self.delivery_handler,
+            unacked=self.ack_handler.unacked,
             transaction=self.transaction,
             counts=self.counts,
         )
+
+    def reply_after_catalog(self) -> None:
+        """Let the running operation's reply wait for no sync but that of the catalog."""
+        self.reply_record = self.services.catalog.required_record

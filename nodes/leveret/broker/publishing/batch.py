@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from leveret.actors import Ref
 
     from .budget import InFlightBudget
+    from .deferral import Deferral
     from .lag import ConsumerLag
     from .publisher_sequence import PublisherSequence
 
@@ -62,6 +63,7 @@ class PublishBatch:
         "channel",
         "charge_copies",
         "connection",
+        "deferral",
         "durability",
         "epoch",
         "exchange",
@@ -157,6 +159,8 @@ class PublishBatch:
         """The durability required before the confirm is sent.
 
         It becomes `SYNCED` if any destination queue uses that mode."""
+        self.deferral: Deferral | None = None
+        """Set for a client's batch that gets neither a confirm nor a commit."""
         self.has_attributes = False
         """Whether some message has an expiration or a delay."""
         self.cc_keys: tuple[str, ...] = ()
@@ -233,6 +237,7 @@ class PublishBatch:
             batch.needs_verification = self.needs_verification
             batch.is_forwarded = self.is_forwarded
             batch.cc_keys = self.cc_keys
+            batch.deferral = self.deferral
             batch.firehose_origin = self.firehose_origin
             batch.sender = self.sender
             batch.is_always_traced = self.is_always_traced

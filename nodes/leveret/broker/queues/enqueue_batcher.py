@@ -33,6 +33,7 @@ from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, DROP_OUTCOMES
 from .replicated.incoming import PublisherRange
 from .replicated.message_attributes import read_attributes, read_kinds
 from .replicated.ranges import to_ranges
+from .unconfirmed import UnconfirmedPublishes
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable
@@ -170,7 +171,7 @@ class EnqueueBatcher:
     def _submit_batches(self, batches: list[PublishBatch]) -> None:
         features = self.features
         records: list[bytes] = []
-        is_deduplicated = is_always_traced = False
+        is_deduplicated = is_always_traced = has_unconfirmed = False
         limit = features.limit if batches[0].is_queue_move else features.publish_limit
         if limit is None and features.drops_head and self._may_be_blocked():
             limit = _UNLESS_BLOCKED
@@ -185,6 +186,7 @@ class EnqueueBatcher:
         has_attributes = features.needs_message_attributes or limit is not None
         for batch in batches:
             records += batch.records
+            has_unconfirmed = has_unconfirmed or not batch.needs_response
             is_deduplicated = is_deduplicated or batch.publisher_sequence is not None
             has_attributes = has_attributes or batch.has_attributes
             is_always_traced = is_always_traced or batch.is_always_traced
@@ -218,13 +220,21 @@ class EnqueueBatcher:
         if len(records) == 1 and (self.has_no_sync_consumer or not durability.waits_for_sync):
             durability = durability.immediate
         stored = partial(self._on_stored, batches, limit=limit)
+        unconfirmed = self._actor_state.unconfirmed if has_unconfirmed else None
+        if has_unconfirmed and unconfirmed is None:
+            unconfirmed = UnconfirmedPublishes(self._uid, self._log, self._context)
+            self._actor_state.unconfirmed = unconfirmed
         cannot_be_refused = limit is None and not batches[0].is_queue_move
         if (
             isinstance(self._log, RemoteTransientLog)
             and cannot_be_refused
             and any(batch.queue_count > 1 for batch in batches)
         ):
-            self._log.submit_fan_out(command, stored)
+            self._log.submit_fan_out(
+                command, unconfirmed.track_uncounted(stored) if unconfirmed else stored
+            )
+        elif unconfirmed:
+            unconfirmed.submit(command, stored, durability, batches, self._actor_state)
         else:
             self._log.submit(command, stored, durability)
 

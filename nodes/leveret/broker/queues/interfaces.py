@@ -12,9 +12,10 @@ from .features import DEFAULT_FEATURES
 
 if TYPE_CHECKING:
     from collections import Counter
-    from collections.abc import Callable, Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable, Sequence
 
     from leveret.actors import Ref
+    from leveret.actors.timers import Receiver
     from leveret.broker.publishing.batch import PublishBatch
     from leveret.broker.tracing.recorder import TraceRecorder
     from leveret.storage import EntryView, SyncBarrier
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from .protocol import LinkMessage
     from .replicated.chunks import AllowedUserId
     from .replicated.state import Location, QueueState
+    from .unconfirmed import UnconfirmedPublishes
 
     Selector = Callable[[memoryview], bool]
     """A predicate for whether a consumer wants a stored message."""
@@ -87,8 +89,7 @@ class QueueLog(Protocol):
     ) -> None:
         """Submit `command`, and call `done` with the state machine's reply.
 
-        Commands are applied exactly once, in the order of submission. A command that adds messages
-        must not use a deferred durability.
+        Commands are applied exactly once, in the order of submission.
         """
 
     def barrier(self, done: Callable[[], None]) -> None:
@@ -237,7 +238,7 @@ class QueueContext(Protocol):
     def now_ms(self) -> int:
         """Return the cluster's time in milliseconds."""
 
-    def after(self, delay_s: float, ref: Ref[M], message: M) -> TimerHandle:
+    def after(self, delay_s: float, ref: Receiver[M], message: M) -> TimerHandle:
         """Send `message` to `ref` after `delay_s` seconds."""
 
 
@@ -260,6 +261,13 @@ class LeaderStatus(Protocol):
     def wants_messages(self) -> bool:
         """Whether no message is ready, although a consumer has room for one."""
 
+    @property
+    def can_defer_publishes(self) -> bool:
+        """Whether no consumer would get a new message soon."""
+
+    def on_submitted(self, node: int, boot: int, counts: Sequence[tuple[int, int]]) -> None:
+        """Note the messages that a node has submitted. See `protocol.CountSubmitted`."""
+
     def count_unready(self) -> dict[str, int]:
         """Return the numbers of the messages that aren't ready, by state."""
 
@@ -275,6 +283,8 @@ class QueueActorState:
         self.features = DEFAULT_FEATURES
         """The actor adopts a new value before it handles its next message."""
         self.pending_publishes: list[PublishBatch] = []
+        self.unconfirmed: UnconfirmedPublishes | None = None
+        """Created for the first publish that needs no confirm."""
         self.pending_removals: defaultdict[int, list[int]] = defaultdict(list)
         """The messages whose removal this node has yet to submit, by outcome."""
         self.consumers: dict[int, LocalConsumer] = {}

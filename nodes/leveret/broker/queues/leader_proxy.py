@@ -140,6 +140,10 @@ class LeaderProxy:
             if not request.id and self._context.cluster_format() >= Format.PURGE:
                 # The time keeps IDs unique across restarts, which reset the numbers.
                 request.id = f"{self._node}.{number}.{self._context.now_ms()}"
+        elif request.is_use and (own := self._actor_state.unconfirmed) and own.counts:
+            counts = list(own.counts.items())
+            self._send_to_leader(protocol.CountSubmitted(number, own.boot, counts))
+            return
         elif self._log.leader != self._node:  # an older leader knows fewer kinds of request
             version = self._context.cluster_format()
             request.includes_waiting &= version >= Format.COUNT_WAITING

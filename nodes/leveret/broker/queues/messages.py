@@ -252,6 +252,10 @@ class QueueGone(Exception):
     """The queue was deleted while the request was pending."""
 
 
+class PublishesPending(Exception):
+    """A request would miss its channel's messages, and must be repeated once they are stored."""
+
+
 class QueueFailed(Exception):
     """The queue is unavailable after repeated crashes or data damage.
 
@@ -274,8 +278,15 @@ class ExclusiveUseConflict(Exception):
 class QueueRequest(Request[R]):
     """A request that only the queue's leader can answer."""
 
+    follows_publishes = False
+    """Whether the channel has publishes in flight. The request may fail with `PublishesPending`."""
     is_withdrawn = False
     """Whether the caller has stopped waiting, so that the request must not be resent."""
+
+    def reset(self) -> None:
+        """Prepare a second attempt after `PublishesPending`."""
+        Request.__init__(self)
+        self.follows_publishes = self.is_withdrawn = False
 
 
 class Attach(QueueRequest[None]):

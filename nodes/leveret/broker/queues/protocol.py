@@ -250,10 +250,20 @@ class Get(_WireMessage, frozen=True, tag="get"):
 class GetCounts(_WireMessage, frozen=True, tag="count"):
     """Request the message and consumer counts. The reply is `QueueCounts`.
 
-    This message counts as a use of the queue. Its subclasses don't.
+    This message counts as a use of the queue. Of its subclasses, only `CountSubmitted` does.
     """
 
     request: int
+
+
+class CountSubmitted(GetCounts, frozen=True, tag="submitted"):
+    """Requests counts that include the sender's messages on their way to the log. Needs format 9.
+
+    counts: the sender's unapplied batches of commands, each with its number of such messages.
+    """
+
+    boot: int
+    counts: Sequence[tuple[int, int]]
 
 
 class PeekCounts(GetCounts, frozen=True, tag="peek-count"):
@@ -298,6 +308,7 @@ LeaderRequest = (
     | Cancel
     | Get
     | GetCounts
+    | CountSubmitted
     | PeekCounts
     | CountMatches
     | CountWaiting

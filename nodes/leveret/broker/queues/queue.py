@@ -14,6 +14,7 @@ before it delivers; see `recovery`.
 from __future__ import annotations
 
 from collections.abc import Collection, Coroutine
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -55,6 +56,7 @@ from .messages import (
     PeerDown,
     PeerMessage,
     PeerUp,
+    PublishesPending,
     Purge,
     QueueDeleted,
     QueueFailed,
@@ -143,7 +145,7 @@ class QueueActor(Actor[QueueMessage]):
         """Requests that arrived before this node's leader was ready."""
         self._recovery: LeaderRecovery | None = None
         self._deferred_actions: list[LeaderAction[Any]] = []
-        """Operators' requests that arrived during the recovery."""
+        """Operators' requests that wait for the recovery, or for submitted messages."""
         self._has_announced_consumer = False
         """Whether the peers know that this auto-delete queue has had a consumer."""
         self._is_replacing_fence = False
@@ -255,6 +257,8 @@ class QueueActor(Actor[QueueMessage]):
                     self._batcher.has_no_sync_consumer = True
                 if self._is_deleted:
                     message.fail(QueueGone())
+                elif message.follows_publishes and self._would_miss_publishes(message):
+                    message.fail(PublishesPending())
                 else:
                     self._proxy.forward_request(message)
             case ConfirmedSettle():
@@ -335,14 +339,7 @@ class QueueActor(Actor[QueueMessage]):
         """Submit the collected publishes and acks, and deliver ready messages."""
         self._settled_in_batch = 0
         if self._actor_state.pending_publishes:
-            if self._leader is not None and (
-                len(self._actor_state.pending_publishes[0].records) > 1
-                or self._features.publish_limit
-            ):
-                self._leader.before_publishes()
-            self._batcher.submit_publishes()
-            if not self._batcher.is_counting:
-                self._batcher.start_counting()
+            self._submit_publishes()
         if self._actor_state.pending_removals:
             self._batcher.submit_removals(self._leader)
         if not self._log.is_durable:
@@ -369,6 +366,26 @@ class QueueActor(Actor[QueueMessage]):
                 if self._needs_leader_flush:
                     tell(self.ref, ResumeWork())
         return None
+
+    def _submit_publishes(self) -> None:
+        if self._leader is not None and (
+            len(self._actor_state.pending_publishes[0].records) > 1 or self._features.publish_limit
+        ):
+            self._leader.before_publishes()
+        self._batcher.submit_publishes()
+        if not self._batcher.is_counting:
+            self._batcher.start_counting()
+
+    def _would_miss_publishes(self, request: object) -> bool:
+        """Return whether a request must wait until this node's unconfirmed publishes are stored."""
+        state, is_count = self._actor_state, type(request) is GetCounts
+        if state.pending_publishes and is_count and self._log.is_durable:
+            self._submit_publishes()
+        if state.pending_publishes or (own := state.unconfirmed) is None:
+            return bool(state.pending_publishes)
+        if own.uncounted_commands or self._features.stream:
+            return True
+        return bool(own.counts) and not is_count
 
     async def _finish_in_slices(self, steps: Steps[None]) -> None:
         """Let other actors run between the steps. This actor's messages wait until the end."""
@@ -676,12 +693,22 @@ class QueueActor(Actor[QueueMessage]):
             self._deferred_actions.append(action)
         elif queue_leader is None:
             action.fail(NotLeader())
+        elif queue_leader.hold_for_submitted(partial(self._resume_action, action, queue_leader)):
+            self._deferred_actions.append(action)
         else:
-            try:
-                action.run(queue_leader)
-            except DamagedEntry as error:
-                action.fail(NotLeader())
-                self.handle_error(error)
+            self._run_action(action, queue_leader)
+
+    def _resume_action(self, action: LeaderAction[Any], queue_leader: Leader) -> None:
+        if action in self._deferred_actions:
+            self._deferred_actions.remove(action)
+            self._run_action(action, queue_leader)
+
+    def _run_action(self, action: LeaderAction[Any], queue_leader: Leader) -> None:
+        try:
+            action.run(queue_leader)
+        except DamagedEntry as error:
+            action.fail(NotLeader())
+            self.handle_error(error)
 
     def _handle_as_leader(self, node: int, body: protocol.ToLeader) -> None:
         """Handle a message that the actor on `node` sent to the leader.

@@ -23,6 +23,7 @@ from leveret.broker.channels.unacked import REVOKED_UID
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.direct_reply_to import REPLY_QUEUE
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
+from leveret.broker.stream_arguments import is_stream
 from leveret.task_protocol.failures import (
     COPY_IS_SAFE,
     DEAD_LETTER_QUERY,
@@ -197,7 +198,7 @@ class Amqp091Channel(Channel):
         )
 
     def _reply(self, reply: Method) -> None:
-        """Write a reply, after the confirms of all earlier messages."""
+        """Write a reply that needs no sync, after the confirms of all earlier messages."""
 
         async def deferred_reply() -> ReplyWriter:
             return partial(self._write, reply)
@@ -207,6 +208,7 @@ class Amqp091Channel(Channel):
         else:
             self.publish_handler.flush_responses()
             self._write(reply)
+            self.connection.depend_on(0, 1)
 
     def _write(self, method: Method) -> None:
         self.connection.write(self.number, method)
@@ -232,6 +234,7 @@ class Amqp091Channel(Channel):
                 internal=method.internal,
                 arguments=method.arguments,
             )
+        self.reply_after_catalog()
         return spec.ExchangeDeclareOk()
 
     async def _delete_exchange(self, method: spec.ExchangeDelete) -> Method:
@@ -242,12 +245,14 @@ class Amqp091Channel(Channel):
         unbind = isinstance(method, spec.ExchangeUnbind)
         binding = method.destination, method.source, method.routing_key, method.arguments
         await bindings.bind_exchange(self, *binding, unbind=unbind)
+        self.reply_after_catalog()
         return spec.ExchangeUnbindOk() if unbind else spec.ExchangeBindOk()
 
     async def _bind_queue(self, method: spec.QueueBind | spec.QueueUnbind) -> Method:
         unbind = isinstance(method, spec.QueueUnbind)
         binding = method.queue, method.exchange, method.routing_key, method.arguments
         await bindings.bind_queue(self, *binding, unbind=unbind)
+        self.reply_after_catalog()
         return spec.QueueUnbindOk() if unbind else spec.QueueBindOk()
 
     async def _declare_queue(self, method: spec.QueueDeclare) -> Method | None:
@@ -261,6 +266,8 @@ class Amqp091Channel(Channel):
         for _ in range(DECLARE_ATTEMPTS_MAX):
             queue, counts = await queue_declare.declare_and_count(self, method)
             if counts is not None:
+                if not is_stream(queue):  # Clients take a stream's count for an offset.
+                    self.reply_after_catalog()
                 return spec.QueueDeclareOk(
                     queue=queue.name, message_count=counts.ready, consumer_count=counts.consumers
                 )
@@ -315,6 +322,8 @@ class Amqp091Channel(Channel):
         )
         if method.nowait:
             self.delivery_handler.start_deliveries(tag)
+        if tag in self.consumers and self.consumers[tag].consumer.stream is None:
+            self.reply_after_catalog()
         return partial(self._write_consume_ok, tag)
 
     def _write_consume_ok(self, tag: str) -> None:
@@ -334,6 +343,7 @@ class Amqp091Channel(Channel):
             await consumers.cancel_consumer(self, tag)
         else:
             await consumers.stop_deliveries(self, tag)
+        self.reply_after_catalog()
         return partial(self._write_cancel_ok, tag)
 
     def _write_cancel_ok(self, tag: str) -> None:

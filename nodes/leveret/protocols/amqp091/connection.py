@@ -147,6 +147,7 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
             case spec.ConnectionClose():
                 for channel in self._channels.values():
                     channel.flush()
+                    channel.publish_handler.end_deferral()
                 self.start_background(self._close_when_idle())
             case spec.ConnectionCloseOk():
                 self._hangs_up_after_send = True
@@ -284,6 +285,7 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
             if channel.is_idle:
                 self._send_channel_close_ok(channel)
             else:
+                channel.publish_handler.end_deferral()
                 self.start_background(self._close_channel_when_idle(channel))
 
     async def _close_channel_when_idle(self, channel: Amqp091Channel) -> None:

@@ -52,8 +52,8 @@ def _count_ahead(channel: ChannelState, queue: Queue, asked: spec.QueueDeclare) 
     """Ask a leader on another node now, so that the catalog's barrier shares the round trip."""
     if (
         asked.nowait
-        or channel.publish_handler.in_flight
         or channel.services.logs.is_leader_of(queue)
+        or not channel.publish_handler.is_handed_off
     ):
         return None
     # A declaration that will be refused must not keep the queue from expiring.
@@ -62,4 +62,5 @@ def _count_ahead(channel: ChannelState, queue: Queue, asked: spec.QueueDeclare) 
     if queue.exclusive or (asked.arguments if asked.passive else wanted != current):
         return None
     ref, request = channel.services.directory.queue(queue.uid), GetCounts(is_use=True)
+    request.follows_publishes = channel.publish_handler.in_flight > 0
     return request if ref is not None and tell(ref, request) else None

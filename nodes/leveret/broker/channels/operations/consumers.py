@@ -52,8 +52,7 @@ from .requests import (
     REQUEST_TIMEOUT_S,
     change_catalog,
     find_queue,
-    request_from_leader,
-    request_unless_deleted,
+    request_ahead_of_disk,
 )
 
 if TYPE_CHECKING:
@@ -216,7 +215,7 @@ async def _attach_consumer(
     has_leader = not can_wait_for_leader or channel.services.logs.has_reachable_leader(queue)
     attach = Attach(consumer)
     try:
-        await request_from_leader(
+        await request_ahead_of_disk(
             channel,
             queue,
             attach,
@@ -269,7 +268,8 @@ async def stop_deliveries(channel: ChannelState, tag: str) -> None:
     if entry is not None:
         queue = channel.services.catalog.model.queue_by_uid(entry.uid)
         if queue is not None:
-            await request_unless_deleted(channel, queue, Cancel(entry.consumer))
+            with suppress(QueueGone):
+                await request_ahead_of_disk(channel, queue, Cancel(entry.consumer))
 
 
 async def cancel_consumer(channel: ChannelState, tag: str) -> None:
@@ -300,7 +300,7 @@ async def get_message(
         )
     entry = channel.delivery_handler.basic_get_consumer(queue.uid)
     try:
-        got = await request_from_leader(channel, queue, Get(entry.consumer))
+        got = await request_ahead_of_disk(channel, queue, Get(entry.consumer))
     except QueueGone:
         if channel.is_closed:
             return None

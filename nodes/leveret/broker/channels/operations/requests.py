@@ -8,6 +8,7 @@ is decided by the queue's own log. Publishes rely on `CatalogGuard`.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 import trio
@@ -19,7 +20,13 @@ from leveret.broker.announcements.event_exchange import (
     EVENT_VHOST,
     declare_event_exchange,
 )
-from leveret.broker.queues.messages import GetCounts, QueueFailed, QueueGone, QueueRequest
+from leveret.broker.queues.messages import (
+    GetCounts,
+    PublishesPending,
+    QueueFailed,
+    QueueGone,
+    QueueRequest,
+)
 from leveret.broker.queues.protocol import QueueCounts
 from leveret.catalog.catalog import CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import (
@@ -228,7 +235,7 @@ async def request_from_leader(
     """
     has_published = channel.publish_handler.in_flight > 0
     try:
-        if has_published:
+        if has_published and not request.follows_publishes:
             deadline_s = trio.current_time() + within_s
             if not await channel.publish_handler.wait_stored(within_s):
                 raise trio.TooSlowError  # noqa: TRY301 - both waits end in the same error
@@ -260,6 +267,23 @@ async def request_unless_deleted(
         return None
 
 
+async def request_ahead_of_disk(
+    channel: ChannelState,
+    queue: Queue,
+    request: QueueRequest[_Reply],
+    *,
+    within_s: float = REQUEST_TIMEOUT_S,
+) -> _Reply:
+    """Like `request_from_leader`, but wait for publishes only if the reply depends on them."""
+    if channel.publish_handler.in_flight and channel.publish_handler.is_handed_off:
+        request.follows_publishes = True
+        try:
+            return await request_from_leader(channel, queue, request, within_s=within_s)
+        except PublishesPending:
+            request.reset()
+    return await request_from_leader(channel, queue, request, within_s=within_s)
+
+
 async def fetch_queue_counts(
     channel: ChannelState, queue: Queue, sent: GetCounts | None = None
 ) -> QueueCounts | None:
@@ -280,8 +304,9 @@ async def fetch_queue_counts(
         within_s = NO_LEADER_TIMEOUT_S * 2**attempt
         try:
             if sent is not None and not attempt:
-                return await sent.wait_for_reply(within_s)
-            return await request_from_leader(
+                with suppress(PublishesPending):
+                    return await sent.wait_for_reply(within_s)
+            return await request_ahead_of_disk(
                 channel, queue, GetCounts(is_use=True), within_s=within_s
             )
         except trio.TooSlowError:

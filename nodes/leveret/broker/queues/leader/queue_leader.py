@@ -42,6 +42,7 @@ from .read_ahead import ReadAhead
 from .requeue_sample import RequeueSample
 from .settler import Settler
 from .single_active import REATTACH_GRACE_MS
+from .submitted import PEEK_WAIT_MAX_MS
 from .tracker import MessageTracker
 
 if TYPE_CHECKING:
@@ -56,6 +57,12 @@ if TYPE_CHECKING:
     from .incremental import TimedPart
 
 
+DEFERRING_BACKLOG_MIN: Final = 1_000
+"""With so many ready messages, consumers won't need a new one while it is deferred."""
+POLLING_MS: Final = 1_000
+"""How long after a basic.get its client counts as a consumer that may wait for messages."""
+
+_COUNTS_OF_DECLARATIONS: Final = (protocol.GetCounts, protocol.CountSubmitted)
 _deadline_of: Final = attrgetter("deadline_ms")
 
 
@@ -201,6 +208,16 @@ class QueueLeader(Leader):
         return self.dispatcher.wants_messages
 
     @property
+    def can_defer_publishes(self) -> bool:
+        """Whether no consumer would get a new message soon."""
+        messages = self.messages
+        if messages.has_attributes or messages.selections or self._features.limit:
+            return False
+        is_polled = self.polled_ms and self._log.now_ms() < self.polled_ms + POLLING_MS
+        has_consumer = is_polled or self.dispatcher.subscribed_count
+        return not has_consumer or messages.ready.count >= DEFERRING_BACKLOG_MIN
+
+    @property
     def is_idle(self) -> bool:
         """Whether the queue has no consumers, pending work or timers."""
         has_work = self.is_running_action or self.is_busy or self.messages.has_attributes
@@ -258,12 +275,7 @@ class QueueLeader(Leader):
     def on_applied(self, effects: Iterable[machine.Effect]) -> None:
         """Handle the effects of commands that the log has applied."""
         if not self._has_replicated_state:
-            state = self._log.queue_state(self.uid)
-            if state is not None:
-                self._state = state
-                self.messages.set_state(state)
-                self.dead_letterer.set_state(state)
-                self._has_replicated_state = True
+            self._adopt_state()
         for effect in effects:
             if isinstance(effect, machine.Settled):
                 self.messages.on_settled(effect.ranges)
@@ -276,6 +288,14 @@ class QueueLeader(Leader):
         if self._features.drops_head and self.is_current:
             # Enforce the limit now, before later requests in this batch can see the excess.
             self.flush()
+
+    def _adopt_state(self) -> None:
+        """Use the log's state of this queue, which exists from its first command on."""
+        if (state := self._log.queue_state(self.uid)) is not None:
+            self._state = state
+            self.messages.set_state(state)
+            self.dead_letterer.set_state(state)
+            self._has_replicated_state = True
 
     def flush(self, *, is_paced: bool = False) -> None:
         """Deliver ready messages, and remove those that expired or exceed a limit."""
@@ -308,6 +328,11 @@ class QueueLeader(Leader):
             self._deliverer.dispatch()
         if has_attributes or features.limit is not None or self._state.intake:
             self._enforce_limits(now_ms)
+        if self._submitted is not None and self._submitted.waiters:
+            if not self._has_replicated_state:
+                self._adopt_state()
+            for request in self._submitted.take_due(now_ms):
+                self.defer_while_busy(request)
         # If messages are dropped or skipped, the cursor doesn't show how fast the consumers are.
         skips_messages = has_attributes or features.drops_head or messages.selections
         if (
@@ -584,21 +609,28 @@ class QueueLeader(Leader):
     def handle_message(self, node: int, message: protocol.ToLeader) -> None:
         """Handle a message from the queue's actor on `node`."""
         consumer = self.dispatcher.consumers.get((node, getattr(message, "consumer", -1)))
+        if not self._has_replicated_state:  # The first command's effects may be in the mailbox.
+            self._adopt_state()
         match message:  # The most frequent messages come first.
             case protocol.ReleaseSettled():
                 self.release_acked(node, message.sequences)
             case protocol.Get():
                 self.polled_ms = self.auto_deleter.last_used_ms = self._log.now_ms()
                 holder = consumer or self._add_get_consumer(node, message)
-                self._call_when_returned(partial(self._handle_get, holder, message.request))
+                get = partial(self._handle_get, holder, message.request)
+                if self._submitted and (self._features.max_priority or not self.ready_count):
+                    self._call_after_submitted(partial(self._call_when_returned, get))
+                else:
+                    self._call_when_returned(get)
             case protocol.GetCounts():
-                if type(message) is protocol.GetCounts:
+                if isinstance(message, protocol.CountSubmitted):
+                    self.on_submitted(node, message.boot, message.counts)
+                count = partial(self._count_after_requeues, node, message)
+                if type(message) in _COUNTS_OF_DECLARATIONS:
                     self.auto_deleter.last_used_ms = self._log.now_ms()
-                if self._requeue_waiters is None:
-                    self._handle_count(node, message)
-                else:  # The log replies before it sends its effects, which `ready_count` needs.
-                    count = partial(self._handle_count, node, message)
-                    self._requeue_waiters.append(partial(self.defer_while_busy, count))
+                    count()
+                elif not self.hold_for_submitted(count, PEEK_WAIT_MAX_MS):
+                    count()
             case protocol.DeliveriesWritten() if consumer:
                 if consumer.attachment == message.attachment:
                     self.dispatcher.on_written(consumer, message.count, message.size_bytes)
@@ -639,15 +671,7 @@ class QueueLeader(Leader):
                 self._claimed_sequences.pop((node, message.consumer), None)
                 self._remove_consumer(consumer)
             case protocol.Cancel():
-                subscribed_before = self.dispatcher.subscribed_count
-                if consumer is not None:
-                    self.dispatcher.unsubscribe(consumer)
-                # Reply only after an auto-delete has finished, and after read-ahead messages are
-                # available to other consumers again.
-                done = partial(self._sender.send_reply, node, message.request, protocol.Done())
-                self._deliverer.call_after_recall(
-                    partial(self.auto_deleter.on_consumer_left, subscribed_before, lambda _: done())
-                )
+                self._call_after_submitted(partial(self._cancel, node, message))
             case protocol.Attach():
                 self.auto_deleter.on_consumers_changed()
                 self.messages.now_ms = self.auto_deleter.last_used_ms
@@ -665,7 +689,23 @@ class QueueLeader(Leader):
                 self.messages.ready.lower_watermark(message.first_undelivered)
             case protocol.Purge():
                 self.auto_deleter.last_used_ms = self._log.now_ms()
-                self._call_when_returned(partial(self._purge, node, message))
+                purge = partial(self._purge, node, message)
+                self._call_after_submitted(partial(self._call_when_returned, purge))
+
+    def _call_after_submitted(self, request: Callable[[], None]) -> None:
+        if not self.hold_for_submitted(request):
+            request()
+
+    def _cancel(self, node: int, message: protocol.Cancel) -> None:
+        subscribed_before = self.dispatcher.subscribed_count
+        if (consumer := self.dispatcher.consumers.get((node, message.consumer))) is not None:
+            self.dispatcher.unsubscribe(consumer)
+        # Reply only after an auto-delete has finished, and after read-ahead messages are available
+        # to other consumers again.
+        done = partial(self._sender.send_reply, node, message.request, protocol.Done())
+        self._deliverer.call_after_recall(
+            partial(self.auto_deleter.on_consumer_left, subscribed_before, lambda _: done())
+        )
 
     def _attach_consumer(self, node: int, message: protocol.Attach) -> None:
         key = node, message.consumer
@@ -717,6 +757,8 @@ class QueueLeader(Leader):
             )
         done = partial(self._sender.send_reply, node, message.request, protocol.Done())
         ready = self.messages.ready
+        if self._submitted is not None:
+            self._submitted.end_deferral()
         if ready.count and (ready.uncleared or self.messages.order.should_advance_watermark()):
             # Reply after the watermark has moved: clients expect ready messages right after
             # consume-ok.
@@ -728,6 +770,22 @@ class QueueLeader(Leader):
         self._unfinished_claims -= 1
         self.dispatcher.park_if_busy(consumer)
 
+    def _count_after_requeues(self, node: int, message: protocol.GetCounts) -> None:
+        if self._requeue_waiters is None:
+            self._handle_count(node, message)
+        else:  # The log replies before it sends its effects, which `ready_count` needs.
+            count = partial(self._handle_count, node, message)
+            self._requeue_waiters.append(partial(self.defer_while_busy, count))
+
+    def _with_submitted(self, ready: int) -> int:
+        """Add the submitted messages that no consumer has room for to a count of ready ones."""
+        if self._submitted is None or not (count := self._submitted.count()):
+            return ready
+        if self.dispatcher.subscribed_count and not (ready or self.messages.selections):
+            count -= self.dispatcher.idle_credit(count)
+        limit = self._features.max_length
+        return ready + count if limit is None else max(ready, min(ready + count, limit))
+
     def _handle_count(self, node: int, message: protocol.GetCounts) -> None:
         # The reply renews a lease, so it must wait if another node may lead.
         barrier = self._lapse_barrier
@@ -738,6 +796,8 @@ class QueueLeader(Leader):
             self._deliverer.deferred_requests.append(partial(self._handle_count, node, message))
             return
         ready = self.ready_count + (self._read_ahead.buffered_count if self._may_read_ahead else 0)
+        if type(message) is not protocol.PeekCounts:  # Monitoring must agree with the balance.
+            ready = self._with_submitted(ready)
         if isinstance(message, protocol.CountWaiting):
             ready += len(self.messages.timers.delayed) + self.dead_letterer.waiting_count
         elif isinstance(message, protocol.CountMatches):
@@ -780,7 +840,7 @@ class QueueLeader(Leader):
             # Drop the message only after reading it, because a log may discard it at once.
             if no_ack:
                 self.settler.drop((delivery.sequence,), AUTO_ACKNOWLEDGED)
-            ready = self.ready_count
+            ready = self._with_submitted(self.ready_count) if self._submitted else self.ready_count
             got = protocol.GetOk(delivery.sequence, delivery.redelivered, record, ready)
             self._sender.send_reply(key[0], request, got)
         elif self.messages.ready.is_skipping and not self._state.is_paused:
@@ -878,3 +938,5 @@ class QueueLeader(Leader):
                 self._remove_consumer(consumer)
         self.dispatcher.reattaching.pop(node, None)
         self.messages.on_node_lost(node)
+        if self._submitted is not None:
+            self._submitted.reports.pop(node, None)

@@ -8,6 +8,7 @@ from itertools import filterfalse
 from typing import Protocol
 
 from leveret.actors.pacing import PacedQueue
+from leveret.broker.publishing.deferral import PublishDeferrer
 from leveret.broker.queues.leases import LapseBarrier
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.balance import Totals
@@ -61,6 +62,15 @@ class ReplicatedGroup(Protocol):
     ) -> None:
         """Apply the command exactly once, in submission order."""
 
+    def send_deferred(self) -> None:
+        """Let the deferred commands wait no longer."""
+
+    def next_batch(self, size_bytes: int) -> tuple[int, int] | None:
+        """Return the (boot, sequence) of the batch for the next command, or None if uncertain."""
+
+    def last_applied_batch(self, node: int) -> tuple[int, int]:
+        """Return the (boot, sequence) of the last batch from `node` that this node has applied."""
+
     def barrier(self, on_done: Callable[[], None]) -> None:
         """Call `on_done` once this node has applied all entries committed before this call."""
 
@@ -112,9 +122,11 @@ class Shard:
         catalog_barrier: says when this node's catalog may be outdated.
         """
         self._group = group
-        # Both are called for every message, so avoid a wrapper method.
+        # These are called for every message, so avoid a wrapper method.
         self.now_ms, self.submit = group.now_ms, group.submit
         self.dates = group.dates
+        self.next_batch, self.last_applied_batch = group.next_batch, group.last_applied_batch
+        self.deferrer = PublishDeferrer(group.send_deferred)
         self._machine = shard_machine
         self._on_effects = on_applied
         self._on_role_changed = on_role_changed

@@ -1,0 +1,114 @@
+"""This node's publishes without confirms, from their submission until the log applies them.
+
+Their publisher waits for nothing, so they may be deferred, and its next declaration counts them
+instead of waiting for the disk. The leader's side is `leader/submitted.py`.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from leveret.transport import Format
+
+from .logs.shard import Shard
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from leveret.broker.publishing.batch import PublishBatch
+    from leveret.consensus import Command, Durability
+
+    from .features import QueueFeatures
+    from .interfaces import QueueActorState, QueueContext, QueueLog
+
+COUNTED_TTL_MIN_MS: Final = 1_000
+"""A message with a shorter time to live isn't counted in advance, since it may never be ready."""
+
+
+class UnconfirmedPublishes:
+    """Submits one queue's commands that contain unconfirmed publishes, and keeps track of them."""
+
+    def __init__(self, uid: int, log: QueueLog, context: QueueContext) -> None:
+        self._uid = uid
+        self._log = log
+        self._context = context
+        self.boot = 0
+        self.counts: dict[int, int] = {}
+        """The numbers of messages that the queue will take, by this boot's batch of commands."""
+        self.uncounted_commands = 0
+        """The number of commands whose effect on the counts only the log can decide."""
+
+    def submit(
+        self,
+        command: Command,
+        on_done: Callable[[object], None],
+        durability: Durability,
+        batches: list[PublishBatch],
+        actor_state: QueueActorState,
+    ) -> None:
+        """Submit the command that enqueues `batches`."""
+        log, leader = self._log, actor_state.leader
+        if not (
+            isinstance(log, Shard)
+            and (count := self._count(batches, actor_state.features))
+            and (position := log.next_batch(len(command)))
+        ):
+            log.submit(command, self.track_uncounted(on_done), durability)
+            return
+        self.boot, number = position
+        self.counts[number] = self.counts.get(number, 0) + count
+        deferrals = [
+            one.deferral
+            for one in batches
+            if one.deferral and not (one.deferral.is_ended or one.needs_response)
+        ]
+        if (
+            len(deferrals) == len(batches)
+            and leader is not None
+            and leader.can_defer_publishes
+            and log.deferrer.try_defer(self._context.after)
+        ):
+            durability = durability.deferred
+            leader.on_submitted(self._context.node, self.boot, list(self.counts.items()))
+            for deferral in deferrals:
+                deferral.on_end[log.deferrer.flush] = None
+        log.submit(command, partial(self._on_applied, number, on_done), durability)
+
+    def track_uncounted(self, on_done: Callable[[object], None]) -> Callable[[object], None]:
+        """Note a command that requests must wait for. Return the callback for its reply."""
+        self.uncounted_commands += 1
+        return partial(self._on_applied, None, on_done)
+
+    def _on_applied(
+        self, number: int | None, on_done: Callable[[object], None], reply: object
+    ) -> None:
+        if number is None:
+            self.uncounted_commands -= 1
+        else:
+            self.counts.pop(number, None)
+        on_done(reply)
+
+    def _count(self, batches: list[PublishBatch], features: QueueFeatures) -> int:
+        """Return the number of unconfirmed messages, or 0 if some may not become ready."""
+        count = 0
+        for batch in batches:
+            if not batch.needs_response:
+                if batch.deferral is None or batch.has_attributes:
+                    return 0
+                count += len(batch.records)
+        ttl_ms = features.message_ttl_ms
+        if (
+            features.stream
+            or features.groups
+            or features.bound
+            or features.max_length_bytes is not None
+            or (ttl_ms is not None and ttl_ms < COUNTED_TTL_MIN_MS)
+            or self._context.cluster_format() < Format.COUNT_SUBMITTED
+        ):
+            return 0
+        if features.max_length is not None:
+            state, room = self._log.queue_state(self._uid), features.max_length - count
+            if state is None or state.live_count + sum(self.counts.values()) > room:
+                return 0
+        return count
