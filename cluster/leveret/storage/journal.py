@@ -11,6 +11,7 @@ time, whichever way it runs.
 
 On a node without peers, the groups apply a flush as soon as its sync starts. The `sync_barrier`
 holds back their output until the sync ends, so a crash loses nothing that anyone has seen.
+A sync that nobody waits for is postponed, so that the disk is idle when somebody needs one.
 
 Segments are preallocated, so a full disk usually shows when one is created. The journal then tries
 smaller segments, and finally uses the reserve file, so that acknowledgements can still be written
@@ -57,7 +58,7 @@ _DISK_FULL_RETRY_DELAY_S = 0.5
 _SEGMENT_BYTES_MIN = 1 << 16  # This is the smallest segment size to try on a nearly full disk.
 _MARK_DURABLE_INTERVAL_S = 1.0
 _CHECKPOINT_SPACING_FACTOR = 16
-_SECOND_WRITE_TIMEOUT_S = 0.005  # This is how long a sync may wait for an expected write.
+_POSTPONED_SYNC_S = 0.005  # This is how long a sync that nobody waits for may be postponed.
 # This limits how much data a power loss can destroy in queues with `x-durability: written`.
 _UNSYNCED_BYTES_MAX = 8 << 20
 LONG_WRITE_BYTES = 512 << 10
@@ -126,6 +127,7 @@ class Journal:
         "_last_segment_number",
         "_logs",
         "_long_write_requested",
+        "_postponement",
         "_reserve",
         "_reserve_refill_waiters",
         "_segment_listeners",
@@ -189,6 +191,7 @@ class Journal:
         self._idle_scope: trio.CancelScope | None = None
         """The cancel scope in which the writer task sleeps while it is idle, or None. During that
         time, records are written as soon as the ready actors have run."""
+        self._postponement = trio.CancelScope()  # Its deadline ends a postponement of the sync.
         self._sync_waiters = trio.lowlevel.ParkingLot()
         self._reserve_refill_waiters = trio.lowlevel.ParkingLot()
         self._durable_listeners: list[Callable[[], None]] = []
@@ -323,6 +326,7 @@ class Journal:
                 nursery.start_soon(self._run_end_marker_updates)
                 nursery.start_soon(self._run_reserve_refill)
                 nursery.start_soon(self._run_long_writes)
+                nursery.start_soon(self._run_postponed_syncs)
                 await self._write_and_sync()
         except BaseExceptionGroup:
             if self._error is not None:
@@ -348,6 +352,7 @@ class Journal:
         self._buffered_changes.append((records, size))
         self._buffered_bytes += size
         self.appended_count += len(records)
+        self.sync_barrier.urgent_count = self.appended_count
         if self._idle_scope is None or (
             self._syncing_count > self.durable_count and not self.sync_barrier.applies_before_sync
         ):
@@ -526,9 +531,10 @@ class Journal:
         if self._written_count == self.durable_count:
             return True
         if (
-            barrier.expects_second_write
+            (barrier.expects_second_write or barrier.urgent_count <= self._syncing_count)
             and barrier.applies_before_sync
             and not (is_syncing or barrier.has_waiters)
+            and active.unsynced_bytes < LONG_WRITE_BYTES
         ):
             self._postpone_sync()
         elif not is_syncing:
@@ -537,8 +543,8 @@ class Journal:
             if not active.start_sync():
                 return False
             self._syncing_count = self._written_count
-            if barrier.is_sync_postponed and self._idle_scope is not None:
-                barrier.is_sync_postponed, self._idle_scope.deadline = False, math.inf
+            if barrier.is_sync_postponed:
+                barrier.is_sync_postponed, self._postponement.deadline = False, math.inf
         barrier.expects_second_write = False
         if barrier.applies_before_sync:
             barrier.close(self._written_count)
@@ -575,10 +581,20 @@ class Journal:
             self._is_writing_in_thread = False
 
     def _postpone_sync(self) -> None:
-        """Leave the sync to the next write or waiter, or after a timeout to the writer task."""
+        """Leave the sync to the next urgent write, the next waiter, or a timeout."""
         if not self.sync_barrier.is_sync_postponed and self._idle_scope is not None:
             self.sync_barrier.is_sync_postponed = True
-            self._idle_scope.deadline = trio.current_time() + _SECOND_WRITE_TIMEOUT_S
+            self._postponement.deadline = trio.current_time() + _POSTPONED_SYNC_S
+
+    async def _run_postponed_syncs(self) -> None:
+        barrier = self.sync_barrier
+        while True:
+            with trio.CancelScope() as self._postponement:
+                if barrier.is_sync_postponed:
+                    barrier.urgent_count, barrier.expects_second_write = self.appended_count, False
+                    with self._turn:
+                        self._write_now()
+                await trio.sleep_forever()
 
     async def _write_next_flush(self) -> None:
         """Write a batch of buffered records to the page cache, or sleep if the disk is full."""

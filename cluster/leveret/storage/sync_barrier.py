@@ -28,7 +28,8 @@ class SyncBarrier:
     expects_second_write: whether the next write is followed at once by another. If entries are
         applied before the sync, the two writes then share one sync. The journal resets it.
     is_closed: whether something was applied that isn't on disk yet.
-    is_sync_postponed: whether the sync is waiting for that second write.
+    is_sync_postponed: whether the sync is waiting for that second write, or for an urgent one.
+    urgent_count: the number of journal records up to the last one whose result waits for its sync.
     written_count: the number of journal records up to the last one that was applied before its
         sync.
     durable_count: the number of journal records on disk.
@@ -43,6 +44,7 @@ class SyncBarrier:
         "is_closed",
         "is_sync_postponed",
         "poll_sync",
+        "urgent_count",
         "written_count",
     )
 
@@ -58,7 +60,7 @@ class SyncBarrier:
         """
         self.applies_before_sync = self.is_closed = False
         self.expects_second_write = self.is_sync_postponed = False
-        self.written_count = self.durable_count = 0
+        self.urgent_count = self.written_count = self.durable_count = 0
         self.poll_sync = poll_sync
         self._waiters: deque[tuple[int, Callable[[], None]]] = deque()
         self._call_at_turn_end = call_at_turn_end
