@@ -17,6 +17,9 @@ import msgspec
 
 from leveret.cli.chaos.plan import Fault as Fault  # noqa: PLC0414 - one of the events
 
+TRANSIENT_PUBLISHER = "transient"
+"""The publisher whose messages a crash may lose even after their delivery."""
+
 
 class MessageId(NamedTuple):
     """Identifies a publish by its publisher, connection (`epoch`) and sequence number."""

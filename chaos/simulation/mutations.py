@@ -336,6 +336,42 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ),
         kinds=("kill-leader", "kill-two", "outage", "isolate"),
     ),
+    "delivery-before-its-entry": Mutation(
+        "a single node's delivery waits for the entry before its message's",
+        SourceEdit(
+            _QUEUES_PACKAGE + "replicated.state:QueueState.required_entry",
+            "entry = self.synced_entry",
+            "entry = self.synced_entry - 1",
+        ),
+        simulator=SCRIPTED,
+    ),
+    "delivery-before-its-watermark": Mutation(
+        "a single node delivers beyond the watermark that is on disk",
+        SourceEdit(
+            _QUEUES_PACKAGE + "replicated.state:QueueState.required_entry",
+            "max(entry, watermark_entry,",
+            "max(entry,",
+        ),
+        simulator=SCRIPTED,
+    ),
+    "lost-sequence-reused": Mutation(
+        "a new message gets the number of a transient one that was delivered and lost",
+        SourceEdit(
+            _QUEUES_PACKAGE + "replicated.state:QueueState.skip_lost_sequences",
+            "self.delivery_watermark - self.next_sequence",
+            "0",
+        ),
+        simulator=SCRIPTED,
+    ),
+    "resubmitted-unmarked": Mutation(
+        "a transient message that was delivered, lost and submitted again isn't marked",
+        SourceEdit(
+            _QUEUES_PACKAGE + "replicated.speculation:Speculation.is_resubmitted",
+            "first <= sequence <= last",
+            "False",
+        ),
+        simulator=SCRIPTED,
+    ),
     "early-with-its-neighbour": Mutation(
         "an entry that must wait for the disk is applied with an early entry after it",
         SourceEdit(

@@ -433,6 +433,8 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
         async with trio.open_nursery() as publishing:
             for number in range(plan.publisher_count):
                 publishing.start_soon(clients.publish_forever, f"p{number}", plan.rate)
+            if plan.has_written_queue and not plan.has_amqp10:
+                publishing.start_soon(clients.publish_transient_forever, plan.rate)
             publishing.start_soon(clients.run_queue_operations_forever, "o0", METADATA_QUEUES)
             publishing.start_soon(clients.run_queue_operations_forever, "o1", METADATA_QUEUES)
             consuming.start_soon(clients.consume_forever, "c0", "q0")

@@ -15,6 +15,7 @@ from typing import Final
 import trio
 
 from chaos.history import (
+    TRANSIENT_PUBLISHER,
     Deliver,
     Depth,
     Ended,
@@ -33,7 +34,7 @@ from chaos.simulation.network import CLIENT_ADDRESS_PREFIX
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess
 from chaos.simulation.world import AMQP_PORT, SimulatedCluster
 from chaos.workloads.balances import fetch_balances
-from leveret.amqp import ContentReceived, MethodReceived, spec
+from leveret.amqp import ContentReceived, MethodReceived, Properties, spec
 from leveret.amqp.fields import Value
 from leveret.management.operations.queues import listing
 from leveret.transport import NodeId
@@ -225,6 +226,26 @@ class SimulatedClients:
                         await publisher.receive_confirms(rng.expovariate(rate))
                     if rng.random() < 0.8:
                         await publisher.wait_for_confirms(within_s=CONFIRM_TIMEOUT_S)
+            except (ConnectionLost, ChannelClosed):
+                await self._reconnect_pause(rng)
+
+    async def publish_transient_forever(self, rate: float) -> None:
+        """Publish transient messages without confirms. A close-ok counts as their confirm."""
+        rng = self.world.rng(TRANSIENT_PUBLISHER)
+        epoch = 0
+        while self.is_publishing:
+            epoch += 1
+            ids = [MessageId(TRANSIENT_PUBLISHER, epoch, n) for n in range(1, rng.randint(2, 20))]
+            try:
+                async with self.connected(rng.choice(self.world.nodes)) as client:
+                    for id_ in ids:
+                        await trio.sleep(rng.expovariate(rate))
+                        queue = rng.choice(QUEUES)
+                        body = make_body(self.run_id, id_, (queue,), rng.choice(BODY_SIZES))
+                        self.history.add(Publish(trio.current_time(), id_, (queue,)))
+                        await client.publish_together([(queue, body, Properties())])
+                for id_ in ids if client.has_closed_cleanly else ():
+                    self.history.add(Outcome(trio.current_time(), id_, "ok"))
             except (ConnectionLost, ChannelClosed):
                 await self._reconnect_pause(rng)
 

@@ -82,6 +82,7 @@ class Group:
     def applied_index(self) -> int:
         return len(self.entries)
 
+    commit_index = applied_index
     is_current = False
 
     def record_number(self, index: int) -> int:
@@ -98,6 +99,9 @@ class Group:
 
     def barrier(self, on_done: Callable[[], None]) -> None:
         self.submit(b"", lambda _: on_done())
+
+    def call_when_committed(self, on_done: Callable[[], None]) -> None:
+        on_done()
 
     def now_ms(self) -> int:
         return wall_clock_ms() + self.clock_ahead_ms

@@ -29,7 +29,8 @@ class Durability(Enum):
     """A durability mode, which defines what a command and its result must wait for.
 
     Users choose `SYNCED` or `WRITTEN` with `x-durability`. The output of a transient queue is
-    `WRITTEN`, because there is no disk to wait for. Each of the two has these variants:
+    `WRITTEN`, because there is no disk to wait for. So is the command for a transient message that
+    gets no confirm. Each of the two has these variants:
 
     immediate: for a command that gains nothing from group commit, such as a large one.
     deferred: for a command whose result no client is waiting for, such as an acknowledgement.

@@ -72,6 +72,7 @@ class Format:
     REQUEUE_RECEIPTS: Final = 8
     RETAINED_STREAM: Final = 8
     SYSTEM_QUEUES: Final = 8
+    TRANSIENT_MESSAGES: Final = 9
 
     CLUSTER_ID: Final = 9
     FORK_TERMS: Final = 9  # entries without a timestamp are compared by their terms

@@ -121,6 +121,13 @@ def raw_correlation_id(header: bytes) -> bytes:
     return header[at + 1 : at + 1 + header[at]]
 
 
+def is_persistent(header: bytes) -> bool:
+    """Return whether a well-formed content header payload has the delivery mode 2."""
+    property_flags = flags(header)
+    before = property_flags & (CONTENT_TYPE | CONTENT_ENCODING | HEADERS)
+    return bool(property_flags & DELIVERY_MODE) and header[_skip_properties(header, before)] == 2
+
+
 def _skip_properties(header: bytes, property_flags: int) -> int:
     """Return the offset after the header's first properties, which `property_flags` lists."""
     at = HEADER_BYTES_MIN

@@ -578,7 +578,10 @@ def _build_services(
             cache_bytes=config.storage.cache_bytes,
             free_bytes_min=config.storage.disk_free_limit_bytes,
         ),
-        durability=config.storage.durability,
+        durability=None
+        if config.origin("storage.durability") == "default"
+        and config.storage.durability == "synced"
+        else config.storage.durability,
         default_delivery_limit=config.limits.default_delivery_limit,
         trace_bytes=config.tracing.memory_bytes,
         spans=SpanCollector(environment.secure_random_bytes) if config.tracing.otlp_url else None,

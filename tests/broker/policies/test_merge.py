@@ -75,6 +75,7 @@ def test_the_smallest_number_counts_and_the_argument_goes_before_policies(
         delivery_limit=wanted.get("delivery-limit"),
         has_lossy_policy=bool({*policy, *operator} - {"dead-letter-routing-key"}),
         has_ttl_policy="message-ttl" in policy | operator,
+        syncs_transient=False,
     )
 
 
@@ -139,3 +140,20 @@ def test_the_nearest_word_on_durability_counts(
     )
 
     assert waits is features.durability.waits_for_sync
+
+
+@pytest.mark.parametrize(
+    ("definition", "setting", "is_synced"),
+    [
+        ({}, None, False),
+        ({"max-length": 1}, None, False),
+        ({"durability": "synced"}, None, True),
+        ({}, "synced", True),
+    ],
+)
+def test_transient_messages_wait_for_the_disk_if_synced_was_chosen(definition, setting, is_synced):
+    features = resolve_features(
+        {}, definition, vhost="/", name="q", auto_delete=False, durability=setting
+    )
+
+    assert is_synced is features.syncs_transient

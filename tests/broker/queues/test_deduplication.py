@@ -210,8 +210,8 @@ def test_a_snapshot_without_publishers_is_one_that_earlier_programs_read() -> No
 
 
 def test_a_snapshot_of_a_later_program_is_refused() -> None:
-    with pytest.raises(NewerFormat, match="has format 11, but the newest supported format is 10"):
-        ShardMachine().restore(msgpack.packb([11, [], []]))
+    with pytest.raises(NewerFormat, match="has format 12, but the newest supported format is 11"):
+        ShardMachine().restore(msgpack.packb([12, [], []]))
 
 
 # What a client says

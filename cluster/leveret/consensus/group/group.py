@@ -208,6 +208,14 @@ class Group(Actor[GroupMessage]):
         else:
             on_done()
 
+    def call_when_committed(self, on_done: Callable[[], None]) -> None:
+        """Call `on_done` once the commands of this node that it has applied are committed."""
+        member = self.member
+        if member.engine.applied_index > member.log.commit_index:
+            member.commit_waiters.append((member.engine.applied_index, on_done))
+        else:
+            on_done()
+
     def submit_no_op(self, on_done: Callable[[], None]) -> None:
         """Submit an empty command, and call `on_done` once this node has applied it."""
         self.member.outbox.add(b"", lambda _: on_done())
@@ -457,7 +465,7 @@ class Group(Actor[GroupMessage]):
         needs_processing = (
             member.needs_processing or member.engine.role_changed or member.log.needs_rollback
         )
-        if needs_processing or not member.engine.is_idle:
+        if needs_processing or member.commit_waiters or not member.engine.is_idle:
             member.process_pending_work()
         else:
             member.send_outgoing()

@@ -105,6 +105,7 @@ class RaftMember:
         "applied_listeners",
         "applier",
         "clock",
+        "commit_waiters",
         "config",
         "connected_nodes",
         "disk_space",
@@ -216,6 +217,8 @@ class RaftMember:
         )
         self.outbox, self.non_members = submissions.outbox, submissions.non_members
         self.reads = ReadIndexTracker(node, boot, send_to_member, self.formats)
+        self.commit_waiters: list[tuple[int, Callable[[], None]]] = []
+        """Callbacks, each with the speculatively applied entry whose commit it waits for."""
         self.retention = LogRetention(self.config)
         self.snapshot_sender = SnapshotSender(log, snapshots.newest)
         self.snapshot_installer = SnapshotInstaller(log, sync_progress, snapshots, send_to_member)
@@ -439,6 +442,8 @@ class RaftMember:
         self.send_outgoing()
         if self.retention.snapshot_index > self.log.first_index + 1:
             self.trim_log()
+        if self.commit_waiters:
+            self._release_commit_waiters()
         self._notify_applied()
         if has_more:
             self.wake()
@@ -450,7 +455,7 @@ class RaftMember:
         """
         log.warning(
             "several nodes failed at once. Queues that do not wait for the disk (x-durability: "
-            "written) may have lost their newest messages",
+            "written) may have lost their newest messages, and others their newest transient ones",
             extra={"group": self.group_id},
         )
         self.log.finish_rollback()
@@ -460,9 +465,29 @@ class RaftMember:
         self.applier.was_replayed = True
         self._notified_applied_index = 0
         self.outbox.requeue_speculative()
+        self._resubmit_commit_waiters()
         # The replies to the batches in the snapshot are no longer known.
         boot, sequence = self.applier.sessions.last_applied_batch(self._node)
         self.submissions.on_replies(boot, sequence - len(self.applier.completed_batches), ())
+
+    def _release_commit_waiters(self) -> None:
+        waiters = self.commit_waiters
+        while waiters and waiters[0][0] <= self.log.commit_index:
+            waiters.pop(0)[1]()
+        if waiters and self.is_remote:
+            self._resubmit_commit_waiters()
+
+    def _resubmit_commit_waiters(self) -> None:
+        """Let them wait for an empty command, because this log won't commit their entries."""
+        waiters, self.commit_waiters = self.commit_waiters, []
+
+        def release(_: object) -> None:
+            for _index, callback in waiters:
+                callback()
+
+        if waiters:
+            self.outbox.add(b"", release)
+            self.wake()
 
     def _propose_after_sync(self) -> None:
         """Hold new commands until the current disk sync ends, and then propose them together.

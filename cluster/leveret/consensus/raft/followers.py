@@ -119,8 +119,6 @@ class FollowerProgress:
         if max(self.speculative_index, self.commit_index) >= min(index, self.awaited_commit_index):
             return False
         self.speculative_index = index
-        if self.awaited_commit_index <= index:
-            self.awaited_commit_index = 0  # The commit index can be sent along with the next entry.
         return True
 
     def is_up_to_date(self, last_index: int, commit_index: int, safe_index: int) -> bool:

@@ -90,6 +90,7 @@ class EntryApplier:
         self._group = group
         self._machine = machine
         self._long_commands = machine if isinstance(machine, HasLongCommands) else None
+        self._term_user = machine if isinstance(machine, UsesTerm) else None
         self.unfinished_entry: Steps[None] | None = None
         """The remaining steps of an entry that is partly applied. The caller of `apply` sets it."""
         self._node = node
@@ -123,6 +124,8 @@ class EntryApplier:
         """
         timestamp_ms, batches = decode_entry(payload, newest_format=self._formats.newest)
         self.timestamp_ms = timestamp_ms = max(timestamp_ms, self.timestamp_ms)
+        if self._term_user is not None:
+            self._term_user.term = self._log.term_at(index)
         self.entries_since_snapshot += 1
         self.bytes_since_snapshot += len(payload)
         completed: list[tuple[int, list[object]]] = []
@@ -175,6 +178,8 @@ class EntryApplier:
         for to_apply in self._logged_commands(
             1 if snapshot is None else snapshot.index, manifest, until.entry
         ):
+            if self._term_user is not None:
+                self._term_user.term = self._log.term_at(to_apply.entry)
             if (to_apply.entry, to_apply.offset) == (until.entry, until.offset):
                 break
             if (to_apply.entry, to_apply.offset) not in self._poison_commands:
@@ -277,6 +282,13 @@ class StateMachine(Protocol):
     def live_entries(self) -> Iterable[int]:
         """Return, in ascending order, the indexes of the log entries that the state refers to."""
         ...
+
+
+@runtime_checkable
+class UsesTerm(Protocol):
+    """A state machine that must know the Raft term of the entry that it is applying."""
+
+    term: int
 
 
 @runtime_checkable

@@ -12,7 +12,7 @@ from leveret.amqp import errors
 from leveret.amqp.codec import summarize_records
 from leveret.amqp.delivery import Record
 from leveret.amqp.events import split_route
-from leveret.broker.publishing.batch import ChannelIdentity, PublishBatch
+from leveret.broker.publishing.batch import ALL_MESSAGES, ChannelIdentity, PublishBatch
 from leveret.broker.publishing.deferral import NO_DEFERRAL, Deferral
 from leveret.broker.queues.dead_letters import adopt_death_history
 from leveret.broker.tracing.fingerprints import TASK_OUTCOMES_ROUTING_KEY
@@ -105,6 +105,7 @@ class PublishHandler:
         "_transaction",
         "_unacked",
         "_vhost",
+        "awaited_tag",
         "confirms",
         "in_flight",
         "open_batch",
@@ -144,6 +145,8 @@ class PublishHandler:
         self._transaction = transaction
         self.confirms: ConfirmTracker | None = None
         """The tracker of publisher confirms, or None until the client sends confirm.select."""
+        self.awaited_tag = ALL_MESSAGES
+        """The last tag whose confirm the client gets. Some protocols choose for each message."""
         self.in_flight = 0
         """The number of published messages that their queues haven't stored yet."""
         self._pending_response_count = 0
@@ -316,6 +319,7 @@ class PublishHandler:
             self._transaction.cost_bytes += batch.cost_bytes
             self._flow.charge_transaction(batch.cost_bytes)
             return
+        batch.is_awaited = 0 < batch.first_confirm_tag <= self.awaited_tag
         assert self._open_route is not None, "a batch has an exchange"
         self.send_batch(batch, self._open_route.actor)
 

@@ -120,7 +120,7 @@ class BrokerServices:
         random_bytes: Callable[[int], bytes],
         consumer_timeout_ms: int = 0,
         sync_barrier: SyncBarrier | None = None,
-        durability: str = "synced",
+        durability: str | None = None,
         default_delivery_limit: int = -1,
         trace_bytes: int = 0,
         spans: SpanCollector | None = None,
@@ -131,6 +131,7 @@ class BrokerServices:
         consumer_timeout_ms: the default ack timeout. 0 means none.
         sync_barrier: holds output to clients until the disk is synced, if given.
         durability: the durability mode of queues for which no argument or policy sets one.
+            None unless the user has chosen it.
         default_delivery_limit: likewise, the delivery limit of quorum queues. -1 means no limit.
         trace_bytes: the memory limit for recorded message traces.
         spans: collects tracing spans, if given.

@@ -235,7 +235,8 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
     def _open_only_channel(self) -> bool:
         """Open the channel in confirm mode. Return False if a limit prevents that."""
         try:
-            self._open_channel(Channel, ONLY_CHANNEL).publish_handler.confirms = ConfirmTracker()
+            publish_handler = self._open_channel(Channel, ONLY_CHANNEL).publish_handler
+            publish_handler.confirms, publish_handler.awaited_tag = ConfirmTracker(), 0
         except errors.AmqpError as error:
             self._fail(error)
         return self._is_channel_open

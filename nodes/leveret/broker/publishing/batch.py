@@ -73,6 +73,7 @@ class PublishBatch:
         "has_attributes",
         "hurry_verification",
         "is_always_traced",
+        "is_awaited",
         "is_dropped",
         "is_forwarded",
         "is_routed",
@@ -153,6 +154,8 @@ class PublishBatch:
         """How many messages at the start of the batch every queue accepted. The rest are nacked."""
         self.refused_positions: Collection[int] = ()
         """Further messages that a full queue refused, although it took later ones."""
+        self.is_awaited = True
+        """False for a client's messages that get no confirm, receipt or commit."""
         self.is_dropped = False
         """Whether the batch was routed to no queue."""
         self.durability = Durability.WRITTEN
@@ -236,6 +239,7 @@ class PublishBatch:
             batch.has_attributes = self.has_attributes
             batch.needs_verification = self.needs_verification
             batch.is_forwarded = self.is_forwarded
+            batch.is_awaited = self.is_awaited
             batch.cc_keys = self.cc_keys
             batch.deferral = self.deferral
             batch.firehose_origin = self.firehose_origin

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Final, cast
 from leveret.actors import tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.amqp.delivery import Record
+from leveret.amqp.properties import is_persistent
 from leveret.catalog.model import RETAINED_STREAM
-from leveret.consensus import UnknownReply
+from leveret.consensus import Durability, UnknownReply
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.transport import Format
@@ -23,7 +24,7 @@ from leveret.transport import Format
 from .dead_letters import DeadLetterCopy
 from .forwarding import ForwardingGate, keep_order
 from .group_headers import GROUP_HEADER_ENCODED, turns_groups_on
-from .interfaces import UNREACHABLE
+from .interfaces import UNREACHABLE, removal_durability
 from .leader.dead_letterer import on_queue_full
 from .logs.transient import RemoteTransientLog
 from .messages import ResumeWork
@@ -36,7 +37,7 @@ from .replicated.ranges import to_ranges
 from .unconfirmed import UnconfirmedPublishes
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable
+    from collections.abc import Callable, Container, Iterable
 
     from leveret.actors import Ref
     from leveret.broker.publishing.batch import PublishBatch
@@ -45,12 +46,15 @@ if TYPE_CHECKING:
     from .features import LengthLimit, QueueFeatures
     from .interfaces import QueueActorState, QueueContext, QueueLog
     from .leader.base import Leader
+    from .logs.shard import Shard
     from .messages import ConfirmedSettle, LeaderEvent
 
 log = logging.getLogger(__name__)
 
 COMMAND_BYTES_MAX: Final = 1 << 20
 """The size at which publishes are split into another command, to keep log entries small."""
+SMALL_COMMAND_MESSAGES_MAX: Final = 32
+"""A command with more messages shows a load under which it pays to wait for a shared sync."""
 _UNLESS_BLOCKED: Final = (None, None)
 """The limit with which only a blocked queue refuses messages."""
 
@@ -193,7 +197,19 @@ class EnqueueBatcher:
         if is_always_traced or self._uid not in self._context.recorder.untraced_queues:
             self._context.recorder.on_published(self._uid, batches)
         margin_ms = self._context.clock_corrections.margin_ms
-        if features.bound and limit and self._context.cluster_format() >= Format.SYSTEM_QUEUES:
+        durability = features.durability
+        on_stored: Callable[..., None] = self._on_stored
+        is_small = len(records) <= SMALL_COMMAND_MESSAGES_MAX
+        if (
+            is_small
+            and not (batches[0].is_awaited or is_deduplicated or features.syncs_transient)
+            and (early := self._transient_durability(batches, records))
+        ):
+            durability, on_stored = early, self._on_transient_applied
+            own = read_attributes(records, features, margin_ms) if has_attributes else None
+            admission = limit and (limit, self._read_kinds(records, batches[0]))
+            command = machine.enqueue_transient(self._uid, records, self._log.term, own, admission)
+        elif features.bound and limit and self._context.cluster_format() >= Format.SYSTEM_QUEUES:
             own = None if features.stream else read_attributes(records, features, margin_ms)
             command = machine.enqueue_bounded(
                 self._uid, records, publisher_ranges(batches), own, limit
@@ -214,12 +230,13 @@ class EnqueueBatcher:
             command = machine.enqueue_deduplicated(self._uid, records, publisher_ranges(batches))
         else:
             command = machine.enqueue(self._uid, records)
-        durability = features.durability
         # Skip group commit, which would delay a client that doesn't wait for the disk. Do this only
-        # for single messages, because under load it would produce many small log entries.
-        if len(records) == 1 and (self.has_no_sync_consumer or not durability.waits_for_sync):
+        # for a few messages, because under load it would produce many small log entries.
+        if (is_small and not durability.waits_for_sync) or (
+            self.has_no_sync_consumer and len(records) == 1
+        ):
             durability = durability.immediate
-        stored = partial(self._on_stored, batches, limit=limit)
+        stored = partial(on_stored, batches, limit=limit)
         unconfirmed = self._actor_state.unconfirmed if has_unconfirmed else None
         if has_unconfirmed and unconfirmed is None:
             unconfirmed = UnconfirmedPublishes(self._uid, self._log, self._context)
@@ -237,6 +254,29 @@ class EnqueueBatcher:
             unconfirmed.submit(command, stored, durability, batches, self._actor_state)
         else:
             self._log.submit(command, stored, durability)
+
+    def _transient_durability(
+        self, batches: list[PublishBatch], records: list[bytes]
+    ) -> Durability | None:
+        """Return the durability of messages that needn't wait for the disk, or None if some do."""
+        if (
+            not self._log.is_durable
+            or (state := self._log.queue_state(self._uid)) is None
+            or state.next_sequence >= state.delivery_watermark  # no consumer is near them
+            or any(batch.is_awaited for batch in batches)
+            or any(is_persistent(Record(record).header) for record in records)
+            or self._context.cluster_format() < Format.TRANSIENT_MESSAGES
+        ):
+            return None
+        # Every later leader must know that messages may be lost, so the first one is committed.
+        return Durability.WRITTEN if state.speculation else Durability.SYNCED_IMMEDIATE
+
+    def _on_transient_applied(
+        self, batches: list[PublishBatch], reply: object, *, limit: LengthLimit | None
+    ) -> None:
+        """Complete the batches after their commit, because a close-ok vouches for them."""
+        stored = partial(self._on_stored, batches, reply, limit=limit)
+        cast("Shard", self._log).call_when_committed(stored)
 
     def _pass_gate(
         self, batches: list[PublishBatch], limit: LengthLimit | None
@@ -419,16 +459,17 @@ class EnqueueBatcher:
         command = machine.settle(
             self._uid, to_ranges(sequences), "", outcome if self.is_counting else 0
         )
+        state = self._log.queue_state(self._uid)
         # The next message of a group may be waiting for this removal.
         if leader is not None:
             is_awaited = leader.awaits_removal(sequences)
         else:
-            state = self._log.queue_state(self._uid)
             is_awaited = self.features.groups is not None or (
                 state is not None and state.paused_groups is not None
             )
-        durability = self.features.durability
-        self._log.submit(command, on_removed, durability if is_awaited else durability.deferred)
+        features = self.features
+        durability = features.durability if is_awaited else removal_durability(features, state)
+        self._log.submit(command, on_removed, durability)
 
     def submit_confirmed_ack(self, settle: ConfirmedSettle, leader: Leader | None) -> None:
         """Submit the removal of messages at once, and report the outcome when it is durable."""

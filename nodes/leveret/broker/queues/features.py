@@ -108,6 +108,8 @@ class QueueFeatures:
     delivery_limit: int | None = None
     delayed_retry: DelayedRetry | None = None
     durability: Durability = Durability.SYNCED
+    syncs_transient: bool = True
+    """False if transient messages without a confirm are exempt from the durability `synced`."""
     consumer_timeout_ms: int | None = None
     """The ack timeout for consumers that don't set their own."""
     ignores_deadlines: bool = False
@@ -179,7 +181,7 @@ def resolve_features(
     vhost: str,
     name: str,
     auto_delete: bool,
-    durability: str = "synced",
+    durability: str | None = None,
     system_kind: SystemKind | None = None,
     default_delivery_limit: int = -1,
 ) -> QueueFeatures:
@@ -190,12 +192,14 @@ def resolve_features(
     default_delivery_limit: likewise, but only for quorum queues. -1 means no limit.
     """
     ignores_deadlines = system_kind in KINDS_WITHOUT_EXPIRY
+    syncs_transient = durability is not None or system_kind is not None
     if not definition and (not arguments or arguments == _CLASSIC):
         return QueueFeatures(
             vhost,
             name,
             auto_delete,
             durability=Durability.parse(durability),
+            syncs_transient=syncs_transient,
             ignores_deadlines=ignores_deadlines,
         )
 
@@ -257,6 +261,9 @@ def resolve_features(
             number("x-delayed-retry-max"),
         ),
         durability=Durability.parse(text("x-durability") or durability),
+        syncs_transient=syncs_transient
+        or text("x-durability") is not None
+        or arguments.get("x-queue-type") == "quorum",
         consumer_timeout_ms=number("x-consumer-timeout"),
         ignores_deadlines=ignores_deadlines,
         groups=_group_settings(

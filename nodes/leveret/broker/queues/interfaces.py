@@ -122,6 +122,21 @@ class StreamLog(QueueLog, Protocol):
         """The last log entry that this node knows to be committed."""
 
 
+def removal_durability(features: QueueFeatures, state: QueueState | None) -> Durability:
+    """Return the durability of a removal that nobody waits for.
+
+    It shares an entry with the next messages, and must not make transient ones wait for the disk.
+    """
+    if (
+        state is not None
+        and state.transient_entry > state.synced_entry
+        and not features.groups
+        and state.paused_groups is None
+    ):
+        return Durability.WRITTEN_DEFERRED
+    return features.durability.deferred
+
+
 class EntryReader(Protocol):
     """The part of a `QueueLog` from which messages are read."""
 

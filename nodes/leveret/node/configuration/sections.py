@@ -690,7 +690,8 @@ class StorageSection:
         "synced",
         "With `synced`, confirms and deliveries wait until a message is on disk. With `written`,"
         " confirms and deliveries don't wait for the disk. To override this value for a queue, use"
-        " a policy or the argument `x-durability`.",
+        " a policy or the argument `x-durability`. Transient messages without a confirm wait for"
+        " the disk only if you set `synced` yourself.",
         choices=("synced", "written"),
     )
     scrub_interval_s: float = SECONDS(

@@ -54,6 +54,7 @@ _ENQUEUE_COMMANDS: Final = {
     shard.ENQUEUE_DEDUPLICATED,
     shard.ENQUEUE_ATTRIBUTES,
     shard.ENQUEUE_STREAM,
+    shard.ENQUEUE_TRANSIENT,
     shard.ADMIT,
 }
 _SKIPPABLE_COMMANDS: Final = {
@@ -185,6 +186,7 @@ class _ShardReplay(_GroupReplay):
 
     def _apply_entry(self, index: int) -> None:
         command = self.read_entry(index)
+        self.machine.term = self.log.known_term(index) or self.machine.term
         if not is_sparse(command) or index in self.log.damaged_entries:
             super()._apply_entry(index)
             return
@@ -197,6 +199,9 @@ class _ShardReplay(_GroupReplay):
         (length,) = struct.unpack_from("<I", command)
         operation, uid, *fields = msgpack.unpackb(command[4 : 4 + length])
         if is_damaged and operation in _SKIPPABLE_COMMANDS:
+            state = self.machine.queues.get(uid)
+            if operation == shard.ADVANCE_WATERMARK and state and state.speculation:
+                self.record_gap()  # The watermark decides the numbers of later messages.
             return
         if is_damaged and operation != APPEND:
             size = len(command) - 4 - length

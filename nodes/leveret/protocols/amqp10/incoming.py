@@ -96,6 +96,9 @@ class IncomingHandler:
             )
         publish_handler, encoded_route = self._host.channel.publish_handler, encode_route(*route)
         record = encode_record(encoded_route, converted.header, converted.body)
+        assert publish_handler.confirms is not None, "the channel is in confirm mode"
+        if not transfer.settled:
+            publish_handler.awaited_tag = publish_handler.confirms.last_issued_tag + 1
         try:
             is_published = publish_handler.publish(encoded_route, [record], mandatory=True)
         except PermissionPending as pending:
@@ -117,7 +120,6 @@ class IncomingHandler:
                     self._wait_for_exchange(route.exchange, retry), lambda _: retry()
                 )
         elif not transfer.settled:
-            assert publish_handler.confirms is not None, "the channel is in confirm mode"
             self._unconfirmed[publish_handler.confirms.last_issued_tag] = (
                 link,
                 transfer.delivery_id or 0,

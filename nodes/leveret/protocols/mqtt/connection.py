@@ -455,6 +455,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         # Publish as mandatory, so that a return tells an MQTT 5 client that nobody subscribed.
         is_mandatory = qos > 0 and self._encoder.is_v5
         route = _encode_route(self._exchange, key)
+        if qos:
+            channel.publish_handler.awaited_tag = self._last_confirm_number + 1
         channel.publish(route, [encode_record(route, header, payload)], mandatory=is_mandatory)
         self._last_confirm_number += 1
         return [self._last_confirm_number]

@@ -212,9 +212,11 @@ class StompConnection(OneChannelConnection[str]):
             if type(step) is Settlement:
                 self._send_receipt(frame)
         else:
-            self._send_receipt(frame, self._perform_step(step))
+            self._send_receipt(
+                frame, self._perform_step(step, is_awaited="receipt" in frame.headers)
+            )
 
-    def _perform_step(self, step: TransactionStep) -> tuple[int, ...]:
+    def _perform_step(self, step: TransactionStep, *, is_awaited: bool = True) -> tuple[int, ...]:
         """Publish or settle a message. Return the confirm number of a publish."""
         if isinstance(step, Send):
             self._last_confirm_number += 1
@@ -222,6 +224,8 @@ class StompConnection(OneChannelConnection[str]):
             # An earlier step of a transaction may have closed the channel.
             if channel is not None:
                 self._channels_to_flush[ONLY_CHANNEL] = channel
+                if is_awaited:
+                    channel.publish_handler.awaited_tag = self._last_confirm_number
                 try:
                     channel.publish(step.route, [encode_record(*step)], mandatory=False)
                 except errors.AmqpError as error:

@@ -50,8 +50,8 @@ def observe(leader: QueueLeader) -> QueueObservation:
     held = [len(one.held_messages) for one in consumers if one.held_messages]
     is_shared = not messages.features.single_active_consumer
     return QueueObservation(
-        arrived=state.next_sequence - 1,
-        left=state.next_sequence - 1 - state.live_count,
+        arrived=state.received_count,
+        left=state.received_count - state.live_count,
         is_paused=state.is_paused,
         ready=leader.ready_count,
         delayed=len(messages.timers.delayed),
@@ -81,6 +81,6 @@ class ObserveQueue(LeaderAction[QueueObservation]):
         """Reply at once. Consuming removes nothing from a stream, so it has no backlog."""
         self.reply(
             QueueObservation(
-                arrived=leader.state.next_sequence - 1, left=0, is_paused=leader.state.is_paused
+                arrived=leader.state.received_count, left=0, is_paused=leader.state.is_paused
             )
         )

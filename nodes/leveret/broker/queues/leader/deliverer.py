@@ -17,6 +17,7 @@ from leveret.amqp.delivery import with_header
 from leveret.amqp.fields import Long
 from leveret.broker.queues import protocol
 from leveret.broker.queues.group_headers import FENCING_TOKEN_HEADER
+from leveret.broker.queues.interfaces import removal_durability
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED
@@ -93,10 +94,10 @@ class Deliverer:
         if dropped:
             # A limited group's next message waits for the removal, so that can't be deferred.
             is_awaited = messages.groups is not None and messages.groups.awaits_removal(dropped)
-            durability = messages.features.durability
-            self._settler.drop(
-                dropped, AUTO_ACKNOWLEDGED, durability if is_awaited else durability.deferred
+            durability = (
+                None if is_awaited else removal_durability(messages.features, messages.state)
             )
+            self._settler.drop(dropped, AUTO_ACKNOWLEDGED, durability)
         for consumer in (
             dispatcher.single_active.take_changes()
             if messages.features.single_active_consumer
@@ -170,7 +171,12 @@ class Deliverer:
             stored = sum(map(len, records))
             self._add_headers(deliveries, records)
             consumer.unwritten_bytes += sum(map(len, records)) - stored
-        return list(map(_sequence_of, deliveries)), list(map(_redelivered_of, deliveries)), records
+        marks = list(map(_redelivered_of, deliveries))
+        if (speculation := state.speculation) and speculation.resubmitted:
+            marks = [
+                one.redelivered or speculation.is_resubmitted(one.sequence) for one in deliveries
+            ]
+        return list(map(_sequence_of, deliveries)), marks, records
 
     def _add_headers(
         self, deliveries: Sequence[Delivery], records: list[bytes | memoryview]

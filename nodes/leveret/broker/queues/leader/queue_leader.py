@@ -835,13 +835,13 @@ class QueueLeader(Leader):
             self._sender.send_reply(key[0], request, protocol.GetEmpty())
         elif not self._state.is_paused and (delivery := self.messages.order.next_for_get()):
             delivery = self.messages.assign(holder, delivery)
-            _, _, (record,) = self._deliverer.read_batch(holder, (delivery,))
+            _, (is_redelivered,), (record,) = self._deliverer.read_batch(holder, (delivery,))
             self.dispatcher.on_written(holder, 1, len(record))
             # Drop the message only after reading it, because a log may discard it at once.
             if no_ack:
                 self.settler.drop((delivery.sequence,), AUTO_ACKNOWLEDGED)
             ready = self._with_submitted(self.ready_count) if self._submitted else self.ready_count
-            got = protocol.GetOk(delivery.sequence, delivery.redelivered, record, ready)
+            got = protocol.GetOk(delivery.sequence, is_redelivered, record, ready)
             self._sender.send_reply(key[0], request, got)
         elif self.messages.ready.is_skipping and not self._state.is_paused:
             self.messages.ready.is_skipping = False

@@ -40,10 +40,14 @@ class RuleCheck:
     def run(self, action: Callable[[], None]) -> None:
         """Call `action` once the leader's features are current. It must check its rule again."""
         if self.actions or self._context.may_be_outdated(self._uid, self.features):
-            self.actions.append(action)
-            self._context.prove_rules(self._uid, self._on_current)
+            self.run_later(action)
         else:
             action()
+
+    def run_later(self, action: Callable[[], None]) -> None:
+        """Like `run`, but always in a later flush, and so only if this leader still leads."""
+        self.actions.append(action)
+        self._context.prove_rules(self._uid, self._on_current)
 
     def _on_current(self) -> None:
         self.verified_count += 1

@@ -9,7 +9,7 @@ arrive twice, but is never lost.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.replicated import machine
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from leveret.broker.queues.dead_letters import DeadLetterReason
     from leveret.broker.queues.features import QueueFeatures
     from leveret.broker.queues.interfaces import QueueContext, QueueLog
+    from leveret.broker.queues.logs.shard import Shard
     from leveret.broker.queues.messages import LeaderEvent
     from leveret.broker.queues.replicated.state import QueueState, Range
     from leveret.broker.tracing.archive import EventKind
@@ -58,6 +59,7 @@ class Settler:
         self._log = log
         self._context = context
         self._is_counting = False
+        self._removals_awaiting_commit = 0
         self.limit_exemption = LimitExemption(self._uid, log, context)
         self.annotations = MessageAnnotations(log, context)
         self.dead_letterer = DeadLetterer(
@@ -74,7 +76,22 @@ class Settler:
         """Dead-letter withdrawn messages, or drop them if there is no dead-letter exchange."""
         if sequences:
             features = self._messages.features
-            self._rule_check.run(partial(self._remove, sequences, reason, features))
+            remove = partial(self._remove, sequences, reason, features)
+            if self._messages.state.speculation and (
+                self._removals_awaiting_commit or max(sequences) >= self._first_reusable_sequence()
+            ):
+                self._removals_awaiting_commit += 1
+                cast("Shard", self._log).call_when_committed(partial(self._on_committed, remove))
+            else:
+                self._rule_check.run(remove)
+
+    def _first_reusable_sequence(self) -> int:
+        """Return from which message on a removal could hit other messages under the next leader."""
+        return self._messages.state.first_reusable_sequence(cast("Shard", self._log).commit_index)
+
+    def _on_committed(self, remove: Callable[[], None]) -> None:
+        self._removals_awaiting_commit -= 1
+        self._rule_check.run_later(remove)
 
     def _remove(
         self, sequences: Sequence[int], reason: DeadLetterReason, old: QueueFeatures
@@ -216,15 +233,20 @@ class Settler:
         purge_id: lets the log count the messages, including those that earlier leaders removed.
         """
         counts: list[int] = []
+        state = self._messages.state
+        stop = self._first_reusable_sequence() if state.speculation else state.next_sequence
+        has_uncommitted = stop < state.next_sequence  # These count as published after the purge.
 
         def remove(sequences: Sequence[int]) -> None:
-            if only is None:
+            if only is not None:
+                sequences = select(sequences)
+            if has_uncommitted:
+                sequences = [one for one in sequences if one < stop]
+            elif only is None:
                 ranges = self._messages.withdraw_in_bulk(sequences)
                 if ranges is not None:
                     counts.append(self._purge_ranges(ranges, purge_id))
                     return
-            else:
-                sequences = select(sequences)
             ready = self._messages.ready.among(sequences)
             delayed = list(filter(self._messages.is_delayed, sequences)) if only else []
             if removed := sorted(ready + delayed) if delayed else ready:

@@ -74,6 +74,9 @@ class ReplicatedGroup(Protocol):
     def barrier(self, on_done: Callable[[], None]) -> None:
         """Call `on_done` once this node has applied all entries committed before this call."""
 
+    def call_when_committed(self, on_done: Callable[[], None]) -> None:
+        """Call `on_done` once the commands of this node that it has applied are committed."""
+
     @property
     def dates(self) -> LogDates:
         """Converts between the timestamps of entries and dates."""
@@ -216,6 +219,10 @@ class Shard:
     def barrier(self, done: Callable[[], None]) -> None:
         """Call `done` once this node has applied all entries committed before this call."""
         self.lapse_barrier.catch_up(done)
+
+    def call_when_committed(self, on_done: Callable[[], None]) -> None:
+        """Call `on_done` once the commands of this node that it has applied are committed."""
+        self._group.call_when_committed(on_done)
 
     def read(self, entry: int, *, skip_cache: bool = False) -> EntryView:
         """Return the content of log entry `entry`. With `skip_cache`, it is not cached."""

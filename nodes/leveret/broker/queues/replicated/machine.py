@@ -62,6 +62,9 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
 - ``(DROP, uid, vhost)``: like SET_VHOST followed by DROP. Needs format 8.
 - ``(SET_INTAKE, uid, intake)``: open, block or seal the queue (see `admission`). Needs format 8.
 - ``(FORGET_VHOST, 0, vhost)``: forget the totals of a deleted virtual host. Needs format 8.
+- ``(ENQUEUE_TRANSIENT, uid, sizes, term, …)``: like ENQUEUE, or with further fields like
+  ADMIT, for messages that may be delivered before their sync. `term` is the
+  one in which they were submitted (see `speculation`). Needs format 9.
 
 From format 8 on, each head that removes messages ends with their outcome (see `balance`).
 
@@ -101,6 +104,7 @@ from .live_parts import LivePart, live_parts
 from .message_attributes import MessageAttributes
 from .ranges import to_ranges
 from .snapshot import SnapshotWriter
+from .speculation import Speculation
 from .state import QueueState, Range
 
 if TYPE_CHECKING:
@@ -109,11 +113,11 @@ if TYPE_CHECKING:
 PendingMove = tuple[int, list[int]] | tuple[int, list[int], str]
 """The uid of a destination queue, the bounds of the ranges being moved there, and any label."""
 
-SNAPSHOT_VERSION: Final = 10
+SNAPSHOT_VERSION: Final = 11
 """The newest snapshot version. Version 2 added publishers, 3 message attributes, 4 pauses and
 fences, 5 streams, 6 the stream protocol and notes, 7 key indexes, 8 message groups, 9
-labels, the consumers' credit, purge counts and the watermark of delayed messages, and 10
-balances."""
+labels, the consumers' credit, purge counts and the watermark of delayed messages, 10
+balances, and 11 the state for transient messages."""
 
 ENQUEUE: Final = 1
 SETTLE: Final = 2
@@ -144,12 +148,21 @@ PURGE: Final = 49
 SET_VHOST: Final = 56
 FORGET_VHOST: Final = 57
 SET_INTAKE: Final = 58
+ENQUEUE_TRANSIENT: Final = 59
 
 _ENQUEUES: Final = frozenset(
     {ENQUEUE, ENQUEUE_DEDUPLICATED, ENQUEUE_ATTRIBUTES, ENQUEUE_STREAM, ADMIT}
 )
 _INDEPENDENT: Final = frozenset(
-    {SETTLE, SETTLE_AND_REPORT, ADVANCE_WATERMARK, EXEMPT, REPORT_ROOM, SET_VHOST}
+    {
+        SETTLE,
+        SETTLE_AND_REPORT,
+        ADVANCE_WATERMARK,
+        EXEMPT,
+        REPORT_ROOM,
+        SET_VHOST,
+        ENQUEUE_TRANSIENT,
+    }
 )
 """With `_ENQUEUES`, the commands whose loss doesn't affect messages that were deliverable before.
 
@@ -302,6 +315,21 @@ def admit(
     """Return the command that appends those of `records` that fit."""
     origins = _pack_publisher_ranges(publisher_ranges)
     return _encode_enqueue(ADMIT, uid, records, *origins, attributes.to_wire(), limit, kinds, term)
+
+
+def enqueue_transient(
+    uid: int,
+    records: Sequence[bytes],
+    term: int,
+    attributes: MessageAttributes | None = None,
+    admission: tuple[LengthLimit, Kinds] | None = None,
+) -> Command:
+    """Return the command that appends `records`, which may be delivered before their sync."""
+    if attributes is None:
+        return _encode_enqueue(ENQUEUE_TRANSIENT, uid, records, term)
+    origins = _pack_publisher_ranges([PublisherRange("", 0, len(records))])
+    fields = *origins, attributes.to_wire(), *(admission or (None, None)), term
+    return _encode_enqueue(ENQUEUE_TRANSIENT, uid, records, term, *fields)
 
 
 def _encode_enqueue(operation: int, uid: int, records: Sequence[bytes], *fields: object) -> Command:
@@ -513,6 +541,8 @@ class ShardMachine:
     poison_reply: Final = INVALID
 
     def __init__(self) -> None:
+        self.term = 1
+        """The Raft term of the entry that is being applied."""
         self.queues: dict[int, QueueState] = {}
         self.deleted: dict[str, Totals] = {}
         """The totals of the deleted queues, by virtual host."""
@@ -561,6 +591,8 @@ class ShardMachine:
             queue = self.queues[uid] = QueueState(uid)
         if operation in _ENQUEUES:
             queue.synced_entry = index
+            if queue.speculation is not None:
+                queue.skip_lost_sequences(self.term)
         elif operation not in _INDEPENDENT:
             queue.changed_entry = index
         return handler(self, queue, origin, *head[2:])
@@ -639,6 +671,25 @@ class ShardMachine:
         queue.duplicate_count += taken - (queue.next_sequence - first)
         if queue.next_sequence > first:
             self._effects.append(Enqueued(queue.uid, first, queue.next_sequence - first))
+        return reply
+
+    def _enqueue_transient(
+        self,
+        queue: QueueState,
+        origin: _Origin,
+        packed_sizes: bytes,
+        term: int,
+        *fields: Any,  # noqa: ANN401
+    ) -> object:
+        queue.skip_lost_sequences(self.term)
+        speculation = queue.speculation = queue.speculation or Speculation(self.term)
+        first, queue.transient_entry = queue.next_sequence, origin[0]
+        if fields:
+            reply = self._enqueue_checked(queue, origin, packed_sizes, *fields)
+        else:
+            reply = self._enqueue(queue, origin, packed_sizes)
+        if term != self.term and queue.next_sequence > first:
+            speculation.add_resubmitted(first, queue.next_sequence - 1)
         return reply
 
     def _enqueue_stream(self, queue: QueueState, origin: _Origin, *fields: Any) -> object:  # noqa: ANN401
@@ -843,6 +894,7 @@ class ShardMachine:
         self._move_count += 1
         target = self._get_or_create_queue(destination)
         target.changed_entry = origin[0]
+        target.skip_lost_sequences(self.term)
         target.vhost = target.vhost or queue.vhost
         first = target.next_sequence
         columns = MessageAttributes.from_wire(attributes).to_columns(origin[2])
@@ -894,6 +946,7 @@ class ShardMachine:
         ENQUEUE: (_enqueue, True),
         ENQUEUE_DEDUPLICATED: (_enqueue_checked, True),
         ENQUEUE_ATTRIBUTES: (_enqueue_checked, True),
+        ENQUEUE_TRANSIENT: (_enqueue_transient, True),
         ADMIT: (_enqueue_checked, True),
         ENQUEUE_STREAM: (_enqueue_stream, True),
         ADVANCE_WATERMARK: (_advance_watermark, True),

@@ -22,11 +22,14 @@ from itertools import accumulate, compress, islice, starmap
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, cast
 
+from msgspec.structs import astuple
+
 from .admission import Intake, Presumed
 from .arrivals import ArrivalTimes
 from .balance import Totals
 from .deduplication import DeduplicationTable
 from .key_index import KeyIndex
+from .speculation import Speculation
 from .stream_state import StreamState
 
 MESSAGES_PER_BLOCK: Final = 1024
@@ -45,6 +48,7 @@ _LABELS_POSITION: Final = 9
 _FORMAT_7_POSITION: Final = 10
 _PURGE_COUNTS_POSITION: Final = 11
 _BALANCE_POSITION: Final = 12
+_SPECULATION_POSITION: Final = 13
 
 _INVERTED_FLAGS: Final = b"\x01".ljust(256, b"\x00")
 
@@ -232,8 +236,10 @@ class QueueState:
         "purge_counts",
         "requeue_counts",
         "size_bytes",
+        "speculation",
         "stream",
         "synced_entry",
+        "transient_entry",
         "uid",
         "vhost",
         "watermark_entry",
@@ -315,9 +321,13 @@ class QueueState:
         stream."""
         self.keys: KeyIndex | None = None
         """A stream's key index, or None until the stream is first used by key."""
-        # The next four aren't stored, because a snapshot has only entries that are on disk.
+        self.speculation: Speculation | None = None
+        """None until the first transient message. Only later ones may skip the commit."""
+        # The next five aren't stored, because a snapshot has only entries that are on disk.
         self.synced_entry = 0
         """The last log entry with messages that may be delivered only after their sync."""
+        self.transient_entry = 0
+        """The last log entry with other messages."""
         self.watermark_entry = self.previous_watermark = 0
         """The log entry that last advanced the delivery watermark, and from where."""
         self.changed_entry = 0
@@ -369,6 +379,30 @@ class QueueState:
             self.next_sequence += take
         self.live_count += total
         return first
+
+    def skip_lost_sequences(self, term: int) -> None:
+        """Before a term's first message, skip the numbers that lost messages may have had."""
+        if (speculation := self.speculation) is not None and speculation.term != term:
+            count = max(self.delivery_watermark - self.next_sequence, 0)
+            speculation.term = term
+            speculation.skipped_count += count
+            self.next_sequence += count
+
+    def first_reusable_sequence(self, commit_index: int) -> int:
+        """Return the first number that another message may get if uncommitted entries are lost."""
+        first = self.next_sequence
+        while (
+            first > self.delivery_watermark
+            and (location := self.locate(first - 1))
+            and location.entry > commit_index
+        ):
+            first -= 1
+        return first
+
+    @property
+    def received_count(self) -> int:
+        """How many messages the queue has ever had."""
+        return self.next_sequence - 1 - (self.speculation.skipped_count if self.speculation else 0)
 
     def required_entry(self, sequence: int) -> int:
         """Return the log entry that must be on disk to deliver the messages up to `sequence`."""
@@ -488,6 +522,8 @@ class QueueState:
         if isinstance(self.cleared, set):
             for low, high in removed:
                 self.cleared.difference_update(range(low, high + 1))
+        if self.speculation is not None and self.speculation.resubmitted:
+            self.speculation.forget_before(self.first_sequence)
         if self.arrivals is not None and removed:
             self.arrivals.forget_before(self.first_sequence)
             if self.keys is not None:
@@ -496,7 +532,7 @@ class QueueState:
 
     def totals(self) -> Totals:
         """Return how many messages the queue has received, still has, and has removed."""
-        return Totals(self.next_sequence - 1, self.live_count, tuple(sorted(self.outcomes.items())))
+        return Totals(self.received_count, self.live_count, tuple(sorted(self.outcomes.items())))
 
     @property
     def has_operator_state(self) -> bool:
@@ -828,6 +864,8 @@ class QueueState:
         if self.outcomes or self.vhost or self.intake:
             balance = self.vhost, sorted(self.outcomes.items()), self.intake
             wire += [*[None] * (_BALANCE_POSITION - len(wire)), balance]
+        if self.speculation is not None:
+            wire += [*[None] * (_SPECULATION_POSITION - len(wire)), astuple(self.speculation)]
         return wire
 
     @classmethod
@@ -840,7 +878,9 @@ class QueueState:
             None,
         )[:7]
         state = cls(cast("int", uid))
-        if len(wire) > _BALANCE_POSITION:
+        if len(wire) > _SPECULATION_POSITION:
+            state.speculation = Speculation(*cast("Sequence[Any]", wire[_SPECULATION_POSITION]))
+        if len(wire) > _BALANCE_POSITION and wire[_BALANCE_POSITION] is not None:
             state.vhost, outcomes, intake = cast("Sequence[Any]", wire[_BALANCE_POSITION])
             state.outcomes, state.intake = dict(outcomes), Intake(intake)
         if len(wire) > _PURGE_COUNTS_POSITION and wire[_PURGE_COUNTS_POSITION] is not None:

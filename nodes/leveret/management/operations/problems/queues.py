@@ -57,7 +57,7 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
             continue
         state = services.logs.state(queue) or unused
         is_led, unseen = services.logs.is_leader_of(queue), totals_before.pop(uid, None)
-        is_needed = (is_led or unseen) and state.next_sequence - 1 > state.live_count
+        is_needed = (is_led or unseen) and state.received_count > state.live_count
         balance = state.totals().to_balance() if is_needed else no_removals
         if not is_led or balance.dropped:
             balances[uid] = balance if is_led else None
@@ -168,7 +168,7 @@ def _bound_problems(context: NodeContext, queue: Queue) -> Iterator[Problem]:
 
 def _observe(context: NodeContext, queue: Queue, state: QueueState) -> QueueObservation:
     """Describe a queue without waking its actor. Leave out the holding that is meant to last."""
-    leader, arrived = context.directory.running_leader(queue.uid), state.next_sequence - 1
+    leader, arrived = context.directory.running_leader(queue.uid), state.received_count
     if not isinstance(leader, QueueLeader):
         return QueueObservation(
             arrived, arrived - state.live_count, state.is_paused, state.live_count

@@ -163,7 +163,7 @@ def _build_report(context: NodeContext, uid: int, counts: QueueCounts) -> QueueC
         state.is_paused,
         services.directory.dead_letter_cycles(uid),
         services.directory.quarantine_reason(uid) is not None,
-        state.next_sequence - 1,
+        state.received_count,
         max(rates[0], 0.0),
         max(rates[0] - rates[1] - rates[2], 0.0),
         state.duplicate_count,

@@ -128,11 +128,11 @@ class QueueStatsHistory:
         if not services.logs.is_leader_of(queue):
             if state is None:
                 return QueueSample(*NOT_LEADER_COUNTS, *sent)
-            return QueueSample(-state.next_sequence, state.live_count, 0, *sent)
+            return QueueSample(-1 - state.received_count, state.live_count, 0, *sent)
         if state is None:
             return QueueSample(0, 0, 0, *sent)
         ready = max(state.live_count - unacknowledged, 0)
-        return QueueSample(state.next_sequence - 1, ready, unacknowledged, *sent)
+        return QueueSample(state.received_count, ready, unacknowledged, *sent)
 
     def is_active(self, uid: int) -> bool:
         """Return whether local clients have used a queue, or it has changed recently."""
