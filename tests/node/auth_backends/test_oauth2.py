@@ -92,6 +92,17 @@ async def test_each_flaw_of_a_token_is_refused_with_its_reason(with_tokens, prov
         assert "ada" == (await log_in(here, "ignored", token(aud="mq"))).name
 
 
+async def test_a_token_expires_by_the_later_of_two_disagreeing_clocks(with_tokens, provider):
+    async with with_tokens() as here:
+        here.parts[1].services.clock_corrections.margin_ms = 100_000
+        with pytest.raises(LoginRefused, match="expired"):
+            await log_in(here, "", provider.token(lifetime_s=90))
+        await stomp.join(here.cluster, login="", passcode=provider.token(lifetime_s=110))
+        assert 1 == connection_count(here)
+        await trio.sleep(20)
+        assert 0 == connection_count(here)
+
+
 async def test_claims_aliases_and_key_files(with_tokens, provider, tmp_path):
     key = ec.generate_private_key(ec.SECP256R1())
     (tmp_path / "key.pem").write_bytes(public_pem(key))

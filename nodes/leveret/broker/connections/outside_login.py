@@ -21,7 +21,7 @@ async def wait_for_expiry(
         # The wall clock may jump, so read it again after each wait.
         wait_s = services.access.answer_lifetime_s
         if user.expires_at_ms is not None:
-            remaining_ms = user.expires_at_ms - services.now_ms()
+            remaining_ms = user.expires_at_ms - services.latest_ms()
             if remaining_ms <= 0:
                 return
             wait_s = min(wait_s, remaining_ms / 1000)

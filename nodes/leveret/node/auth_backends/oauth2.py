@@ -114,8 +114,9 @@ class OAuth2Backend:
         for name in claims.keys() & {"exp", "nbf"}:
             if type(claims[name]) not in {int, float} or abs(claims[name]) > 1e15:
                 raise LoginRefused(f"the token's claim '{name}' is not a time")
-        now_s = self._clock.now_ms() / 1000
-        if claims.get("nbf", 0) > now_s + self._clock.corrections.margin_ms / 1000 + CLOCK_SKEW_S:
+        # While the clocks disagree, a token that may have expired is refused.
+        now_s = (self._clock.now_ms() + self._clock.corrections.margin_ms) / 1000
+        if claims.get("nbf", 0) > now_s + CLOCK_SKEW_S:
             raise LoginRefused(f"the token becomes valid only in {claims['nbf'] - now_s:.0f} s")
         if "exp" not in claims:
             if self._settings.require_expiry:
