@@ -127,7 +127,10 @@ class DelayRun:
             return ["the cluster does not begin to serve clients"]
         await self._fill_backlog()
         routes = RouteClients(
-            clients, pause_s=scenario.duration_s / CHANGE_COUNT, patience_s=self._patience_s
+            clients,
+            pause_s=scenario.duration_s / CHANGE_COUNT,
+            patience_s=self._patience_s,
+            delays_catalog=scenario.skips_lease_waits,
         )
         events = self._history.events
         async with trio.open_nursery() as consuming:

@@ -17,6 +17,7 @@ import trio
 from chaos.checkers.routes import check_routes
 from chaos.history import Deliver, History, MessageId, Outcome, Publish
 from chaos.simulation.client import ChannelClosed, ConfirmTracker, ConnectionLost, SimulationClient
+from chaos.simulation.network import Lag
 from chaos.simulation.workload import SimulatedClients
 from leveret.amqp import ContentReceived, Event, MethodReceived, spec
 from leveret.amqp.fields import Table
@@ -25,6 +26,7 @@ from leveret.management.operations.table import OperationError
 from leveret.transport import NodeId
 
 DROPPING_POLICIES: Final = ({"max-length": 1}, {"max-length-bytes": 30}, {"message-ttl": 1})
+CATALOG_DELAY_S: Final = 0.3
 DEAD_LETTER_PREFIX: Final = "dead-"
 """Dead letters arrive at least once, so these queues may have duplicates."""
 
@@ -88,9 +90,18 @@ class RouteClients:
 
     pause_s: the average time between two changes.
     patience_s: the timeout of a request, and of each step after the faults.
+    delays_catalog: whether a link of the catalog's leader lags during each change.
     """
 
-    def __init__(self, clients: SimulatedClients, *, pause_s: float, patience_s: float) -> None:
+    def __init__(
+        self,
+        clients: SimulatedClients,
+        *,
+        pause_s: float,
+        patience_s: float,
+        delays_catalog: bool = False,
+    ) -> None:
+        self._delays_catalog = delays_catalog
         self.history = History()
         self._clients, self._world = clients, clients.world
         self._pause_s, self._patience_s = pause_s, patience_s
@@ -149,6 +160,15 @@ class RouteClients:
             await self._world.fault_waiters.park()
         await trio.sleep(self._rng.uniform(0, 0.6))
 
+    def _delay_catalog(self) -> None:
+        """Let one node hear of the next change from another follower, before it can apply it."""
+        world, now_s = self._world, trio.current_time()
+        if not self._delays_catalog or (leader := world.leader(0)) is None:
+            return
+        path = world.hosts[leader].address, world.hosts[self._rng.choice(world.nodes)].address
+        if path not in world.network.lags or world.network.lags[path].end_s < now_s:
+            world.network.lags[path] = Lag(now_s, now_s + CATALOG_DELAY_S, CATALOG_DELAY_S, 1e6)
+
     async def _publish(self, exchange: str, key: str, *queues: str) -> None:
         """Publish through all nodes. The messages must end up in `queues`."""
         for publisher in [*self._publishers.values()] * self._rng.choice((1, 1, 2)):
@@ -175,6 +195,7 @@ class RouteClients:
             yield client
 
     async def _bind(self, client: SimulationClient, queue: str, exchange: str, key: str) -> None:
+        self._delay_catalog()
         bind = spec.QueueBind(queue=queue, exchange=exchange, routing_key=key)
         await client.call(bind, spec.QueueBindOk, within_s=self._patience_s)
 
@@ -247,6 +268,7 @@ class RouteClients:
             await self._set_policy(queue, dict(rng.choice(DROPPING_POLICIES)))
         await self._publish("", queue)
         await self._wait_for_fault()
+        self._delay_catalog()
         if rng.random() < 0.7:
             await world.operate(rng.choice(world.nodes), policies.clear_policy, name=queue)
         else:

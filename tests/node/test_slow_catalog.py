@@ -1,4 +1,4 @@
-"""A confirm waits only for the changes that can affect it, and never for the catalog's leader."""
+"""A confirm waits only for the changes that can affect it, and a change for no slow node."""
 
 from __future__ import annotations
 
@@ -84,9 +84,19 @@ def test_only_an_affected_route_waits_for_the_catalog(catalogs, monkeypatch, hel
     play(main)
 
 
-def slow_down(world, nodes, round_trip_s: float) -> None:
-    lag = Lag(trio.current_time(), inf, round_trip_s / 2, growth=1)
-    for one in nodes:
+def test_a_declaration_does_not_wait_for_a_slow_follower() -> None:
+    async def main(world) -> None:
+        await start(world)
+        slow, healthy = (one for one in world.nodes if one != world.leader(0))
+        client, lag = await connected(world, healthy), Lag(trio.current_time(), inf, 0.5, growth=1)
         for other in world.nodes:
-            path = world.hosts[one].address, world.hosts[other].address
+            path = world.hosts[slow].address, world.hosts[other].address
             world.network.lags[path] = world.network.lags[path[::-1]] = lag
+        await trio.sleep(10)
+
+        for number in range(8):
+            with trio.fail_after(SOON_S):
+                await declare(client, queue(f"q{number}"), bind(f"q{number}", "amq.direct"))
+            await trio.sleep(0.4 * number)
+
+    play(main)
