@@ -35,7 +35,7 @@ class RoutingExchange(Protocol):
 
 
 class UnprovenRoute(msgspec.Struct):
-    """A batch that waits for a round of quorum reads, and the queues that have it.
+    """A batch that waits for a round of quorum reads, and the queues to which it was sent.
 
     parts: a route for each message, once an exchange on the way chooses by message.
     """
