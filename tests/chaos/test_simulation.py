@@ -12,6 +12,7 @@ import trio
 from chaos.history import Deliver, Depth, History, MessageId, parse_body
 from chaos.simulation.faults import FAULT_KINDS
 from chaos.simulation.load import RandomSlices, generate_load
+from chaos.simulation.odd_nodes import ODD_KINDS
 from chaos.simulation.scenario import drain_queues, generate_plan
 from chaos.simulation.seed_runner import SeedJob, run_job
 from chaos.simulation.workload import SimulatedClients
@@ -34,6 +35,11 @@ def test_a_seed_is_the_same_run_twice_and_in_new_processes_and_under_other_hash_
 
     assert len(traces) == 1
     assert traces != {""}
+
+
+@pytest.mark.parametrize("kind", ODD_KINDS[1:])
+def test_one_odd_node_does_not_slow_down_the_others(kind: str) -> None:
+    assert run_job(SeedJob(1, (kind,))).problems == ()
 
 
 def test_another_seed_is_another_run() -> None:

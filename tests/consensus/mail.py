@@ -12,11 +12,21 @@ from leveret.transport import NodeId
 from tests.support.links import carried
 
 
+class FastLinks:
+    """A `LinkHealth` that finds no link slow."""
+
+    is_slow = may_turn_slow = False
+
+    def is_slow_on(self, node: NodeId) -> bool:
+        return False
+
+
 class Mail:
     """One node's links, as `leveret.transport.Peers` has them."""
 
     def __init__(self, net: Net, node: NodeId) -> None:
         self._net, self.node = net, node
+        self.link_health = FastLinks()
         self.up_nodes: frozenset[NodeId] = frozenset()
         self.handlers: dict[str, Callable[[NodeId, object], None]] = {}
         self.up_handlers: list[Callable[[NodeId], None]] = []

@@ -145,3 +145,20 @@ def test_a_fan_out_does_not_wait_for_a_transient_queue_on_a_slow_node() -> None:
         assert (await owner.next_event(within_s=10)).body == b"x"
 
     play(main)
+
+
+def test_consumers_on_healthy_nodes_resume_soon_and_those_on_a_slow_node_later() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        world.client_heartbeat_s = 0
+        slow, *others = await start(world)
+        publisher, near, far = [await connected(world, node) for node in (*others, slow)]
+        for client, queue in (near, QUEUE), (far, "written"):
+            await client.call(spec.BasicConsume(queue=queue, no_ack=True), spec.BasicConsumeOk)
+        delay(world, slow, others, 4)
+        await trio.sleep(7)
+
+        for client, queue, within_s in (near, QUEUE, 0.1), (far, "written", 30):
+            assert await is_confirmed(publisher, queue, b"x", 0.1)
+            assert (await client.next_event(within_s=within_s)).body == b"x"
+
+    play(main)

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 _COUNTER_BITS: Final = 20
 
 
-class _Links(Protocol):
+class Links(Protocol):
     """The part of `Peers` that leases need."""
 
     config: TransportConfig
@@ -122,7 +122,7 @@ class Leases:
     """Holds this node's lease of one kind, and grants and revokes those of its peers."""
 
     def __init__(
-        self, links: _Links, channel: str, *, node: NodeId, boot: int, duration_max_s: float
+        self, links: Links, channel: str, *, node: NodeId, boot: int, duration_max_s: float
     ) -> None:
         """duration_max_s: how long a lease may become if the links are slow."""
         self.lapses = LapseCounter()
@@ -132,6 +132,7 @@ class Leases:
         self._channel = channel
         self._node = node
         self._duration_max_s = duration_max_s
+        self._released_until_s = -math.inf
         self._numbers = itertools.count((boot << _COUNTER_BITS) + 1)
         self._grants: dict[int, _Grant] = {}
         self._granted_until_s: dict[int, float] = {}
@@ -195,10 +196,11 @@ class Leases:
 
     # The holder
 
-    def release(self) -> None:
-        """Give the lease up for good, so that nobody waits for it after this node has stopped."""
-        self._duration_max_s = 0.0
-        self._grants.clear()
+    def release(self, for_s: float = math.inf) -> None:
+        """Give the lease up, by default for good, so that nobody has to wait for its end."""
+        self._released_until_s = max(self._released_until_s, trio.current_time() + for_s)
+        for grant in self._grants.values():
+            grant.ends_s = grant.duration_s = -math.inf  # An answer on its way grants nothing.
         self._update_deadline()
         for node in self._links.up_nodes:
             if self._links.newest_format(node) >= Format.LEASES:
@@ -234,7 +236,7 @@ class Leases:
             grant = self._grants.setdefault(node, _Grant())
             if links.newest_format(node) < Format.LEASES:
                 grant.ends_s = now_s + LEASE_S if links.is_responsive(node) else -math.inf
-            elif grant.asked_s is None and duration_s and self.is_wanted():
+            elif grant.asked_s is None and now_s >= self._released_until_s and self.is_wanted():
                 grant.asked_s, grant.duration_s = now_s, duration_s
                 # The peer keeps only the last request, which may be for a shorter lease.
                 grant.ends_s = min(grant.ends_s, now_s + duration_s)

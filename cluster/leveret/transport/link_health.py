@@ -12,18 +12,18 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter, deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import trio
 
 from .formats import Format
 from .identity import NodeId
+from .leases import Leases, Links
 from .link import Link, tick_interval_s
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from .peers import Peers
 
 log = logging.getLogger("leveret.transport")
 
@@ -37,9 +37,16 @@ SAMPLE_COUNT: Final = 5
 """For how many ticks in a row a link must be slow, or fast again."""
 REPORT_WAIT_S: Final = 10.0
 """How long after its round trips have grown a node must expect to be reported."""
+HAND_OVER_S: Final = 4.0
+"""For how long a node that turns slow gives up its lease for deliveries. That lease is long, and
+the new leaders of its queues would have to wait for it."""
 FULL_TICKS_MAX: Final = 20
 PEAK_DECAY: Final = 0.99
 """The factor by which each tick lowers a link's remembered peak rate."""
+
+
+class _Peers(Links, Protocol):
+    delivery_leases: Leases
 
 
 class _Traffic:
@@ -82,7 +89,7 @@ class LinkHealth:
     slow_links: the slow links between the remaining nodes, as pairs with the lower ID first.
     """
 
-    def __init__(self, peers: Peers, links: Mapping[NodeId, Link], node: NodeId) -> None:
+    def __init__(self, peers: _Peers, links: Mapping[NodeId, Link], node: NodeId) -> None:
         self.slow_nodes: frozenset[NodeId] = frozenset()
         self.slow_links: list[tuple[NodeId, NodeId]] = []
         self._peers, self._links, self._node = peers, links, node
@@ -181,6 +188,7 @@ class LinkHealth:
     def _set_slow_nodes(self, slow_nodes: frozenset[NodeId]) -> None:
         was_slow, self.slow_nodes = self.is_slow, slow_nodes
         if self.is_slow and not was_slow:
+            self._peers.delivery_leases.release(HAND_OVER_S)
             log.warning(
                 "the network of this node is far slower than that of the other nodes. Until it "
                 "recovers, the node fails its health check, and lets the others lead its queues. "

@@ -200,6 +200,7 @@ async def list_clients(
         list_local_clients,
         timeout_s=RPC_TIMEOUT_S,
         fallback=fallback,
+        needs_all=False,
         **only,
     )
     return ClusterListing(

@@ -352,6 +352,7 @@ async def _search_all_nodes(
         timeout_s=SCAN_TIMEOUT_S + 1,
         fallback=without_user,
         user=scope.user_for_peers,
+        needs_all=False,
         **arguments,
     )
     return list(found.values()), silent
