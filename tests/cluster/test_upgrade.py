@@ -342,7 +342,7 @@ def add_messages(connection: pika.BlockingConnection, stage: int) -> None:
     assert sorted(int(next(came)[2]) for _ in expected) == expected
 
 
-@pytest.mark.parametrize("old_format", [NEWEST_FORMAT - 1])
+@pytest.mark.parametrize("old_format", [pytest.param(7, marks=pytest.mark.soak), NEWEST_FORMAT - 1])
 @pytest.mark.parametrize("count", [1, 3])
 def test_nodes_with_a_held_format_go_forward_back_and_forward_for_good(
     request, tmp_path, count, old, old_format, connect, publish, consume
@@ -404,8 +404,9 @@ def test_nodes_with_a_held_format_go_forward_back_and_forward_for_good(
     load.check()
     rows = call_node_blocking(first.data, "list_queues", ClusterListing[QueueInfo]).rows
     balances = {row.name: row.balance for row in rows}
-    assert [3, 1] == [
-        balances[name].present_by_state["delayed"] for name in ("kept", "amq.delayed.later")
+    # Format 7 keeps an exchange's delayed messages in their destination.
+    assert ([3, 1] if old_format == 7 else [0, 4]) == [
+        balances[name].present_by_state.get("delayed", 0) for name in ("kept", "amq.delayed.later")
     ]
     wait_alike(members)
     for member in members:
