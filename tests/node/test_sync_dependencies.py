@@ -189,7 +189,7 @@ def test_a_written_queue_neither_waits_for_its_neighbour_nor_slows_it() -> None:
 
 
 def after_a_delivered_message_was_lost() -> list[tuple[bytes, bool]]:
-    """Let a leader deliver a transient message, which the only other node that has it then loses.
+    """Let a leader deliver a transient message, whose only other replica then loses power.
 
     Its removal reaches the log after the next leader has confirmed other messages. Return the
     bodies and marks that the queue has in the end.

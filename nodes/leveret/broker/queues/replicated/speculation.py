@@ -1,4 +1,4 @@
-"""What a queue must remember because it delivers transient messages before their commit. No I/O.
+"""The state that lets a queue deliver transient messages before their commit. No I/O.
 
 If several nodes fail at once, the log can lose such a message after a consumer has received it:
 
