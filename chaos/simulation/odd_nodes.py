@@ -171,10 +171,10 @@ class OddRun:
 
     def _kill_odd_node(self) -> None:
         world = self._world
-        world.block_start(self._odd)
-        world.kill(self._odd)
         for node in self._healthy:  # Otherwise, they would hear from it for as long as it lags.
             world.network.reset_connections(self._host.address, world.hosts[node].address)
+        world.block_start(self._odd)
+        world.kill(self._odd)
 
     def _compare_waits(self, killed_s: float) -> Iterator[str]:
         recovered_s = self._recovered_s

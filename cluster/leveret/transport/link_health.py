@@ -34,7 +34,8 @@ SLOW_FACTOR: Final = 4
 """A slow link takes at least `SLOW_ROUND_TRIP_S`, and this many times as long as a majority needs
 to answer. It has recovered below half of that limit."""
 SAMPLE_COUNT: Final = 5
-"""For how many ticks in a row a link must be slow, or fast again."""
+"""For how many ticks in a row a link must be slow, or fast again. Far beyond the limit, a tick
+counts twice, because the report and the hand-over must still cross that link."""
 REPORT_WAIT_S: Final = 10.0
 """How long after its round trips have grown a node must expect to be reported."""
 HAND_OVER_S: Final = 4.0
@@ -142,8 +143,10 @@ class LinkHealth:
             is_slow = round_trip_s >= limit_s / 2
         else:
             is_slow = round_trip_s >= limit_s and not traffic.is_saturated
-        self._contrary_ticks[node] = 0 if is_slow == was_slow else self._contrary_ticks[node] + 1
-        if self._contrary_ticks[node] == SAMPLE_COUNT:
+        weight = 2 if is_slow and round_trip_s >= SLOW_FACTOR * limit_s else 1
+        ticks = 0 if is_slow == was_slow else self._contrary_ticks[node] + weight
+        self._contrary_ticks[node] = ticks
+        if ticks >= SAMPLE_COUNT:
             self._contrary_ticks[node] = 0
             self._slow_peers ^= {node}
 
@@ -186,6 +189,8 @@ class LinkHealth:
         )
 
     def _set_slow_nodes(self, slow_nodes: frozenset[NodeId]) -> None:
+        # Stop extending the node's lease now, because its own release may take long to arrive.
+        self._peers.delivery_leases.revoke(slow_nodes - self.slow_nodes, lambda: None)
         was_slow, self.slow_nodes = self.is_slow, slow_nodes
         if self.is_slow and not was_slow:
             self._peers.delivery_leases.release(HAND_OVER_S)
