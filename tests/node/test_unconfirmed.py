@@ -11,7 +11,7 @@ from leveret.amqp import ContentReceived, spec
 from leveret.amqp.properties import Properties
 from leveret.transport import NodeId
 from tests.support.node.gray_failures import QUEUE, play
-from tests.support.node.replication import SHARD, set_syncs, start
+from tests.support.node.replication import SHARD, cut, set_syncs, start
 
 PLACES = pytest.mark.parametrize(
     ("nodes", "place"), [(1, 0), (3, 0), (3, 1)], ids=["single", "leader", "follower"]
@@ -113,6 +113,32 @@ def test_other_clients_find_the_messages_that_a_declaration_has_counted(nodes, p
         assert isinstance(await other.next_event(within_s=3), ContentReceived)
 
     play(main, nodes=nodes)
+
+
+def test_a_new_leader_counts_the_messages_that_were_on_their_way() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        leader, *others = await start(world)
+        client = await connect(world, others[0])
+        set_syncs(world, 0.05)
+        for count in range(1, 30):
+            await publish(client)
+            for other in others if count == 10 else ():
+                cut(world, leader, other)
+            assert count == await declare(client)
+
+    play(main)
+
+
+def test_a_get_does_not_wait_forever_for_counted_messages() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        order = await start(world)
+        client, other = await connect(world, order[1]), await connect(world, order[0])
+        set_syncs(world, 8)
+        await publish(client)
+        assert await declare(client) == 1
+        await other.call(spec.BasicGet(queue=QUEUE), spec.BasicGetEmpty, within_s=5.5)
+
+    play(main)
 
 
 def test_a_declaration_counts_no_message_that_will_not_be_ready() -> None:

@@ -11,6 +11,7 @@ side answers the other's close, and waits for its own close-ok.
 from __future__ import annotations
 
 from enum import Enum, auto
+from functools import cached_property
 from typing import Final
 
 from leveret.amqp import spec
@@ -22,7 +23,7 @@ class Role(Enum):
     CLIENT = auto()
     SERVER = auto()
 
-    @property
+    @cached_property
     def peer(self) -> Role:
         """The opposite role."""
         return Role.SERVER if self is Role.CLIENT else Role.CLIENT

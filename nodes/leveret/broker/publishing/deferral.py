@@ -37,14 +37,14 @@ class PublishDeferrer:
 
     def __init__(self, send_deferred: Callable[[], None]) -> None:
         self._send_deferred = send_deferred
-        self._last_publish_s = float("-inf")
+        self._last_busy_s = float("-inf")
         self._is_timer_set = self._has_deferred = False
 
     def try_defer(self, after: Callable[[float, Receiver[None], None], object]) -> bool:
         """Return whether to defer a publish. After a pause, no other is likely to join it."""
-        previous_s, self._last_publish_s = self._last_publish_s, current_turn().now_s()
         if not self._is_timer_set:
-            if self._last_publish_s - previous_s > SLOT_S:
+            previous_s, self._last_busy_s = self._last_busy_s, current_turn().now_s()
+            if self._last_busy_s - previous_s > SLOT_S:
                 return False
             self._is_timer_set = True
             after(0, self, None)
@@ -53,7 +53,7 @@ class PublishDeferrer:
 
     def tell(self, _: None, /) -> None:
         """Handle the timer."""
-        self._is_timer_set = False
+        self._is_timer_set, self._last_busy_s = False, current_turn().now_s()
         self.flush()
 
     def flush(self) -> None:

@@ -252,7 +252,9 @@ class QueueActor(Actor[QueueMessage]):
                 for number in self._proxy.read_ahead_buffers:
                     self._proxy.deliver_buffered(number, message.sequences)
             case Get() | GetCounts() | Attach() | Cancel() | Purge():
-                self._flush_unless_drained()
+                leader = self._leader
+                if not (type(message) is GetCounts and leader and leader.is_count_current):
+                    self._flush_unless_drained()
                 if isinstance(message, Attach) and not message.consumer.durability.waits_for_sync:
                     self._batcher.has_no_sync_consumer = True
                 if self._is_deleted:

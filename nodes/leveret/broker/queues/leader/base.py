@@ -178,6 +178,11 @@ class Leader(ABC):
         return False
 
     @property
+    def is_count_current(self) -> bool:
+        """Whether a count needs nothing delivered, expired or dropped, and so needs no flush."""
+        return False
+
+    @property
     def can_defer_publishes(self) -> bool:
         """Whether no consumer would get a new message soon."""
         return False

@@ -239,6 +239,12 @@ class QueueLeader(Leader):
         )
 
     @property
+    def is_count_current(self) -> bool:
+        """Whether a count needs nothing delivered, expired or dropped, and so needs no flush."""
+        may_remove = self.messages.has_attributes or self._features.limit is not None
+        return self.is_drained or not (may_remove or self.dispatcher.subscribed_count)
+
+    @property
     def ready_count(self) -> int:
         """The exact number of ready messages.
 
@@ -790,7 +796,7 @@ class QueueLeader(Leader):
         # The reply renews a lease, so it must wait if another node may lead.
         barrier = self._lapse_barrier
         is_in_doubt = barrier is not None and barrier.must_wait(self._resume)
-        if not (is_in_doubt or self.is_drained):
+        if not (is_in_doubt or self.is_count_current):
             self._dispatch_before_request()
         if is_in_doubt or self._is_count_too_high:
             self._deliverer.deferred_requests.append(partial(self._handle_count, node, message))
