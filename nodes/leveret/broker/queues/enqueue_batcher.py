@@ -93,6 +93,7 @@ class EnqueueBatcher:
         self._held_count = 0
         """How many of the pending publishes the gate has held in this flush."""
         self._has_warned_about_format = False
+        self._unconfirmed: UnconfirmedPublishes | None = None
 
     def submit_publishes(self) -> None:
         """Submit all pending publishes to the log."""
@@ -237,10 +238,12 @@ class EnqueueBatcher:
         ):
             durability = durability.immediate
         stored = partial(on_stored, batches, limit=limit)
-        unconfirmed = self._actor_state.unconfirmed if has_unconfirmed else None
+        unconfirmed = self._unconfirmed if has_unconfirmed else None
         if has_unconfirmed and unconfirmed is None:
-            unconfirmed = UnconfirmedPublishes(self._uid, self._log, self._context)
-            self._actor_state.unconfirmed = unconfirmed
+            unconfirmed = UnconfirmedPublishes(
+                self._uid, self._log, self._context, self._actor_state
+            )
+            self._unconfirmed = unconfirmed
         cannot_be_refused = limit is None and not batches[0].is_queue_move
         if (
             isinstance(self._log, RemoteTransientLog)
@@ -251,7 +254,7 @@ class EnqueueBatcher:
                 command, unconfirmed.track_uncounted(stored) if unconfirmed else stored
             )
         elif unconfirmed:
-            unconfirmed.submit(command, stored, durability, batches, self._actor_state)
+            unconfirmed.submit(command, stored, durability, batches)
         else:
             self._log.submit(command, stored, durability)
 

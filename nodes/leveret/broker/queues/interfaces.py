@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from .protocol import LinkMessage
     from .replicated.chunks import AllowedUserId
     from .replicated.state import Location, QueueState
-    from .unconfirmed import UnconfirmedPublishes
 
     Selector = Callable[[memoryview], bool]
     """A predicate for whether a consumer wants a stored message."""
@@ -291,6 +290,17 @@ class LeaderStatus(Protocol):
         """Whether the queue has no consumers, pending work or timers."""
 
 
+class UnconfirmedCounts:
+    """The publishes without confirms that this node has submitted, but not applied."""
+
+    def __init__(self) -> None:
+        self.boot = 0
+        self.counts: dict[int, int] = {}
+        """The numbers of messages that the queue will take, by this boot's batch of commands."""
+        self.uncounted_commands = 0
+        """The number of commands whose effect on the counts only the log can decide."""
+
+
 class QueueActorState:
     """The part of a queue actor's state that survives a crash and restart of the actor."""
 
@@ -298,7 +308,7 @@ class QueueActorState:
         self.features = DEFAULT_FEATURES
         """The actor adopts a new value before it handles its next message."""
         self.pending_publishes: list[PublishBatch] = []
-        self.unconfirmed: UnconfirmedPublishes | None = None
+        self.unconfirmed: UnconfirmedCounts | None = None
         """Created for the first publish that needs no confirm."""
         self.pending_removals: defaultdict[int, list[int]] = defaultdict(list)
         """The messages whose removal this node has yet to submit, by outcome."""

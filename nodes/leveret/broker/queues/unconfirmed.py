@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from leveret.transport import Format
 
+from .interfaces import UnconfirmedCounts
 from .logs.shard import Shard
 
 if TYPE_CHECKING:
@@ -29,15 +30,14 @@ COUNTED_TTL_MIN_MS: Final = 1_000
 class UnconfirmedPublishes:
     """Submits one queue's commands that contain unconfirmed publishes, and keeps track of them."""
 
-    def __init__(self, uid: int, log: QueueLog, context: QueueContext) -> None:
+    def __init__(
+        self, uid: int, log: QueueLog, context: QueueContext, actor_state: QueueActorState
+    ) -> None:
         self._uid = uid
         self._log = log
         self._context = context
-        self.boot = 0
-        self.counts: dict[int, int] = {}
-        """The numbers of messages that the queue will take, by this boot's batch of commands."""
-        self.uncounted_commands = 0
-        """The number of commands whose effect on the counts only the log can decide."""
+        self._actor_state = actor_state
+        self._pending = actor_state.unconfirmed = actor_state.unconfirmed or UnconfirmedCounts()
 
     def submit(
         self,
@@ -45,19 +45,18 @@ class UnconfirmedPublishes:
         on_done: Callable[[object], None],
         durability: Durability,
         batches: list[PublishBatch],
-        actor_state: QueueActorState,
     ) -> None:
         """Submit the command that enqueues `batches`."""
-        log, leader = self._log, actor_state.leader
+        log, leader = self._log, self._actor_state.leader
         if not (
             isinstance(log, Shard)
-            and (count := self._count(batches, actor_state.features))
+            and (count := self._count(batches, self._actor_state.features))
             and (position := log.next_batch(len(command)))
         ):
             log.submit(command, self.track_uncounted(on_done), durability)
             return
-        self.boot, number = position
-        self.counts[number] = self.counts.get(number, 0) + count
+        self._pending.boot, number = position
+        self._pending.counts[number] = self._pending.counts.get(number, 0) + count
         deferrals = [
             one.deferral
             for one in batches
@@ -70,23 +69,25 @@ class UnconfirmedPublishes:
             and log.deferrer.try_defer(self._context.after)
         ):
             durability = durability.deferred
-            leader.on_submitted(self._context.node, self.boot, list(self.counts.items()))
+            leader.on_submitted(
+                self._context.node, self._pending.boot, list(self._pending.counts.items())
+            )
             for deferral in deferrals:
                 deferral.on_end[log.deferrer.flush] = None
         log.submit(command, partial(self._on_applied, number, on_done), durability)
 
     def track_uncounted(self, on_done: Callable[[object], None]) -> Callable[[object], None]:
         """Note a command that requests must wait for. Return the callback for its reply."""
-        self.uncounted_commands += 1
+        self._pending.uncounted_commands += 1
         return partial(self._on_applied, None, on_done)
 
     def _on_applied(
         self, number: int | None, on_done: Callable[[object], None], reply: object
     ) -> None:
         if number is None:
-            self.uncounted_commands -= 1
+            self._pending.uncounted_commands -= 1
         else:
-            self.counts.pop(number, None)
+            self._pending.counts.pop(number, None)
         on_done(reply)
 
     def _count(self, batches: list[PublishBatch], features: QueueFeatures) -> int:
@@ -109,6 +110,6 @@ class UnconfirmedPublishes:
             return 0
         if features.max_length is not None:
             state, room = self._log.queue_state(self._uid), features.max_length - count
-            if state is None or state.live_count + sum(self.counts.values()) > room:
+            if state is None or state.live_count + sum(self._pending.counts.values()) > room:
                 return 0
         return count
