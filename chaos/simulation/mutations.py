@@ -293,7 +293,9 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "lone-peer-believed": Mutation(
         "a node that serves in a majority stops on one peer's word",
-        SourceEdit("leveret.transport.peers:Peers._serves_without", "self.is_serving", "False"),
+        SourceEdit(
+            "leveret.transport.disputes:Disputes._serves_without", "self.is_serving", "False"
+        ),
         simulator=SCRIPTED,
     ),
     "fork-unnoticed": Mutation(

@@ -23,11 +23,11 @@ from leveret.actors import current_turn
 
 from .config import TransportConfig
 from .dialler import Dialler
-from .errors import HandshakeRefused, OutdatedFolder, TransportError
+from .disputes import STATE_CHANNEL, Disputes, outdated_reason, removal_reason
+from .errors import HandshakeRefused, TransportError
 from .formats import Format
 from .handshake import HELLO_CHANNEL, PROBE_ENDED, WELCOME_CHANNEL, Handshaker, Hello
 from .handshake_frames import (
-    are_integers,
     check_format_supported,
     encode_frame,
     read_frame,
@@ -45,11 +45,11 @@ from .relay import RELAY_CHANNEL, Tunnel, TunnelManager
 from .security import certified_in_trial
 from .timing import LEASE_S, SLOW_LEASE_MAX_S, TICKS_UNTIL_OVERDUE
 from .wire import WIRE_ERRORS, connect, describe_error, plain_wire, tls_wire
-from .witness import CLOCK_NUMBER_MIN, Sighting, Testimony, Witness
+from .witness import Testimony, Witness
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
     from datetime import datetime
 
     from .dialler import Connection
@@ -65,10 +65,6 @@ __all__ = ["Peers"]
 log = logging.getLogger("leveret.transport")
 
 
-STATE_CHANNEL = "#state"
-STATE_INTERVAL_S = 0.02
-"""The minimum time between two announcements of the journal's end, which keeps them cheap."""
-
 PAUSE_NOTICE_S = 0.01
 """The time that the links get to write the announcement of a pause."""
 
@@ -79,7 +75,6 @@ class Peers:
     __slots__ = (
         "_accepts_unknown",
         "_agreed_format",
-        "_announce_at_s",
         "_before_link_hook",
         "_client_tls",
         "_dial_count",
@@ -97,11 +92,7 @@ class Peers:
         "_members",
         "_nursery",
         "_overdue_listeners",
-        "_overruled_by",
-        "_overruled_handler",
-        "_overruled_peers",
         "_relays",
-        "_removed_handler",
         "_removed_nodes",
         "_server_tls",
         "_sockets",
@@ -113,9 +104,10 @@ class Peers:
         "cluster_id",
         "config",
         "delivery_leases",
-        "is_serving",
+        "disputes",
         "link_health",
         "overdue_nodes",
+        "overrule",
         "routing_leases",
         "tls_files",
         "up_nodes",
@@ -187,20 +179,23 @@ class Peers:
         self._relays = TunnelManager(self._links, self._on_tunnel)
         self._handlers[RELAY_CHANNEL] = self._relays.receive
         self._witness, self._has_probed = witness, trio.Event()
-        self._announce_at_s = 0.0
-        self._handlers[STATE_CHANNEL] = self._on_state
-        self.is_serving = False
-        """Whether a majority has accepted this start of the node."""
-        self._overruled_peers: dict[NodeId, Identity] = {}
-        self._overruled_by: set[NodeId] = set()
-        self._overruled_handler: Callable[[], None] = lambda: None
+        self.disputes = Disputes(
+            self,
+            identity,
+            witness,
+            links=self._links,
+            relays=self._relays,
+            members=self._members,
+            incarnations=self._incarnations,
+        )
+        self.overrule = self.disputes.overrule
+        self._handlers[STATE_CHANNEL] = self.disputes.on_state
         self._dial_count = 0
         self._unauthenticated_connections: dict[trio.CancelScope, bool] = {}
         """The deadline scope of each unauthenticated connection, and whether it has sent any
         data."""
         self._accepts_unknown: Callable[[], bool] = lambda: False
         self._removed_nodes: set[NodeId] = set()
-        self._removed_handler: Callable[[], None] = lambda: None
         self._before_link_hook: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self._agreed_format: Callable[[], int] = lambda: 1
         self._log_filter = RepeatedLogFilter()
@@ -276,11 +271,7 @@ class Peers:
 
     def on_removed(self, handler: Callable[[], None]) -> None:
         """Call `handler()` when a peer reports that this node was removed from the cluster."""
-        self._removed_handler = handler
-
-    def on_overruled(self, handler: Callable[[], None]) -> None:
-        """Call `handler()` when a majority refuses this node's history. It may raise."""
-        self._overruled_handler = handler
+        self.disputes.removed_handler = handler
 
     def set_cluster_id(self, cluster_id: int) -> None:
         """Close and refuse the links to nodes with another cluster ID."""
@@ -385,7 +376,9 @@ class Peers:
     @property
     def has_responsive_majority(self) -> bool:
         """Whether this node and the peers whose links haven't stalled have most of the votes."""
-        return self._is_majority({self._identity.node, *filter(self.is_responsive, self._links)})
+        return self.disputes.is_majority(
+            {self._identity.node, *filter(self.is_responsive, self._links)}
+        )
 
     async def is_process_down(self, node: NodeId) -> bool:
         """Return whether the host of `node` refuses connections, so its process must be down."""
@@ -476,7 +469,7 @@ class Peers:
     async def _tick_forever(self, nursery: trio.Nursery) -> None:
         while True:
             await trio.sleep(tick_interval_s(self.config))
-            self.announce_state()
+            self.disputes.announce_state()
             has_majority = self.has_responsive_majority
             with current_turn():  # It writes the keepalives without waking each link's task.
                 for link in list(self._links.values()):
@@ -501,113 +494,6 @@ class Peers:
             for listener in self._overdue_listeners:
                 listener(node)
 
-    # One peer's word never stops a node that serves in a majority.
-
-    def overrule(self, node: NodeId, reason: str) -> bool:
-        """Shut out a process that contradicts this node. Return False if no majority remains."""
-        if not self._serves_without(node):
-            return False
-        if (link := self._links.get(node)) is not None:
-            self._overruled_peers[node] = link.peer_hello.identity
-            link.fail(f"the other node contradicts the majority: {reason}")
-        return True
-
-    def _serves_without(self, node: NodeId | None) -> bool:
-        supporters = [
-            one
-            for one in self.up_nodes
-            if one != node and self.is_responsive(one) and not self._links[one].failure_reason
-        ]
-        return self.is_serving and self._is_majority({self._identity.node, *supporters})
-
-    def _is_majority(self, nodes: Collection[NodeId]) -> bool:
-        voters = self.voters() or (self._identity.node, *self._members)
-        return 2 * sum(one in nodes for one in voters) > len(voters)
-
-    def _check_not_overruled(self, peer_hello: Hello) -> None:
-        """Refuse a peer that is alone in contradicting this node, while a majority serves."""
-        peer, known, me = peer_hello.identity, peer_hello.testimony, self._identity.node
-        accuses = self._witness and known and known.node == me and self._witness.is_outdated(known)
-        # If other members accept the witness, they go on with it while this node catches up.
-        is_alone = peer.is_recovering or not self._relays.relays_to(peer.node)
-        contradicts = (accuses and is_alone) or self._overruled_peers.get(peer.node) == peer
-        # Without IDs, only this shows that the peer has become a cluster of its own.
-        has_left = peer_hello.is_only_voter and not (peer_hello.cluster_id and self.cluster_id)
-        if (contradicts or has_left) and self._serves_without(peer.node):
-            raise HandshakeRefused(_overruled_reason(peer.node, by=me))
-
-    def _on_refused(self, reason: str) -> None:
-        """Act on a peer's refusal, if it means that this node can't go on."""
-        me = self._identity
-        if self._serves_without(None):
-            return
-        if reason == _removal_reason(me.node):
-            self._removed_handler()
-        is_new_folder = self._witness and not (self._incarnations or me.is_recovering)
-        if (
-            is_new_folder
-            and me.incarnation < CLOCK_NUMBER_MIN
-            and reason == _outdated_reason(me.node)
-        ):
-            raise OutdatedFolder from None
-        self._overruled_by |= {
-            n for n in self._members if reason == _overruled_reason(me.node, by=n)
-        }
-        if self._is_majority(self._overruled_by):
-            self._overruled_handler()
-
-    # Clones and older copies (see `witness`)
-
-    def announce_state(self) -> None:
-        """Tell the peers how far the journal goes, together with the next message."""
-        if self._links and self._witness and (now_s := trio.current_time()) >= self._announce_at_s:
-            self._announce_at_s, state = now_s + STATE_INTERVAL_S, self._witness.own_state()
-            for link in self._links.values():
-                if link.peer_hello.testimony:
-                    link.enqueue(STATE_CHANNEL, state, is_urgent=False)
-
-    def _on_state(self, node: NodeId, state: object) -> None:
-        # An empty folder that was started by mistake must not erase what is known of the real one.
-        witness = self._witness
-        if witness and are_integers(state, 4) and self._incarnations.get(node) in {None, state[0]}:
-            witness.record(node, Sighting(*state))
-
-    def _testimony(self, node: NodeId | None, *, is_taken: bool = False) -> Testimony | None:
-        if (witness := self._witness) is None:
-            return None
-        if node is None:
-            return Testimony()
-        seen = witness.sightings.get(node, Sighting())
-        return Testimony(
-            node, self._incarnations.get(node, 0), witness.session_boot(node), is_taken, seen
-        )
-
-    def _judge(self, peer_hello: Hello) -> None:
-        """Raise `OutdatedFolder` if an authenticated peer shows that this node must not go on."""
-        self._check_not_overruled(peer_hello)
-        known = peer_hello.testimony
-        # A node that is in use doesn't give way to a clone that has reached one of its peers.
-        if (
-            self._witness
-            and known
-            and known.node == self._identity.node
-            and not (known.is_taken and self.up_nodes)
-        ):
-            self._witness.judge(known)
-
-    def _rival_link(self, peer: Identity) -> Link | None:
-        """Return the link to another process with the same node ID, if there is one."""
-        link = self._links.get(peer.node)
-        return (
-            link if link and not link.failure_reason and link.peer_hello.identity != peer else None
-        )
-
-    def _check_testimony_is_current(self, peer: Identity, sent: Testimony | None) -> None:
-        """Abort a handshake during which another process has acted as the same node."""
-        now = self._testimony(peer.node)
-        if sent and now and now.sighting != sent.sighting and now.sighting.boot != peer.boot:
-            raise ConnectionAbortedError("the other node has just restarted")
-
     # The dialler's side
 
     async def _handshake_as_dialler(
@@ -616,10 +502,10 @@ class Peers:
         """Make a link to `node` on a new connection, or move its link there."""
         self._dial_count += 1
         dial_number, old = self._dial_count, self._links.get(node)
-        testimony = self._testimony(node)
+        testimony = self.disputes.testimony(node)
 
         def check_peer(peer_hello: Hello) -> None:
-            self._check_not_overruled(peer_hello)
+            self.disputes.check_not_overruled(peer_hello)
             known = peer_hello.testimony
             if (
                 self._witness
@@ -649,7 +535,7 @@ class Peers:
             await self._before_link_hook()
             # The membership may have changed during the handshake, so check again.
             self._check_peer(peer_hello)
-            self._check_testimony_is_current(peer_hello.identity, testimony)
+            self.disputes.check_testimony_is_current(peer_hello.identity, testimony)
             link = self._links.get(node)
             if link is not None and link.dial_number > dial_number:
                 return False  # The acceptor also keeps the newer connection.
@@ -677,7 +563,7 @@ class Peers:
         """Introduce this node to whichever member answers, so that the right one of them dials."""
 
         def check_peer(peer_hello: Hello) -> None:
-            self._check_not_overruled(peer_hello)
+            self.disputes.check_not_overruled(peer_hello)
             if not (is_witness := self._witness and peer_hello.testimony):
                 self._check_peer(peer_hello)
             if (node := peer_hello.identity.node) < self._identity.node:
@@ -692,9 +578,9 @@ class Peers:
                 expected_node=None,
                 dial_number=0,
                 check_peer=check_peer,
-                testimony=self._testimony(expected),
+                testimony=self.disputes.testimony(expected),
             )
-            self._judge(peer_hello)
+            self.disputes.judge(peer_hello)
             return False
 
         await self._run_handshake(
@@ -793,9 +679,9 @@ class Peers:
             if peer_hello.dial_number:
                 await self._has_probed.wait()
             # After a restart, the old link may be half-open. Only an answer proves a clone.
-            rival = self._rival_link(peer_hello.identity)
+            rival = self.disputes.rival_link(peer_hello.identity)
             is_taken = rival is not None and await rival.answers()
-            testimony = self._testimony(peer_hello.identity.node, is_taken=is_taken)
+            testimony = self.disputes.testimony(peer_hello.identity.node, is_taken=is_taken)
             return testimony
 
         def can_resume(peer_hello: Hello) -> bool:
@@ -810,11 +696,11 @@ class Peers:
             return resumed is not None
 
         peer_hello, proof = await self._handshaker.accept(wire, first_frame, can_resume, testify)
-        self._judge(peer_hello)
+        self.disputes.judge(peer_hello)
         peer = peer_hello.identity
         if testimony and peer_hello.testimony and not peer_hello.dial_number:
             if peer.node in self._removed_nodes:
-                raise HandshakeRefused(_removal_reason(peer.node))
+                raise HandshakeRefused(removal_reason(peer.node))
             if testimony.is_taken:
                 self._warn_connection_failed(
                     f"clone {peer.node}", str(peer_hello.address), _clone_reason(peer.node)
@@ -825,7 +711,7 @@ class Peers:
             return False
         await self._before_link_hook()
         self._check_peer(peer_hello)
-        self._check_testimony_is_current(peer, testimony)
+        self.disputes.check_testimony_is_current(peer, testimony)
         if peer_hello.identity.node < self._identity.node:
             self._dialler.add_hint(peer_hello.identity.node, peer_hello.address)
             raise HandshakeRefused(PROBE_ENDED)
@@ -875,7 +761,7 @@ class Peers:
                             peer_address,
                             f"the other node refused the connection: {refused}",
                         )
-                        self._on_refused(str(refused))
+                        self.disputes.on_refused(str(refused))
                     else:
                         self._warn_connection_failed(
                             log_subject,
@@ -944,7 +830,7 @@ class Peers:
         """Raise `HandshakeRefused` for a non-member, an outdated peer or a duplicate name."""
         peer = peer_hello.identity
         if peer.node in self._removed_nodes:
-            raise HandshakeRefused(_removal_reason(peer.node))
+            raise HandshakeRefused(removal_reason(peer.node))
         if peer.node not in self._members and not self._accepts_unknown():
             raise HandshakeRefused(
                 f"node {peer.node} is not a member of this cluster. If it is a new node, start it "
@@ -954,8 +840,8 @@ class Peers:
             if self._witness and peer_hello.testimony and self._nursery:
                 self._nursery.start_soon(self._dialler.probe_all, [peer.node])  # to tell it
                 raise HandshakeRefused(f"node {peer.node} must first register its new data folder")
-            raise HandshakeRefused(_outdated_reason(peer.node))
-        if self._rival_link(peer) is not None:
+            raise HandshakeRefused(outdated_reason(peer.node))
+        if self.disputes.rival_link(peer) is not None:
             raise HandshakeRefused(_clone_reason(peer.node))
         check_format_supported(peer.software, peer.newest_format, self._agreed_format())
         for node, link in self._links.items():
@@ -985,11 +871,8 @@ class Peers:
             old.fail("a newer connection to the same node replaces this one")
             self._report_down(old)
         self._links[node] = link
-        self._overruled_by.discard(node)
         self._dialler.on_link_up(link)
-        if self._witness is not None:
-            self._witness.has_linked, self._announce_at_s = True, 0.0
-            self.announce_state()
+        self.disputes.on_link_up(node)
         if peer.is_recovering:
             return
         self.up_nodes |= {node}
@@ -1074,27 +957,3 @@ def _clone_reason(node: NodeId) -> str:
         f"another process is already connected as node {node}; give each node its own node.id and "
         "data folder"
     )
-
-
-def _outdated_reason(node: NodeId) -> str:
-    """Return the exact text with which releases before format 8 refuse a lower incarnation."""
-    return (
-        f"the data folder of node {node} is out of date; perhaps it was copied from a back-up. "
-        "Replace it with that node's latest data folder, or with an empty one"
-    )
-
-
-def _overruled_reason(node: NodeId, *, by: NodeId) -> str:
-    """Return the refusal of a node whose history differs. That node recognizes this exact text."""
-    return (
-        f"node {node} has a different history than node {by}, which serves in a majority. Keep the "
-        f"data folder of node {node}, because it may have messages that the others lack"
-    )
-
-
-def _removal_reason(node: NodeId) -> str:
-    """Return the reason that is sent to a node that was removed from the cluster.
-
-    The removed node recognizes this exact text, so it must not change.
-    """
-    return f"node {node} was removed from the cluster"

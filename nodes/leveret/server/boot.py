@@ -530,7 +530,7 @@ async def _join_cluster(
         stack.environment,
         upgrader.upgrade_if_supported,
     )
-    stack.peers.is_serving = True
+    stack.peers.disputes.is_serving = True
     await nursery.start(stack.cluster_id.run)
     nursery.start_soon(import_when_supported, catalog, later)
     stack.desired_members.is_known = True

@@ -150,7 +150,7 @@ def build_transport(
         witness=witness,
     )
     peers.set_cluster_id(read_cluster_id(disk))
-    peers.on_overruled(_stop_as_forked)
+    peers.disputes.overruled_handler = _stop_as_forked
     return identity, peers, credentials.token, rng
 
 
@@ -176,7 +176,7 @@ def build_consensus_stack(
     """
     identity, peers, token, rng = build_transport(config, membership, environment, disk, witness)
     if membership.listen is not None:
-        journal.on_durable(peers.announce_state)  # before the groups send votes and acks
+        journal.on_durable(peers.disputes.announce_state)  # before the groups send votes and acks
     # Only a standalone node may apply entries before they are synced. In a cluster, data must be on
     # this node's disk before other nodes learn of it.
     journal.sync_barrier.applies_before_sync = membership.members.keys() <= {membership.node}
