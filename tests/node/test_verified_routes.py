@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 from functools import partial
+from itertools import permutations
 from math import inf
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -12,6 +14,7 @@ import trio
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
 from chaos.simulation.network import Lag
 from leveret.amqp import Ack, ContentReceived, Properties, spec
+from leveret.broker import catalog_guard
 from leveret.broker.clients.services import BrokerServices
 from leveret.catalog.commands import Bind, ClearPolicy, DeclareExchange, SetPolicy
 from leveret.catalog.model import EMPTY_TABLE, NodeVersion
@@ -20,7 +23,7 @@ from leveret.node.members import upgrades
 from leveret.transport import LapseCounter
 from leveret.transport.formats import NEWEST_FORMAT
 from tests.support.node.freezing import client_of, play
-from tests.support.node.replication import connected, is_confirmed, messages, start
+from tests.support.node.replication import connected, is_confirmed, messages, set_syncs, start
 
 SOON_S = 0.4
 BODIES = [b"%d" % number for number in range(60)]
@@ -272,3 +275,159 @@ def test_a_declaration_does_not_wait_for_a_slow_follower() -> None:
             await trio.sleep(0.4 * number)
 
     play(main)
+
+
+TTL_S = 6
+TTL = policy(message_ttl=TTL_S * 1000)
+
+
+async def ready_count(world, node) -> int:
+    client, passive = await client_of(world, node), spec.QueueDeclare(queue="a", passive=True)
+    return (await client.call(passive, spec.QueueDeclareOk)).message_count
+
+
+async def start_with_ttl(world, catalogs, **arguments) -> list:
+    nodes = await start(world)
+    await declare(await client_of(world, nodes[0]), queue("a", **arguments))
+    await catalogs[nodes[0]].change(TTL, 10)
+    await trio.sleep(0.5)
+    return nodes
+
+
+def test_a_ttl_policy_adds_no_round_trip_to_a_confirm(catalogs) -> None:
+    async def confirm_time_s(client, name: str) -> float:
+        began = trio.current_time()
+        for body in BODIES[:10]:
+            assert await is_confirmed(client, name, body, 5)
+        return (trio.current_time() - began) / 10
+
+    async def main(world) -> None:
+        nodes = await start_with_ttl(world, catalogs)
+        set_syncs(world, 0.001)
+        world.network.random_delay = lambda: 0.0001
+        for path in permutations((host.address for host in world.hosts.values()), 2):
+            world.network.lags[path] = Lag(trio.current_time(), inf, 0.015, growth=1)
+        await trio.sleep(1)
+        for node in nodes[:2]:
+            client = await connected(world, node)
+            plain_s = await confirm_time_s(client, "synced")
+            assert 0.03 < await confirm_time_s(client, "a") < plain_s + 0.005
+
+        await catalogs[nodes[0]].change(CLEAR, 10)  # Confirmed messages keep their TTL.
+        await trio.sleep(TTL_S + 1)
+        assert 0 == await ready_count(world, nodes[0])
+
+    play(main)
+
+
+def counts_after_stale_ttl(catalogs, change, fault: str, **arguments) -> list[int]:
+    """Publish through a node that lacks a change. Count after the old TTL, and after 25 s."""
+    counts = []
+
+    async def main(world) -> None:
+        leader, *others = await start_with_ttl(world, catalogs, **arguments)
+        follower, healthy = sorted(others, key=lambda node: node == world.leader(0))
+        victim = leader if "leader" in fault else follower
+        publisher, deliver = await connected(world, victim), hold_catalog(world, victim)
+        await catalogs[healthy].change(change, 10)
+        assert await is_confirmed(publisher, "a", b"", 2)
+        if "dies" in fault:
+            world.kill(victim)
+        await trio.sleep(TTL_S + 2)
+        if "lags" in fault:
+            deliver()
+        counts.append(await ready_count(world, healthy))
+        await trio.sleep(17)
+        counts.append(await ready_count(world, healthy))
+
+    play(main)
+    return counts
+
+
+@pytest.mark.parametrize(
+    ("fault", "change", "counts"),
+    [
+        ("leader lags", CLEAR, [1, 1]),
+        ("leader dies", CLEAR, [1, 1]),
+        ("follower lags", policy(message_ttl=20_000), [1, 0]),
+        ("follower dies", policy(message_ttl=5000), [0, 0]),
+    ],
+)
+def test_no_message_expires_by_an_outdated_ttl(catalogs, change, counts, fault) -> None:
+    assert counts == counts_after_stale_ttl(catalogs, change, fault)
+
+
+def test_an_outdated_ttl_is_corrected_in_a_queue_with_a_limit(catalogs) -> None:
+    limit = {"max_length": 5, "overflow": "reject-publish"}
+    assert [1, 1] == counts_after_stale_ttl(catalogs, CLEAR, "follower lags", **limit)
+
+
+def test_expiry_by_a_provisional_deadline_is_found(catalogs) -> None:
+    target = "leveret.broker.queues.leader.queue_leader:QueueLeader._expire"
+    with source_edits_applied([SourceEdit(target, "first_ms - 1", "first_ms")]):
+        assert [0, 0] == counts_after_stale_ttl(catalogs, CLEAR, "leader lags")
+
+
+def test_ttl_changes_under_load_keep_each_message_once_and_in_order(catalogs) -> None:
+    async def change_policies(node) -> None:
+        for change in (policy(message_ttl=4000), TTL, CLEAR, TTL) * 2:
+            await catalogs[node].change(change, 10)
+            await trio.sleep(0.05)
+
+    async def main(world) -> None:
+        leader, follower, _ = await start_with_ttl(world, catalogs)
+        publisher, confirmed = await connected(world, follower), 0
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(change_policies, leader)
+            for body in BODIES:
+                await publisher.publish("", "a", body)
+                await trio.sleep(0.01)
+        while confirmed < len(BODIES):
+            event = await publisher.next_event(within_s=2)
+            assert isinstance(event, Ack)
+            confirmed = event.delivery_tag
+        assert BODIES == await messages(world, leader, "a")
+
+    play(main)
+
+
+def reroute_with_second_change(catalogs, monkeypatch) -> list[list[bytes]]:
+    """Bind `c` while half of the waiting messages are rerouted to `b`. Return what all have."""
+    found, steps = [], []
+
+    async def main(world) -> None:
+        node = next(one for one in await start(world) if one != world.leader(0))
+        operator, publisher = await client_of(world, world.leader(0)), await connected(world, node)
+        await declare(operator, *A, B, queue("c"))
+        reads = catalogs[node].quorum_reads
+        guard = reads.on_confirmed.__self__
+        with monkeypatch.context() as patch:
+            # No proof arrives, and the test takes each step of the reroute.
+            patch.setattr(reads, "_on_majority", lambda _: None)
+            patch.setattr(reads, "use_read_index", lambda _: None)
+            patch.setattr(catalog_guard, "Deadline", lambda _: Mock(has_passed=lambda: True))
+            patch.setattr(guard, "_pacer", Mock(defer=lambda _, step: steps.append(step)))
+            for body in BODIES[:10]:
+                await publisher.publish("x", "1", body)
+                await trio.sleep(0.05)
+            await declare(operator, bind("b"))
+            await publisher.publish("x", "1", BODIES[10])
+            await trio.sleep(0.1)
+            while len(guard._asking[4].queues) < 2:
+                steps.pop()()
+            await declare(operator, bind("c"))
+        steps.pop()()
+        found.extend([await messages(world, node, name) for name in "abc"])
+
+    play(main)
+    return found
+
+
+def test_a_second_change_during_a_reroute_keeps_the_order(catalogs, monkeypatch) -> None:
+    assert [BODIES[:11]] * 3 == reroute_with_second_change(catalogs, monkeypatch)
+
+
+def test_a_reroute_that_ignores_a_second_change_is_found(catalogs, monkeypatch) -> None:
+    mistake = SourceEdit(f"{GUARD}._reroute_all", "version != self.routers.version", "False")
+    with source_edits_applied([mistake]):
+        assert BODIES[:11] != reroute_with_second_change(catalogs, monkeypatch)[2]

@@ -80,6 +80,7 @@ class Format:
     CLOCK_STEPS: Final = 9
     LINK_HEALTH: Final = 9
     COUNT_SUBMITTED: Final = 9
+    PROVISIONAL_DEADLINES: Final = 9
 
 
 @dataclass(frozen=True, slots=True)

@@ -58,6 +58,7 @@ class NodeQueueContext:
         self.sync_barrier = services.sync_barrier
         self.clock_corrections = services.clock_corrections
         self.now_ms = services.now_ms
+        self.random_bytes = services.random_bytes
         self.cluster_format = services.cluster_format
         self.after = services.timers.send_after
         self.exchange = services.directory.exchange
@@ -115,6 +116,11 @@ class NodeQueueContext:
         ):
             actor_state.features = new
             tell(self._directory.queue_actors[uid], ResumeWork())
+
+    def message_ttl_ms(self, uid: int) -> int | None:
+        """Return a queue's TTL according to this node's catalog."""
+        queue = self._catalog.model.queue_by_uid(uid)
+        return None if queue is None else self._services.queue_features(queue).message_ttl_ms
 
     def may_be_outdated(self, uid: int, features: QueueFeatures) -> bool:
         """Return whether an answered change might spare a message that `features` destroy."""

@@ -28,6 +28,7 @@ from .interfaces import UNREACHABLE, removal_durability
 from .leader.dead_letterer import on_queue_full
 from .logs.transient import RemoteTransientLog
 from .messages import ResumeWork
+from .provisional_ttl import PROVISIONAL_TTL_MIN_MS, DeadlineFinalizer
 from .replicated import machine
 from .replicated.admission import Kinds, MessageKind
 from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, DROP_OUTCOMES
@@ -87,6 +88,9 @@ class EnqueueBatcher:
         """Whether this node has had a consumer whose deliveries don't wait for a disk sync."""
         self._is_verified: dict[PublishBatch, bool] = {}
         """For each batch that is held for its TTL, whether the proof has arrived."""
+        self._finalizer: DeadlineFinalizer | None = None
+        self._unproven_ttl_ms = 0
+        """The TTL that this flush stores ahead of its proof, or 0."""
         self._has_turned_groups_on = False
         self.gate: ForwardingGate | None = None
         """Created for the first forwarded message."""
@@ -100,7 +104,10 @@ class EnqueueBatcher:
         batches: list[PublishBatch] = []
         size = self._held_count = 0
         incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
-        if self.features.has_ttl_policy and self._context.may_be_outdated(self._uid, self.features):
+        features = self.features
+        needs_proof = features.has_ttl_policy and self._context.may_be_outdated(self._uid, features)
+        self._unproven_ttl_ms = self._provisional_ttl_ms(incoming) if needs_proof else 0
+        if needs_proof and not self._unproven_ttl_ms:
             incoming = self._take_verified(incoming)
         elif self._is_verified:
             self._is_verified.clear()
@@ -127,8 +134,20 @@ class EnqueueBatcher:
         if batches:
             self._submit_batches(batches)
 
+    def _provisional_ttl_ms(self, batches: list[PublishBatch]) -> int:
+        """Return the queue's TTL if the batches may be stored before it is proven, or else 0."""
+        ttl_ms = self.features.message_ttl_ms or 0
+        is_allowed = (
+            ttl_ms >= PROVISIONAL_TTL_MIN_MS
+            and self._log.is_durable
+            and not self.features.bound
+            and not any(batch.has_attributes for batch in batches)  # They need the same deadline.
+            and self._context.cluster_format() >= Format.PROVISIONAL_DEADLINES
+        )
+        return ttl_ms if is_allowed else 0
+
     def _take_verified(self, batches: list[PublishBatch]) -> list[PublishBatch]:
-        """Hold messages until the policy's TTL is verified, because a stored expiry time stays."""
+        """Hold messages until the policy's TTL is verified, because their deadlines are final."""
         asked = self._is_verified
         taken = list(takewhile(lambda one: asked.get(one) or not one.needs_verification, batches))
         held = self._actor_state.pending_publishes = batches[len(taken) :]
@@ -201,8 +220,15 @@ class EnqueueBatcher:
         durability = features.durability
         on_stored: Callable[..., None] = self._on_stored
         is_small = len(records) <= SMALL_COMMAND_MESSAGES_MAX
+        provisional = None
+        if self._unproven_ttl_ms and any(batch.needs_verification for batch in batches):
+            self._finalizer = self._finalizer or DeadlineFinalizer(
+                self._uid, self._log, self._context, self._actor_state
+            )
+            provisional = self._finalizer.prove(), self._unproven_ttl_ms
         if (
             is_small
+            and not provisional
             and not (batches[0].is_awaited or is_deduplicated or features.syncs_transient)
             and (early := self._transient_durability(batches, records))
         ):
@@ -220,13 +246,15 @@ class EnqueueBatcher:
         elif has_attributes:
             attributes = read_attributes(records, features, margin_ms)
             fields = self._uid, records, publisher_ranges(batches), attributes
-            if limit is None or not self._can_admit_singly():
+            if limit is None and provisional:
+                command = machine.admit(*fields, None, None, 0, provisional)
+            elif limit is None or not self._can_admit_singly():
                 command = machine.enqueue_with_attributes(*fields, limit)
             else:
                 kinds = self._read_kinds(records, batches[0])
                 if limit[1] is not None and self.gate is not None:
                     kinds = keep_order(kinds, batches, limit)
-                command = machine.admit(*fields, limit, kinds, self._log.term)
+                command = machine.admit(*fields, limit, kinds, self._log.term, provisional)
         elif is_deduplicated:
             command = machine.enqueue_deduplicated(self._uid, records, publisher_ranges(batches))
         else:

@@ -191,6 +191,12 @@ class QueueContext(Protocol):
     def prove_rules(self, uid: int, callback: Callable[[], object]) -> None:
         """Call back, in order, once no committed change of a queue's rules is missing here."""
 
+    def message_ttl_ms(self, uid: int) -> int | None:
+        """Return a queue's TTL according to this node's catalog."""
+
+    def random_bytes(self, count: int, /) -> bytes:
+        """Return `count` random bytes."""
+
     def peers(self) -> Collection[int]:
         """Return the nodes to which this node is connected."""
 

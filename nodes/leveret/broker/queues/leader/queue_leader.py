@@ -77,6 +77,7 @@ class QueueLeader(Leader):
         "_deliverer",
         "_gets_awaiting_acks",
         "_has_replicated_state",
+        "_is_finalizing",
         "_lapse_barrier",
         "_lapses",
         "_may_read_ahead",
@@ -163,6 +164,8 @@ class QueueLeader(Leader):
         self._lapse_barrier = log.lapse_barrier
         self._resume = partial(tell, ref, ResumeWork())
         self._pending_revocations = 0
+        self._is_finalizing = False
+        """Whether a provisional deadline has come, so it is unknown which messages are ready."""
         self.is_running_action = False
         """Whether an operator action is running. Only one can run at a time."""
         self._move_labels = LabelMaker()
@@ -359,8 +362,26 @@ class QueueLeader(Leader):
 
     def _expire_and_scan(self, now_ms: int) -> None:
         if not (self._unfinished_claims or self._claimed_sequences):
-            self.settler.dead_letter_or_drop(self.messages.fire_timers(now_ms), "expired")
+            self._expire(now_ms)
         self.messages.scan_new_messages(now_ms)
+
+    def _expire(self, now_ms: int) -> None:
+        """Fire the messages' timers, but stop before the first provisional deadline."""
+        provisional = self._state.provisional
+        if provisional and (first_ms := min(one.time_ms for one in provisional.values())) <= now_ms:
+            now_ms = first_ms - 1
+            if not self._is_finalizing:
+                self._is_finalizing = True
+                self.rule_check.run_later(partial(self._finalize_deadlines, list(provisional)))
+        self.settler.dead_letter_or_drop(self.messages.fire_timers(now_ms), "expired")
+
+    def _finalize_deadlines(self, ids: list[bytes]) -> None:
+        command = machine.finalize_deadlines(self.uid, ids, self._features.message_ttl_ms)
+        self._log.submit(command, self._on_finalized, self._features.durability)
+
+    def _on_finalized(self, _: object) -> None:
+        self._is_finalizing = False
+        self.schedule_flush()
 
     def _enforce_limits(self, now_ms: int, *, is_exact: bool = False) -> None:
         """Apply TTLs and length limits to the messages that the consumers haven't taken.
@@ -372,13 +393,13 @@ class QueueLeader(Leader):
         if messages.has_attributes:
             messages.timers.start_new_timers(now_ms, is_behind=is_behind)
             if not self.is_busy:
-                settler.dead_letter_or_drop(messages.fire_timers(now_ms), "expired")
+                self._expire(now_ms)
             if messages.timers.needs_due_watermark:
                 self._deliverer.set_due_watermark()
         if self._state.intake or (features.drops_head and self.dead_letterer.waiting_count):
             self.dead_letterer.update_intake()
         is_claiming = self._unfinished_claims or self._claimed_sequences
-        if features.limit is None or messages.is_catching_up or is_claiming:
+        if features.limit is None or messages.is_catching_up or is_claiming or self._is_finalizing:
             return
         if features.drops_head:
             is_behind |= self._is_head_unknown
@@ -401,7 +422,7 @@ class QueueLeader(Leader):
     @property
     def _is_count_too_high(self) -> bool:
         has_excess = self._features.drops_head and self._is_head_unknown
-        return has_excess or self.messages.is_count_too_high
+        return has_excess or self._is_finalizing or self.messages.is_count_too_high
 
     def _is_behind_consumers(self) -> bool:
         """Return whether a consumer has room for a message that waits only for this leader."""
@@ -422,6 +443,7 @@ class QueueLeader(Leader):
             or self.messages.is_catching_up
             or (self._may_read_ahead and self._read_ahead.is_recalling)
             or self._pending_revocations > 0
+            or self._is_finalizing
             or (
                 self._lapses.is_watching
                 and self._lapse_barrier is not None
@@ -522,7 +544,8 @@ class QueueLeader(Leader):
         for part in self._background_parts:
             if part.deadline_ms <= now_ms:
                 part.on_deadline(now_ms)
-        deadline_ms = min(map(_deadline_of, (self.messages, *self._timed_parts)))
+        parts = self._timed_parts if self._is_finalizing else (self.messages, *self._timed_parts)
+        deadline_ms = min(map(_deadline_of, parts))
         self._timer.wake_no_later_than(deadline_ms, now_ms)
 
     def _expire_consumers(self, now_ms: int) -> None:

@@ -108,7 +108,11 @@ class MessageTimers:
             if not self.state.is_live(sequence):
                 self.delayed.discard(sequence)
             elif heap is expiries:
-                yield sequence, True
+                # A provisional deadline may have been postponed or cleared since.
+                if (deadline_ms := self.state.attribute("deadline", sequence)) > now_ms:
+                    heappush(expiries, deadline_ms << RANK_SHIFT | sequence)
+                elif deadline_ms:
+                    yield sequence, True
             elif sequence in self.delayed and self.state.attribute("due", sequence) <= now_ms:
                 self.delayed.remove(sequence)
                 yield sequence, False

@@ -65,6 +65,10 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
 - ``(ENQUEUE_TRANSIENT, uid, sizes, term, …)``: like ENQUEUE, or with further fields like
   ADMIT, for messages that may be delivered before their sync. `term` is the
   one in which they were submitted (see `speculation`). Needs format 9.
+- ``(ADMIT, …, term, False, [id, ttl])``: like ADMIT, and mark the deadline, which comes from this
+  TTL, as provisional (see `provisional_ttl`). Needs format 9.
+- ``(FINALIZE_DEADLINES, uid, ids, ttl)``: make these deadlines final. Postpone those from a shorter
+  TTL, or clear them if `ttl` is None. Needs format 9.
 
 From format 8 on, each head that removes messages ends with their outcome (see `balance`).
 
@@ -105,7 +109,7 @@ from .message_attributes import MessageAttributes
 from .ranges import to_ranges
 from .snapshot import SnapshotWriter
 from .speculation import Speculation
-from .state import QueueState, Range
+from .state import ProvisionalDeadline, QueueState, Range
 
 if TYPE_CHECKING:
     from .key_index import SequencesByHash
@@ -117,7 +121,7 @@ SNAPSHOT_VERSION: Final = 11
 """The newest snapshot version. Version 2 added publishers, 3 message attributes, 4 pauses and
 fences, 5 streams, 6 the stream protocol and notes, 7 key indexes, 8 message groups, 9
 labels, the consumers' credit, purge counts and the watermark of delayed messages, 10
-balances, and 11 the state for transient messages."""
+balances, and 11 the state for transient messages and provisional deadlines."""
 
 ENQUEUE: Final = 1
 SETTLE: Final = 2
@@ -149,6 +153,7 @@ SET_VHOST: Final = 56
 FORGET_VHOST: Final = 57
 SET_INTAKE: Final = 58
 ENQUEUE_TRANSIENT: Final = 59
+FINALIZE_DEADLINES: Final = 60
 
 _ENQUEUES: Final = frozenset(
     {ENQUEUE, ENQUEUE_DEDUPLICATED, ENQUEUE_ATTRIBUTES, ENQUEUE_STREAM, ADMIT}
@@ -162,6 +167,7 @@ _INDEPENDENT: Final = frozenset(
         REPORT_ROOM,
         SET_VHOST,
         ENQUEUE_TRANSIENT,
+        FINALIZE_DEADLINES,
     }
 )
 """With `_ENQUEUES`, the commands whose loss doesn't affect messages that were deliverable before.
@@ -308,13 +314,19 @@ def admit(
     records: Sequence[bytes],
     publisher_ranges: Iterable[PublisherRange],
     attributes: MessageAttributes,
-    limit: LengthLimit,
-    kinds: Kinds,
+    limit: LengthLimit | None,
+    kinds: Kinds | None,
     term: int,
+    provisional: tuple[bytes, int] | None = None,
 ) -> Command:
-    """Return the command that appends those of `records` that fit."""
+    """Return the command that appends those of `records` that fit.
+
+    provisional: a unique ID and the TTL of all these messages, if that TTL isn't proven yet.
+    """
     origins = _pack_publisher_ranges(publisher_ranges)
-    return _encode_enqueue(ADMIT, uid, records, *origins, attributes.to_wire(), limit, kinds, term)
+    optional = (False, provisional) if provisional else ()
+    fields = attributes.to_wire(), limit, kinds, term, *optional
+    return _encode_enqueue(ADMIT, uid, records, *origins, *fields)
 
 
 def enqueue_transient(
@@ -492,6 +504,11 @@ def set_deadline(uid: int, ranges: Iterable[Range], time_ms: int) -> bytes:
     return _encode_command((SET_DEADLINE, uid, [*chain.from_iterable(ranges)], time_ms))
 
 
+def finalize_deadlines(uid: int, ids: Sequence[bytes], ttl_ms: int | None) -> bytes:
+    """Return the command that makes provisional deadlines final, given the proven TTL."""
+    return _encode_command((FINALIZE_DEADLINES, uid, ids, ttl_ms))
+
+
 def label(uid: int, text: str, first: int) -> bytes:
     """Return the command that labels the newest messages, and reports the labels from `first`."""
     return _encode_command((LABEL, uid, text, first))
@@ -639,6 +656,7 @@ class ShardMachine:
         kinds: Kinds | None = None,
         term: int = 0,
         counts_all: bool = False,  # noqa: FBT001, FBT002 - a field of the command
+        provisional: tuple[bytes, int] | None = None,
     ) -> object:
         """Append the messages that aren't duplicates, and that fit."""
         if queue.intake == Intake.SEALED:
@@ -671,6 +689,11 @@ class ShardMachine:
         queue.duplicate_count += taken - (queue.next_sequence - first)
         if queue.next_sequence > first:
             self._effects.append(Enqueued(queue.uid, first, queue.next_sequence - first))
+            if provisional and (deadlines := incoming.attributes.get("deadline")):
+                id_, ttl_ms = provisional
+                queue.provisional[id_] = ProvisionalDeadline(
+                    first, queue.next_sequence, max(deadlines), ttl_ms
+                )
         return reply
 
     def _enqueue_transient(
@@ -782,6 +805,20 @@ class ShardMachine:
         for low, high in [live for pair in _pairs(bounds) for live in queue.live_ranges(*pair)]:
             for sequence in range(low, high + 1):
                 queue.set_attribute("deadline", sequence, time_ms)
+        return OK
+
+    def _finalize_deadlines(
+        self, queue: QueueState, _: _Origin, ids: Iterable[bytes], ttl_ms: int | None
+    ) -> object:
+        for id_ in ids:
+            old = queue.provisional.pop(id_, None)
+            # A shorter TTL may be newer than the messages, so it doesn't apply.
+            if old is None or (ttl_ms is not None and ttl_ms <= old.ttl_ms):
+                continue
+            time_ms = 0 if ttl_ms is None else old.time_ms + ttl_ms - old.ttl_ms
+            for sequence in range(old.first, old.stop):
+                if queue.attribute("deadline", sequence) == old.time_ms:
+                    queue.set_attribute("deadline", sequence, min(time_ms, TIME_MAX_MS))
         return OK
 
     def _annotate(
@@ -956,6 +993,7 @@ class ShardMachine:
         PURGE: (_purge, False),
         COUNT_REQUEUE: (_count_requeue, False),
         SET_DEADLINE: (_set_deadline, False),
+        FINALIZE_DEADLINES: (_finalize_deadlines, False),
         ANNOTATE: (_annotate, False),
         SET_VHOST: (_set_vhost, False),
         LABEL: (_label, False),

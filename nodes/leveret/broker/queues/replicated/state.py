@@ -49,6 +49,7 @@ _FORMAT_7_POSITION: Final = 10
 _PURGE_COUNTS_POSITION: Final = 11
 _BALANCE_POSITION: Final = 12
 _SPECULATION_POSITION: Final = 13
+_PROVISIONAL_POSITION: Final = 14
 
 _INVERTED_FLAGS: Final = b"\x01".ljust(256, b"\x00")
 
@@ -98,6 +99,15 @@ MoveIntent = tuple[int, int, tuple[int, ...]] | tuple[int, int, tuple[int, ...],
 
 The fields are the destination's uid, the last deduplication number used before this move, the
 bounds of the ranges being moved, and from format 7 on, the label of the move's numbers."""
+
+
+class ProvisionalDeadline(NamedTuple):
+    """The deadline that one command gave to its messages, by a TTL that may have been outdated."""
+
+    first: int
+    stop: int
+    time_ms: int
+    ttl_ms: int
 
 
 class Location(NamedTuple):
@@ -233,6 +243,7 @@ class QueueState:
         "paused_groups",
         "presumed",
         "previous_watermark",
+        "provisional",
         "purge_counts",
         "requeue_counts",
         "size_bytes",
@@ -321,6 +332,8 @@ class QueueState:
         stream."""
         self.keys: KeyIndex | None = None
         """A stream's key index, or None until the stream is first used by key."""
+        self.provisional: dict[bytes, ProvisionalDeadline] = {}
+        """The deadlines by which nothing may expire yet, by ID (see `provisional_ttl`)."""
         self.speculation: Speculation | None = None
         """None until the first transient message. Only later ones may skip the commit."""
         # The next five aren't stored, because a snapshot has only entries that are on disk.
@@ -866,6 +879,8 @@ class QueueState:
             wire += [*[None] * (_BALANCE_POSITION - len(wire)), balance]
         if self.speculation is not None:
             wire += [*[None] * (_SPECULATION_POSITION - len(wire)), astuple(self.speculation)]
+        if self.provisional:
+            wire += [*[None] * (_PROVISIONAL_POSITION - len(wire)), self.provisional.copy()]
         return wire
 
     @classmethod
@@ -878,7 +893,10 @@ class QueueState:
             None,
         )[:7]
         state = cls(cast("int", uid))
-        if len(wire) > _SPECULATION_POSITION:
+        if len(wire) > _PROVISIONAL_POSITION:
+            stored_by_id = cast("Mapping[bytes, Sequence[int]]", wire[_PROVISIONAL_POSITION])
+            state.provisional = {k: ProvisionalDeadline(*v) for k, v in stored_by_id.items()}
+        if len(wire) > _SPECULATION_POSITION and wire[_SPECULATION_POSITION] is not None:
             state.speculation = Speculation(*cast("Sequence[Any]", wire[_SPECULATION_POSITION]))
         if len(wire) > _BALANCE_POSITION and wire[_BALANCE_POSITION] is not None:
             state.vhost, outcomes, intake = cast("Sequence[Any]", wire[_BALANCE_POSITION])

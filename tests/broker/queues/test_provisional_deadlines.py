@@ -1,0 +1,45 @@
+"""The shard's machine keeps a deadline provisional until the first command that finalizes it."""
+
+from __future__ import annotations
+
+import pytest
+
+from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.incoming import PublisherRange
+from leveret.broker.queues.replicated.message_attributes import MessageAttributes
+
+UID, NOW_MS, TTL_MS = 1, 1000, 6000
+
+
+def enqueue(shard: machine.ShardMachine, id_: bytes, number: int) -> None:
+    attributes, ranges = MessageAttributes(), [PublisherRange("p", number, number + 1)]
+    attributes.ttls.append(TTL_MS + 1)
+    command = machine.admit(UID, [b"x"], ranges, attributes, None, None, 0, (id_, TTL_MS))
+    assert machine.OK == shard.apply(1, NOW_MS, command, 0)
+
+
+def finalize(shard: machine.ShardMachine, id_: bytes, ttl_ms: int | None) -> None:
+    assert machine.OK == shard.apply(2, NOW_MS, machine.finalize_deadlines(UID, [id_], ttl_ms), 0)
+
+
+@pytest.mark.parametrize(("ttl_ms", "deadline_ms"), [(None, 0), (9000, 10_000), (0, 7000)])
+def test_a_deadline_from_a_snapshot_is_finalized_once(ttl_ms, deadline_ms) -> None:
+    original, shard = machine.ShardMachine(), machine.ShardMachine()
+    enqueue(original, b"first", 1)
+    enqueue(original, b"second", 2)
+    shard.restore(original.snapshot())
+    assert original.snapshot() == shard.snapshot()
+
+    finalize(shard, b"first", ttl_ms)
+    finalize(shard, b"first", 50_000)
+    state = shard.queues[UID]
+    assert [deadline_ms, 7000] == [state.attribute("deadline", one) for one in (1, 2)]
+    assert [b"second"] == list(state.provisional)
+
+
+def test_a_resent_message_leaves_the_stored_deadline_provisional() -> None:
+    shard = machine.ShardMachine()
+    enqueue(shard, b"original", 1)
+    enqueue(shard, b"resent", 1)
+    finalize(shard, b"resent", TTL_MS)
+    assert [b"original"] == list(shard.queues[UID].provisional)
