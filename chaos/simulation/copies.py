@@ -8,6 +8,7 @@ from random import Random
 import trio
 
 from chaos.history import Fault, History
+from chaos.simulation.disk import SimulatedDisk
 from chaos.simulation.world import PEER_PORT, SimulatedCluster, wait_until
 from leveret.transport import Address, NodeId
 
@@ -36,11 +37,14 @@ async def run_copy(world: SimulatedCluster, history: History, kind: str) -> list
     return problems
 
 
-async def start_clone(world: SimulatedCluster, node: NodeId) -> list[str]:
+async def start_clone(
+    world: SimulatedCluster, node: NodeId, disk: SimulatedDisk | None = None
+) -> list[str]:
     """Run a clone at another address, and check that it is refused, and its original unharmed."""
     host = world.hosts[node]
     clone, replicas = copy(host), world.replicas(node)
-    clone.name, clone.address, clone.disk = f"{host.name}-clone", "127.0.7.1", host.disk.copy()
+    clone.name, clone.address = f"{host.name}-clone", "127.0.7.1"
+    clone.disk = (disk or host.disk).copy()
     clone.seed_address = Address(clone.address, PEER_PORT)
     clone.is_retired = True  # so that its exit is no failure
     async with trio.open_nursery() as nursery:

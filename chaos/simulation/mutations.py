@@ -298,6 +298,15 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ),
         simulator=SCRIPTED,
     ),
+    "removal-believed": Mutation(
+        "a node deletes a replica that its own catalog assigns to it",
+        SourceEdit(
+            "leveret.consensus.group.member:RaftMember._must_keep_replica",
+            "self._is_assigned()",
+            "False",
+        ),
+        simulator=SCRIPTED,
+    ),
     "fork-unnoticed": Mutation(
         "two logs count as equal if their terms are",
         SourceEdit(

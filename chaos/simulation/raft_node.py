@@ -234,6 +234,7 @@ class SimulatedNode:
                 group_id,
                 node=node,
                 incarnation=folder.incarnation,
+                is_assigned=lambda: False,  # Raft must be safe without the catalog.
                 desired_membership=partial(self.desired_configuration, group_id),
                 boot=boot,
                 log=self._log_with_checked_commits(group_id),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import pytest
 import trio
 
@@ -11,11 +13,18 @@ from chaos.simulation.disk import SimulatedDisk
 from chaos.simulation.mutations import mutated
 from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import spec
-from leveret.consensus.messages import AppendEntries, Heartbeat, SubmitBatch
+from leveret.consensus.membership import Configuration, encode_configuration
+from leveret.consensus.messages import (
+    AppendEntries,
+    Heartbeat,
+    LeaderAnnouncement,
+    StaleTerm,
+    SubmitBatch,
+)
 from leveret.node.members.cluster_id import read_cluster_id
 from leveret.node.members.force_new_cluster import request_force_new_cluster
 from leveret.node.members.membership import read_membership, set_incarnation
-from leveret.transport import NodeId
+from leveret.transport import NodeId, Peers
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
 
@@ -214,22 +223,33 @@ def test_a_folder_of_another_cluster_is_refused(odd: NodeId, ours: int, theirs: 
     run_simulated_cluster(1, main, print_trace=lines.append)
 
 
+async def fork_cluster(world: SimulatedCluster, odd: NodeId) -> SimulatedDisk:
+    """Start a cluster, and return the disk of `odd` from a copy that has run on its own."""
+    await found(world)
+    stop(world, *world.nodes)
+    originals = {node: host.disk.copy() for node, host in world.hosts.items()}
+    await start(world, *world.nodes)
+    stop(world, *world.nodes)
+    copied = world.hosts[odd].disk
+    for node, disk in originals.items():
+        world.hosts[node].disk = disk
+    await start(world, *world.nodes)
+    return copied
+
+
 @pytest.mark.parametrize("odd", [ONE, THREE])
 def test_a_folder_from_a_copy_of_the_whole_cluster_stops_only_its_own_node(odd: NodeId) -> None:
     async def main(world: SimulatedCluster) -> None:
-        await found(world)
-        stop(world, *world.nodes)
-        originals = {node: host.disk.copy() for node, host in world.hosts.items()}
-        await start(world, *world.nodes)
-        stop(world, *world.nodes)
-        copied = world.hosts[odd].disk
-        for node, disk in originals.items():
-            world.hosts[node].disk = disk
-        await start(world, *world.nodes)
+        copied = await fork_cluster(world, odd)
 
         await assert_shut_out(world, odd, copied)
 
         assert "SafetyViolation" in world.hosts[odd].exit_text
+        for node in sorted({*world.nodes} - {odd}):
+            stop(world, node)
+            await trio.sleep(3)
+            await start(world, node)
+            await declare(world, node, 3, passive=True)
 
     run_simulated_cluster(1, main)
     with mutated("lone-peer-believed"), pytest.RaisesGroup(AssertionError):
@@ -283,7 +303,9 @@ def test_nodes_that_gave_up_their_identity_by_mistake_return_with_their_data() -
     run_simulated_cluster(1, main)
 
 
-@pytest.mark.parametrize("kind", ["second leader", "other log", "unknown format"])
+@pytest.mark.parametrize(
+    "kind", ["second leader", "other log", "unknown format", "huge term", "removal"]
+)
 def test_a_peers_impossible_message_stops_no_other_node(kind: str) -> None:
     async def main(world: SimulatedCluster) -> None:
         await found(world)
@@ -295,6 +317,8 @@ def test_a_peers_impossible_message_stops_no_other_node(kind: str) -> None:
             "second leader": Heartbeat(group.term, 1),
             "other log": AppendEntries(50, 1, group.commit_index, 50, 0, 0, ()),
             "unknown format": SubmitBatch(boot, sequence + 1, 0, b"", required_format=99),
+            "huge term": StaleTerm(2**32 - 1),
+            "removal": LeaderAnnouncement(50, 1, encode_configuration(Configuration({odd: 1}))),
         }[kind]
 
         for node in healthy:
@@ -304,5 +328,83 @@ def test_a_peers_impossible_message_stops_no_other_node(kind: str) -> None:
         for node, replicas in healthy.items():
             assert world.replicas(node) is replicas
             await declare(world, node, 3)
+
+    run_simulated_cluster(1, main)
+
+
+def malformed(payload: object) -> Iterator[object]:
+    """Yield copies of a payload in which one part is absurd or missing."""
+    yield from (None, -1, 2**63 - 1, "x", {"x": 1})
+    if isinstance(payload, tuple | list):
+        yield payload[:-1]
+        for at, part in enumerate(payload):
+            yield from ((*payload[:at], bad, *payload[at + 1 :]) for bad in malformed(part))
+
+
+def test_malformed_payloads_on_any_channel_stop_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    samples: dict[str, object] = {}
+    send = Peers.send
+
+    def record(peers: Peers, node: NodeId, channel: str, payload: object, **options: bool) -> bool:
+        samples[channel] = payload
+        return send(peers, node, channel, payload, **options)
+
+    async def main(world: SimulatedCluster) -> list[str]:
+        await found(world)
+        await declare(world, TWO, 1)
+        peers = world.replicas(ONE)._peers
+        # A huge boot number in a batch makes the sender outdated, so batches come last.
+        for channel in sorted(peers._handlers, key=lambda name: ("submit" in name, name)):
+            for payload in malformed(samples.get(channel, (0, 0))):
+                peers.disputes._overruled_peers.clear()
+                assert await wait_until(lambda: THREE in peers.up_nodes, within_s=20), channel
+                send(world.replicas(THREE)._peers, ONE, channel, payload)
+                if "submit" not in channel:
+                    await trio.sleep(0.005)
+        await trio.sleep(3)
+        await declare(world, ONE, 3)
+        return [world.hosts[node].exit_text for node in (ONE, TWO)]
+
+    monkeypatch.setattr(Peers, "send", record)
+    assert run_simulated_cluster(1, main)[0] == ["", ""]
+
+
+def test_a_needless_survivor_of_one_group_deletes_no_other_replica() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        await found(world)
+        world.kill(TWO)
+        await request_force_new_cluster(world.hosts[TWO].disk, [1])
+        await trio.sleep(8)
+
+        assert not [line for line in lines if "deleted its copy" in line]
+        for node in ONE, THREE:
+            committed = trio.Event()
+            world.replicas(node).groups[1].submit_no_op(committed.set)
+            assert await wait_until(committed.is_set, within_s=5)
+            assert not world.hosts[node].exit_text
+
+    lines: list[str] = []
+    run_simulated_cluster(1, main, print_trace=lines.append)
+    with mutated("removal-believed"), pytest.RaisesGroup(AssertionError):
+        run_simulated_cluster(1, main, print_trace=lines.append)
+
+
+@pytest.mark.parametrize("node", [ONE, THREE])
+def test_no_incarnation_lets_another_folder_displace_the_serving_one(node: NodeId) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        await found(world)
+        host = world.hosts[node]
+        earlier = host.disk.copy()
+        world.replace_disk(node)
+        empty = host.disk.copy()
+        assert await serving(world)
+        await trio.sleep(1)
+        member = read_membership(host.disk)
+
+        for disk in earlier, empty:
+            for step in -1, 1:
+                await set_incarnation(disk, member, member.incarnation + step)
+                assert await start_clone(world, node, disk) == []
+        await declare(world, node, 3)
 
     run_simulated_cluster(1, main)

@@ -452,6 +452,22 @@ async def test_a_handler_that_raises_ends_the_node(autojump_clock: MockClock, ne
     assert caught.value.subgroup(ZeroDivisionError) is not None
 
 
+async def test_a_payload_of_the_wrong_shape_only_breaks_the_link(
+    autojump_clock: MockClock, net: Net
+) -> None:
+    sizes, lost = [], []
+    async with trio.open_nursery() as nursery:
+        first, second = await pair(nursery)
+        first.peers.on_message("work", lambda _, payload: sizes.append(len(payload)))
+        first.peers.on_down(lost.append)
+        for payload in None, "abc":
+            second.peers.send(ONE, "work", payload)
+            await trio.sleep(10)
+        nursery.cancel_scope.cancel()
+
+    assert (sizes, lost) == ([3], [2])
+
+
 def test_notices_are_news_once_and_bounded() -> None:
     notices = RepeatedLogFilter()
 

@@ -20,6 +20,9 @@ from leveret.transport import attach_if_large
 
 INDEX_MAX = (1 << 63) - 1
 
+TERM_STEP_MAX = 1 << 26
+"""No node misses this many elections. Larger steps would use up the 32 bits of a stored term."""
+
 FETCH_ENTRIES_MAX = 1024
 """The maximum number of log entries in one fetch request or response."""
 
@@ -355,6 +358,12 @@ _TYPE_NUMBERS: dict[type[Message], int] = {
     ReplicaPaused: 30,
     VoterReadIndexRequest: 31,
 }
+
+TERM_POSITIONS = {
+    kind: [at for at, name in enumerate(kind._fields) if name.endswith("term")]
+    for kind in _TYPE_NUMBERS
+}
+"""The fields of each message that hold a term."""
 
 _SUBMIT_WITH_FORMAT = 22
 """The wire type number of a `SubmitBatch` that needs a format later than 1."""

@@ -5,7 +5,7 @@ Spec: docs/decisions/0008-members-are-incarnations-changed-through-the-log.md.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 import trio
 
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from .handshake import Hello
     from .identity import Identity, NodeId
     from .link import Link
-    from .peers import Peers
     from .relay import TunnelManager
 
 STATE_CHANNEL = "#state"
@@ -27,12 +26,22 @@ STATE_INTERVAL_S = 0.02
 """The minimum time between two announcements of the journal's end, which keeps them cheap."""
 
 
+class ClusterView(Protocol):
+    """The part of `Peers` that tells whether a majority is connected."""
+
+    cluster_id: int
+    up_nodes: frozenset[NodeId]
+    voters: Callable[[], Mapping[NodeId, int]]
+
+    def is_responsive(self, node: NodeId) -> bool: ...
+
+
 class Disputes:
     """Judges what peers say about this node. `Peers` keeps the collections up to date."""
 
     def __init__(
         self,
-        peers: Peers,
+        peers: ClusterView,
         identity: Identity,
         witness: Witness | None,
         *,

@@ -59,6 +59,9 @@ _SHARE_BYTES_MIN = 4096
 _ACK_CHANNEL = "#ack"
 _ACK_INTERVAL_BYTES = 1 << 20
 """A link acknowledges received data after this many bytes, and also at each tick."""
+_PAYLOAD_ERRORS = (TypeError, ValueError, LookupError, AttributeError, OverflowError, struct.error)
+"""A handler raises these if a payload has the wrong shape, or a number is out of range."""
+
 _RESUME_OFFSET = struct.Struct("<Q")
 _STREAM_ID_LIMIT = 1 << 32
 
@@ -580,10 +583,18 @@ class Link:
             if self.failure_reason is not None:
                 return
             handler = handlers.get(channel)
-            if handler is not None:
-                handler(node, payload)
-            else:
-                self._handle_other_channel(channel, payload)
+            try:
+                if handler is not None:
+                    handler(node, payload)
+                else:
+                    self._handle_other_channel(channel, payload)
+            except _PAYLOAD_ERRORS:
+                log.exception(
+                    "could not handle a message from another node; please report the stack trace",
+                    extra={"peer": node, "channel": channel},
+                )
+                # Every protocol recovers from a broken link, but not from a gap in its messages.
+                self.fail("the other node sent a malformed message")
 
     def _handle_other_channel(self, channel: str, payload: object) -> None:
         if channel == _ACK_CHANNEL:

@@ -2,7 +2,7 @@
 
 A new connection replaces a node's old link, unless another process answers on it. Listeners see the
 down before the next up, and get no message from the old link after the down. Listeners and handlers
-must not block or raise; an exception ends `run`.
+must not block or raise; an exception ends `run`. A malformed payload only breaks its link.
 
 A link can move to another connection, such as a tunnel through a third node, without the listeners
 noticing.

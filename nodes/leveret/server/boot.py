@@ -82,7 +82,7 @@ from leveret.node.members.peer_metadata import PeerMetadataExchange
 from leveret.node.members.placement import ReplicaPlacer
 from leveret.node.members.quorum import QuorumMonitor
 from leveret.node.members.roster import Roster
-from leveret.node.members.sightings import open_witness, store_sightings
+from leveret.node.members.sightings import forget_sightings, open_witness, store_sightings
 from leveret.node.members.upgrades import FormatUpgrader
 from leveret.node.repair.catalog_copy import snapshot_catalog_after_changes
 from leveret.node.repair.folder import (
@@ -181,9 +181,13 @@ async def serve_until(
             except Exception as error:
                 if _find(error, SafetyViolation):
                     await mark_forked(disk)
+                    forget_sightings(disk)
                     # The node with the copy can't catch up unless all voters answer.
-                    async with _recovering(config, membership, disk, environment) as opened:
-                        await answer_repairs(*opened)
+                    try:
+                        async with _recovering(config, membership, disk, environment) as opened:
+                            await answer_repairs(*opened)
+                    except* OutdatedFolder:
+                        pass  # The fork is the reason to report.
                     raise
                 if (outdated := _find(error, OutdatedFolder)) is None:
                     raise

@@ -72,6 +72,7 @@ class RaftMember:
 
     incarnation: identifies this node's data folder (see `membership`).
     desired_membership: returns the membership that a leader should work towards; empty if unknown.
+    is_assigned: returns whether this node's own catalog wants a replica here.
     boot: increases with every start of this node.
     machine: a new state machine, which the constructor restores up to the known commit index.
     snapshots: the store for this group's snapshots.
@@ -90,6 +91,7 @@ class RaftMember:
         "_boot",
         "_heartbeats",
         "_incarnation",
+        "_is_assigned",
         "_is_congested",
         "_is_waiting_for_sync",
         "_make_engine",
@@ -136,6 +138,7 @@ class RaftMember:
         node: NodeId,
         incarnation: int,
         desired_membership: Callable[[], Configuration],
+        is_assigned: Callable[[], bool],
         boot: int,
         log: GroupLog,
         sync_progress: SyncProgress,
@@ -159,6 +162,7 @@ class RaftMember:
         """A callback that schedules `process_pending_work`. The `Group` actor sets it."""
         self._node = node
         self._incarnation = incarnation
+        self._is_assigned = is_assigned
         self._boot = boot
         self.log = log
         self._snapshots = snapshots
@@ -353,6 +357,9 @@ class RaftMember:
             case LeaderAnnouncement(term):
                 if term < self.engine.term:
                     self._send(sender, self.group_id, StaleTerm(self.engine.term))
+                elif self._must_keep_replica():
+                    # Ask again, because the catalog may only be lagging.
+                    self._send(sender, self.group_id, FindLeader())
                 elif self.leader_hint is None or term >= self.leader_hint.term:
                     self.leader_hint, self.is_leaving = (
                         LeaderHint.from_announcement(sender, message),
@@ -387,6 +394,11 @@ class RaftMember:
                     known = self.leader_hint or self.engine
                     self.non_members.needs_announcement |= sender not in known.configuration.voters
                 self.engine.step(sender, message)
+
+    def _must_keep_replica(self) -> bool:
+        """Return whether both the group's log and the catalog count on this data folder."""
+        is_member = self.engine.configuration.incarnation(self._node) == self._incarnation
+        return is_member and self._is_assigned()
 
     def _answer_fetch(self, sender: NodeId, request: FetchSnapshot | FetchEntries) -> None:
         follower = self.engine.withheld_follower(sender)

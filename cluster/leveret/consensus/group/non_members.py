@@ -8,6 +8,8 @@ A removed member learns of its removal from a `LeaderAnnouncement`, and deletes 
 safe because only committed configurations are announced, in order with the appends, so nothing
 depends on that replica any more. If the node is added again, it doesn't vote until its log contains
 the configuration that removed it. An older configuration could let it form a majority on its own.
+
+The sender may have another history, so the member also waits until its own catalog agrees.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 from random import Random
+from typing import Any
 
 import trio
 
@@ -23,6 +24,8 @@ from leveret.consensus.group.group import TICK, Group, GroupMessage, LinkChanged
 from leveret.consensus.group.member import RaftMember
 from leveret.consensus.membership import Configuration, Members, desired_voters
 from leveret.consensus.messages import (
+    TERM_POSITIONS,
+    TERM_STEP_MAX,
     AppendEntries,
     ApplySpeculatively,
     EntriesChunk,
@@ -145,6 +148,7 @@ class Replicas:
                 node=node,
                 incarnation=incarnation,
                 desired_membership=partial(self._desired_configuration, group_id),
+                is_assigned=partial(self._is_assigned, group_id),
                 boot=boot,
                 log=journal.log(group_id),
                 sync_progress=journal,
@@ -280,6 +284,13 @@ class Replicas:
                 learners[node] = voters.pop(node)
         return Configuration(voters, learners)
 
+    def _is_assigned(self, group: int) -> bool:
+        """Return whether this node should keep its replica, as far as its own catalog knows."""
+        if group and (placement := self._placement(group)):
+            return self._node in placement
+        members = self._cluster_members()
+        return not members or self._node in members
+
     def _desired_voters(self, group: int, nodes: Collection[NodeId]) -> set[NodeId]:
         """Return which of the cluster's `nodes` should be voters in a group now."""
         placement = self._placement(group)
@@ -382,14 +393,19 @@ class Replicas:
     def _parse_message(self, sender: NodeId, payload: object) -> tuple[Group, Message] | None:
         try:
             group_id, message = parse(payload)
+            if group_id < len(self.groups):
+                group = self.groups[group_id]
+                fields: tuple[Any, ...] = message
+                for at in TERM_POSITIONS[type(message)]:
+                    if fields[at] > group.member.log.term + TERM_STEP_MAX:
+                        raise BadMessage(f"the term {fields[at]} is too far ahead")  # noqa: TRY301
+                return group, message
         except BadMessage as error:
             log.warning(
                 "ignored a message from another node, because it is malformed; please report this",
                 extra={"peer": sender, "error": str(error)},
             )
             return None
-        if group_id < len(self.groups):
-            return self.groups[group_id], message
         log.warning(
             "ignored a message from another node, because it is for a Raft group that this "
             "node does not have",

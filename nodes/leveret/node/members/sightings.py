@@ -36,6 +36,12 @@ def forget_starts(disk: Disk) -> None:
         disk.remove(STARTS_FILE)
 
 
+def forget_sightings(disk: Disk) -> None:
+    """Stop being a witness after a fork, or each peer that restarts would count as a copy."""
+    with suppress(OSError):
+        disk.remove(SIGHTINGS_FILE)
+
+
 def has_kept_journal_since(disk: Disk, boot: int) -> bool:
     """Return whether `boot` was a start of this folder, and its journal has only grown since."""
     starts = dropwhile(lambda start: start.boot != boot, read_starts(disk))
