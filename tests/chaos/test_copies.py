@@ -11,6 +11,7 @@ from chaos.simulation.client import SimulationClient
 from chaos.simulation.copies import start_clone
 from chaos.simulation.disk import SimulatedDisk
 from chaos.simulation.mutations import mutated
+from chaos.simulation.node_removal import remove_node
 from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import spec
 from leveret.consensus.membership import Configuration, encode_configuration
@@ -263,6 +264,39 @@ def test_a_survivor_is_refused_by_a_majority_that_has_no_cluster_id() -> None:
         await request_force_new_cluster(world.hosts[TWO].disk)
 
         await assert_shut_out(world, TWO, world.hosts[TWO].disk)
+
+        lines.clear()
+        for restarted in [ONE], [ONE, THREE]:
+            stop(world, *restarted)
+            for node in restarted:
+                await trio.sleep(5)
+                world.allow_start(node)
+            assert await serving(world)
+            await declare(world, ONE, 3, passive=True)
+        linked = {line.split()[1] for line in lines if "connected to another node" in line}
+        assert ({"n1", "n3"}, []) == (linked, world.failures)
+
+        stop(world, THREE)
+        world.replace_disk(ONE)
+        assert await serving(world, ONE, TWO)
+
+    lines: list[str] = []
+    run_simulated_cluster(1, main, print_trace=lines.append)
+
+
+def test_a_node_without_a_cluster_id_learns_of_its_removal_from_the_last_node() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        await found(world, 8)
+        stop(world, THREE)
+        for node in THREE, TWO:
+            assert await remove_node(world, node, (ONE,))
+        world.retire(TWO)
+
+        starts = world.hosts[THREE].start_count
+        world.allow_start(THREE)
+
+        assert await wait_until(lambda: world.hosts[THREE].start_count > starts + 1, within_s=10)
+        assert world.failures == []
 
     run_simulated_cluster(1, main)
 

@@ -101,12 +101,26 @@ class Disputes:
         # If other members accept the witness, they go on with it while this node catches up.
         is_alone = peer.is_recovering or not self._relays.relays_to(peer.node)
         contradicts = (accuses and is_alone) or self._overruled_peers.get(peer.node) == peer
-        # Without IDs, only this shows that the peer has become a cluster of its own.
-        has_left = peer_hello.is_only_voter and not (
-            peer_hello.cluster_id and self._peers.cluster_id
-        )
-        if (contradicts or has_left) and self._serves_without(peer.node):
+        if contradicts and self._serves_without(peer.node):
             raise HandshakeRefused(_overruled_reason(peer.node, by=me))
+
+    def check_has_not_left(self, peer_hello: Hello) -> None:
+        """Refuse a peer that goes on alone, although the other voters don't need it.
+
+        Without IDs, nothing else shows that it has left. The others may just be restarting.
+        """
+        me, peer, voters = self._identity, peer_hello.identity.node, self._peers.voters()
+        if (
+            peer_hello.is_only_voter
+            and not (peer_hello.cluster_id and self._peers.cluster_id)
+            # A node that joins the peer sees the former voters while it catches up.
+            and voters.get(me.node) == me.incarnation
+            and self.is_majority(voters.keys() - {peer})
+        ):
+            raise HandshakeRefused(
+                f"node {peer} is a cluster of its own, as after `leveret ctl cluster survive`, and "
+                f"node {me.node} belongs to the former cluster. Keep only one of the two running"
+            )
 
     def on_refused(self, reason: str) -> None:
         """Act on a peer's refusal, if it means that this node can't go on."""
@@ -156,6 +170,7 @@ class Disputes:
 
     def judge(self, peer_hello: Hello) -> None:
         """Raise `OutdatedFolder` if an authenticated peer shows that this node must not go on."""
+        self.check_has_not_left(peer_hello)
         self.check_not_overruled(peer_hello)
         known = peer_hello.testimony
         # A node that is in use doesn't give way to a clone that has reached one of its peers.

@@ -505,6 +505,12 @@ class Peers:
         testimony = self.disputes.testimony(node)
 
         def check_peer(peer_hello: Hello) -> None:
+            try:
+                self.disputes.check_has_not_left(peer_hello)
+            except HandshakeRefused:
+                if self._nursery:  # The peer may be alone because this node was removed.
+                    self._nursery.start_soon(self._dialler.probe_all, [node])
+                raise
             self.disputes.check_not_overruled(peer_hello)
             known = peer_hello.testimony
             if (
