@@ -53,6 +53,26 @@ def test_a_slow_node_is_reported_and_leads_nothing_until_it_recovers(nodes, roun
     play(main, nodes=nodes)
 
 
+@pytest.mark.parametrize(("slow_s", "fast_s"), [(1.5, 1.5), (4, 5)])
+def test_a_node_stays_slow_while_its_delay_comes_and_goes(slow_s: float, fast_s: float) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        slow, *others = await start(world)
+        began_s = trio.current_time()
+        while trio.current_time() < began_s + 20:
+            delay(world, slow, others, 0.4)
+            await trio.sleep(slow_s)
+            world.network.lags.clear()
+            await trio.sleep(fast_s)
+            if trio.current_time() > began_s + 10:
+                assert [slow] == await failing_nodes(world)
+                assert world.leader(SHARD) in others
+
+        await trio.sleep(15)
+        assert [] == await failing_nodes(world)
+
+    play(main)
+
+
 def test_both_ends_of_one_slow_link_leave_the_leaders_to_the_third_node() -> None:
     async def main(world: SimulatedCluster) -> None:
         one, other, third = await start(world)

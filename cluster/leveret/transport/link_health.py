@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import Counter, deque
+from collections import defaultdict, deque
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import trio
@@ -34,8 +34,12 @@ SLOW_FACTOR: Final = 4
 """A slow link takes at least `SLOW_ROUND_TRIP_S`, and this many times as long as a majority needs
 to answer. It has recovered below half of that limit."""
 SAMPLE_COUNT: Final = 5
-"""For how many ticks in a row a link must be slow, or fast again. Far beyond the limit, a tick
-counts twice, because the report and the hand-over must still cross that link."""
+"""For how many ticks a link must be slow, or fast again. Far beyond the limit, a tick counts
+twice, because the report and the hand-over must still cross that link."""
+FAST_TICK_WEIGHT: Final = 0.5
+"""How much of a slow tick a fast one cancels, so that a delay that comes and goes adds up."""
+RELAPSE_TICKS: Final = 30
+"""A node that turns slow again within this many ticks must then be fast for as many."""
 REPORT_WAIT_S: Final = 10.0
 """How long after its round trips have grown a node must expect to be reported."""
 HAND_OVER_S: Final = 4.0
@@ -78,6 +82,30 @@ class _Traffic:
             self._full_ticks = max(self._full_ticks - 1, 0)
 
 
+class _Verdict:
+    """Whether one peer's link counts as slow. It outlives the link, which may often break."""
+
+    def __init__(self) -> None:
+        self.is_slow = False
+        self._slow_ticks = 0.0
+        self._ticks_since_slow_sample = 0
+        self._ticks_since_slow_node = math.inf
+        self._recovery_ticks = SAMPLE_COUNT
+
+    def sample(self, weight: int, *, is_slow_node: bool) -> None:
+        """Count a tick. Its weight is 0 if the link was fast."""
+        self._ticks_since_slow_node = 0 if is_slow_node else self._ticks_since_slow_node + 1
+        self._ticks_since_slow_sample = 0 if weight else self._ticks_since_slow_sample + 1
+        if self.is_slow:
+            self.is_slow = self._ticks_since_slow_sample < self._recovery_ticks
+            return
+        self._slow_ticks = max(self._slow_ticks + (weight or -FAST_TICK_WEIGHT), 0)
+        if self._slow_ticks >= SAMPLE_COUNT:
+            is_relapse = 0 < self._ticks_since_slow_node <= RELAPSE_TICKS
+            self._recovery_ticks = RELAPSE_TICKS if is_relapse else SAMPLE_COUNT
+            self.is_slow, self._slow_ticks = True, 0
+
+
 class _Report(NamedTuple):
     slow_peers: tuple[NodeId, ...] = ()
     is_busy: bool = False
@@ -96,9 +124,7 @@ class LinkHealth:
         self._peers, self._links, self._node = peers, links, node
         self._traffic: dict[NodeId, _Traffic] = {}
         self._reports = {node: _Report()}
-        self._slow_peers: set[NodeId] = set()
-        self._contrary_ticks: Counter[NodeId] = Counter()
-        """For how many ticks in a row each link has contradicted `_slow_peers`."""
+        self._verdicts: dict[NodeId, _Verdict] = defaultdict(_Verdict)
         self._loop_delays_s: deque[float] = deque(maxlen=SAMPLE_COUNT)
         self._next_tick_s = math.inf
         self._fast_at_s = -math.inf
@@ -136,19 +162,15 @@ class LinkHealth:
         self._update()
 
     def _sample(self, node: NodeId, *, limit_s: float) -> None:
-        was_slow, traffic = node in self._slow_peers, self._traffic[node]
+        verdict, traffic = self._verdicts[node], self._traffic[node]
         traffic.sample(self._links[node])
         round_trip_s = self._peers.delivery_leases.round_trip_s(node)
-        if was_slow:
+        if verdict.is_slow:
             is_slow = round_trip_s >= limit_s / 2
         else:
             is_slow = round_trip_s >= limit_s and not traffic.is_saturated
-        weight = 2 if is_slow and round_trip_s >= SLOW_FACTOR * limit_s else 1
-        ticks = 0 if is_slow == was_slow else self._contrary_ticks[node] + weight
-        self._contrary_ticks[node] = ticks
-        if ticks >= SAMPLE_COUNT:
-            self._contrary_ticks[node] = 0
-            self._slow_peers ^= {node}
+        weight = 2 if round_trip_s >= SLOW_FACTOR * limit_s else 1
+        verdict.sample(weight if is_slow else 0, is_slow_node=node in self.slow_nodes)
 
     def _is_busy(self) -> bool:
         """Return whether others report this node, although its network isn't to blame."""
@@ -166,7 +188,8 @@ class LinkHealth:
 
     def _update(self) -> None:
         peers, reports = self._peers, self._reports
-        report = _Report(tuple(sorted(self._slow_peers)), self._is_busy())
+        slow_peers = sorted(node for node, verdict in self._verdicts.items() if verdict.is_slow)
+        report = _Report(tuple(slow_peers), self._is_busy())
         if report != reports[self._node]:
             reports[self._node] = report
             for node in sorted(peers.up_nodes):
@@ -213,7 +236,6 @@ class LinkHealth:
         self._update()
 
     def _on_link_down(self, node: NodeId) -> None:
-        """Keep the node in `_slow_peers`, because a slow link often breaks and comes back."""
         del self._reports[node], self._traffic[node]
         self._update()
 
