@@ -43,7 +43,7 @@ def test_a_slow_node_is_reported_and_leads_nothing_until_it_recovers(nodes, roun
             await trio.sleep(wait_s)
             assert {world.leader(0), world.leader(SHARD)} <= {*others}
             assert ([slow], before + 1) == (await failing_nodes(world), term(world))
-            with trio.fail_after(0.6):
+            with trio.fail_after(0.6 if round_trip_s < 0.5 else 0.1):
                 assert [("slow_link", f"n{slow}")] == await problems(world, others[0])
 
         world.network.lags.clear()

@@ -85,8 +85,10 @@ class ClusterRpc:
 
     def survey_timeout_s(self, node: NodeId, timeout_s: float) -> float:
         """Return how long a question to all nodes waits for `node`: briefly, if that is slow."""
-        is_slow = node in self._links.slow_nodes
-        return min(timeout_s, SLOW_NODE_TIMEOUT_S) if is_slow else timeout_s
+        if node not in self._links.slow_nodes:
+            return timeout_s
+        can_answer = self._links.delivery_leases.round_trip_s(node) < SLOW_NODE_TIMEOUT_S
+        return min(timeout_s, SLOW_NODE_TIMEOUT_S) if can_answer else 0
 
     async def run(self) -> None:
         """Serve requests from other nodes, until cancelled."""
