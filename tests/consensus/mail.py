@@ -16,6 +16,7 @@ class FastLinks:
     """A `LinkHealth` that finds no link slow."""
 
     is_slow = may_turn_slow = False
+    majority_delay_s = 0.0
 
     def is_slow_on(self, node: NodeId) -> bool:
         return False

@@ -135,14 +135,19 @@ def test_a_load_that_fills_the_links_moves_no_leader() -> None:
     play(main)
 
 
-def test_a_slow_node_serves_again_when_the_majority_needs_it() -> None:
+@pytest.mark.parametrize("round_trip_s", [0.4, 2, 3])
+def test_a_slow_node_serves_again_when_the_majority_needs_it(round_trip_s: float) -> None:
     async def main(world: SimulatedCluster) -> None:
-        slow, one, other = await start(world)
-        delay(world, slow, [one, other], 0.4)
-        await trio.sleep(10)
-        world.retire(other)
+        world.client_heartbeat_s = 0
+        slow, *others = await start(world)
+        delay(world, slow, others, round_trip_s)
+        await trio.sleep(15)
+        follower, leader = sorted(others, key=lambda node: node == world.leader(SHARD))
+        client, before = await connected(world, follower), term(world)
+        world.retire(leader)
 
-        assert await is_confirmed(await connected(world, one), QUEUE, b"x", 8)
+        assert await is_confirmed(client, QUEUE, b"x", 3 + 7 * round_trip_s)
+        assert before + 1 == term(world)
         assert [] == await failing_nodes(world)
 
     play(main)

@@ -216,6 +216,10 @@ class Leases:
         """Return how long most of the connected voters take to answer."""
         return self._majority_s(self.round_trip_s)
 
+    def last_majority_round_trip_s(self) -> float:
+        """Like `majority_round_trip_s`, but it doesn't grow while peers are silent."""
+        return self._majority_s(lambda node: self._grants[node].round_trip_s)
+
     def _majority_s(self, round_trip_s: Callable[[NodeId], float]) -> float:
         voters = self._voters()
         trips_s = [0.0] * (self._node in voters) + [
@@ -227,8 +231,7 @@ class Leases:
 
     def _duration_s(self) -> float:
         """Return how long a lease must last until a majority has answered the next request."""
-        majority_s = self._majority_s(lambda node: self._grants[node].round_trip_s)
-        return min(LEASE_S + 2 * majority_s, self._duration_max_s)
+        return min(LEASE_S + 2 * self.last_majority_round_trip_s(), self._duration_max_s)
 
     def _renew(self) -> None:
         links, now_s, duration_s = self._links, trio.current_time(), self._duration_s()

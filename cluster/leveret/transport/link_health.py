@@ -116,11 +116,13 @@ class LinkHealth:
 
     slow_nodes: the nodes that a majority reaches only slowly. This node may be one of them.
     slow_links: the slow links between the remaining nodes, as pairs with the lower ID first.
+    majority_delay_s: the round trip to the fastest majority if even that is slow, or else 0.
     """
 
     def __init__(self, peers: _Peers, links: Mapping[NodeId, Link], node: NodeId) -> None:
         self.slow_nodes: frozenset[NodeId] = frozenset()
         self.slow_links: list[tuple[NodeId, NodeId]] = []
+        self.majority_delay_s = 0.0
         self._peers, self._links, self._node = peers, links, node
         self._traffic: dict[NodeId, _Traffic] = {}
         self._reports = {node: _Report()}
@@ -188,6 +190,8 @@ class LinkHealth:
 
     def _update(self) -> None:
         peers, reports = self._peers, self._reports
+        delay_s = peers.delivery_leases.last_majority_round_trip_s()
+        self.majority_delay_s = delay_s if delay_s >= SLOW_ROUND_TRIP_S else 0.0
         slow_peers = sorted(node for node, verdict in self._verdicts.items() if verdict.is_slow)
         report = _Report(tuple(slow_peers), self._is_busy())
         if report != reports[self._node]:

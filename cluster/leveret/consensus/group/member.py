@@ -78,6 +78,7 @@ class RaftMember:
     snapshots: the store for this group's snapshots.
     send: sends a message to a node; returns False if there is no link.
     is_congested: whether large messages to a node should wait.
+    majority_delay_s: by how much slow links delay the answers of a majority.
     heartbeats: the coalesced heartbeats, shared by all groups of this node.
     disk_space: the nodes that are short of disk space.
     guard_class: the class with Raft's safety checks. Tests pass a weakened one, to show why each
@@ -146,6 +147,7 @@ class RaftMember:
         machine: StateMachine,
         send: Callable[[NodeId, int, Message], bool],
         is_congested: Callable[[NodeId], bool],
+        majority_delay_s: Callable[[], float] = lambda: 0.0,
         heartbeats: CoalescedHeartbeats,
         now_s: Callable[[], float],
         wall_clock_ms: Callable[[], int],
@@ -237,6 +239,7 @@ class RaftMember:
             now_s=now_s,
             rng=rng,
             is_congested=is_congested,
+            majority_delay_s=majority_delay_s,
             config=self.config.engine,
             guard_class=guard_class,
             may_campaign=knows_time,

@@ -41,6 +41,7 @@ class ElectionTimer:
 
     coalesced_heartbeat_s: returns when the last coalesced heartbeat for this group arrived from the
         leader.
+    majority_delay_s: returns by how much slow links delay the answers of a majority.
     """
 
     def __init__(
@@ -50,12 +51,14 @@ class ElectionTimer:
         rng: Random,
         timeout_s: tuple[float, float],
         coalesced_heartbeat_s: Callable[[], float] = lambda: NEVER_S,
+        majority_delay_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         assert 0 < timeout_s[0] < timeout_s[1]
         self._node = node
         self._rng = rng
         self._timeout_s = timeout_s
         self._coalesced_heartbeat_s = coalesced_heartbeat_s
+        self.majority_delay_s = majority_delay_s
         # This is when the last message from a current leader arrived.
         self._leader_contact_s = NEVER_S
         self._deadline_s = NEVER_S
@@ -93,7 +96,11 @@ class ElectionTimer:
         earlier = self._elections_in_series if now_s < self._series_end_s else 0
         self._elections_in_series = min(earlier + 1, len(BACKOFF_FACTORS))
         self._series_end_s = now_s + BACKOFF_WINDOW_S
-        self.reset(now_s)
+        self._extend_election(now_s + self.majority_delay_s())
+
+    def _extend_election(self, until_s: float) -> None:
+        self._slow_election_until_s = max(self._slow_election_until_s, until_s)
+        self.reset(self._slow_election_until_s)
 
     def on_leader_contact(self, now_s: float, *, is_newer_term: bool) -> None:
         """Restart the timer and cancel any pre-vote, because the leader is alive."""
@@ -142,11 +149,10 @@ class ElectionTimer:
                 SLOW_SYNC_EXTENSION_FACTOR * (now_s - self._syncing_since_s),
                 SLOW_SYNC_EXTENSION_MAX_S,
             )
-            self._slow_election_until_s = now_s + wait_s
-            self.reset(self._slow_election_until_s)
+            self._extend_election(now_s + wait_s)
 
     def is_slow_election(self, now_s: float) -> bool:
-        """Return whether an election that waits for slow disks may still be in progress."""
+        """Return whether an election that waits for slow disks or links may still be running."""
         return now_s < self._slow_election_until_s
 
     def has_expired(self, now_s: float) -> bool:
@@ -173,10 +179,8 @@ class ElectionTimer:
         The peer's log must equal this node's. Two nodes often start a pre-vote at the same tick. If
         both campaigned, they would split the vote.
         """
-        is_concurrent = (
-            term == self._pre_vote_term
-            and now_s - self._pre_vote_started_s < CONCURRENT_PRE_VOTE_WINDOW_S
-        )
+        window_s = CONCURRENT_PRE_VOTE_WINDOW_S + self.majority_delay_s()
+        is_concurrent = term == self._pre_vote_term and now_s - self._pre_vote_started_s < window_s
         if is_concurrent and self._node < peer:
             return False
         self._pre_vote_term = 0

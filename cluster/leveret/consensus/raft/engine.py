@@ -142,6 +142,7 @@ class RaftEngine:
         now_s: Callable[[], float],
         rng: random.Random,
         is_congested: Callable[[NodeId], bool] = lambda _: False,
+        majority_delay_s: Callable[[], float] = lambda: 0.0,
         may_campaign: Callable[[], bool] = lambda: True,
         config: EngineConfig | None = None,
         snapshot: SnapshotPosition | None = None,
@@ -174,6 +175,7 @@ class RaftEngine:
             rng=rng,
             timeout_s=self._config.election_timeout_s,
             coalesced_heartbeat_s=self._quiescence.leader_contact_s,
+            majority_delay_s=majority_delay_s,
         )
         self._guard = self._quiescence.guard = guard_class(
             node=node,
@@ -377,8 +379,9 @@ class RaftEngine:
         self._guard.tick()
         self._quiescence.claim()
         if self._core.is_leader:
-            backoff = self._election_timer.backoff_factor(self._core.now_s)
-            if not self._replication.has_active_quorum(self._config.quorum_timeout_s * backoff):
+            timer = self._election_timer
+            timeout_s = self._config.quorum_timeout_s * timer.backoff_factor(self._core.now_s)
+            if not self._replication.has_active_quorum(timeout_s + timer.majority_delay_s()):
                 self._core.step_down()
             else:
                 if self.transferring_to is not None:

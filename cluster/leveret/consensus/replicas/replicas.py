@@ -156,6 +156,7 @@ class Replicas:
                 machine=machine,
                 send=self._send,
                 is_congested=partial(self._throttle.should_delay, group_id),
+                majority_delay_s=lambda: peers.link_health.majority_delay_s,
                 heartbeats=self._heartbeats,
                 now_s=current_turn().now_s,
                 wall_clock_ms=wall_clock_ms,
