@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 RENEWAL_TIMEOUT_S: Final = 10.0
+SLOW_RENEWAL_ATTEMPTS: Final = 3
+"""A node with a slow network gives up its lease, and needs several round trips to get it back."""
 
 
 class UnsentDeliveries:
@@ -40,11 +42,14 @@ class UnsentDeliveries:
 
     async def renew(self) -> bool:
         """Renew the leases that are in doubt. Return False if the output must never be sent."""
-        with trio.move_on_after(RENEWAL_TIMEOUT_S):
-            while self.are_in_doubt() and all(
-                [await self._renew(one) for one in list(self.leases)]
-            ):
-                pass
+        for _ in range(SLOW_RENEWAL_ATTEMPTS):
+            with trio.move_on_after(RENEWAL_TIMEOUT_S) as attempt:
+                while self.are_in_doubt() and all(
+                    [await self._renew(one) for one in list(self.leases)]
+                ):
+                    pass
+            if not (attempt.cancelled_caught and self._services.links.link_health.is_slow):
+                break
         if not self.are_in_doubt():
             return True
         log.warning(
