@@ -113,6 +113,21 @@ def test_transient_messages_wait_for_no_sync_but_their_close_ok_does(nodes, plac
     assert SYNC_S <= simulate(main, nodes=nodes) < 2 * SYNC_S + QUICK_S
 
 
+def test_polling_for_transient_messages_without_acks_waits_for_no_sync() -> None:
+    async def main(world) -> None:
+        leader, follower, _ = await start(world)
+        reader, publisher = [await without_confirms(world, node) for node in (leader, follower)]
+        for sync_s in [0.001] * 2 + [SYNC_S] * 4:  # The watermark and the first message need one.
+            set_syncs(world, sync_s)
+            await publisher.publish("", "q", b"x", TRANSIENT)
+            await trio.sleep(QUICK_S)
+            await reader.send(spec.BasicGet(queue="q", no_ack=True))
+            assert await delivery(reader)
+            await trio.sleep(QUICK_S)
+
+    simulate(main)
+
+
 def is_delivered_before_its_sync(case: str) -> bool:
     async def main(world) -> bool:
         (node,) = await start(world)

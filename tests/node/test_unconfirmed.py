@@ -141,6 +141,19 @@ def test_a_get_does_not_wait_forever_for_counted_messages() -> None:
     play(main)
 
 
+def test_a_get_does_not_wait_for_messages_that_a_consumer_will_take() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        client, consumer, other = [await connect(world, node) for node in await start(world)]
+        await consumer.call(spec.BasicConsume(queue=QUEUE), spec.BasicConsumeOk)
+        await trio.sleep(1)
+        set_syncs(world, 1)
+        await publish(client)
+        assert await declare(client) == 0
+        await other.call(spec.BasicGet(queue=QUEUE), spec.BasicGetEmpty, within_s=0.1)
+
+    play(main)
+
+
 def test_a_declaration_counts_no_message_that_will_not_be_ready() -> None:
     async def main(world: SimulatedCluster) -> None:
         _, node, _ = await start(world)

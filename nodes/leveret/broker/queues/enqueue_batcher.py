@@ -528,7 +528,12 @@ class EnqueueBatcher:
             command = machine.settle_and_report(self._uid, ranges, outcome)
         else:
             command = machine.settle(self._uid, ranges)
-        self._log.submit(command, applied)
+        # Nobody waits for the removal after a basic.get without an acknowledgement.
+        needs_sync = (
+            not settle.is_automatic
+            or removal_durability(self.features, self._log.queue_state(self._uid)).waits_for_sync
+        )
+        self._log.submit(command, applied, Durability.SYNCED if needs_sync else Durability.WRITTEN)
 
 
 def publisher_ranges(batches: Iterable[PublishBatch]) -> list[PublisherRange]:

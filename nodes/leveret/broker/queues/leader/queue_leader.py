@@ -647,7 +647,7 @@ class QueueLeader(Leader):
                 self.polled_ms = self.auto_deleter.last_used_ms = self._log.now_ms()
                 holder = consumer or self._add_get_consumer(node, message)
                 get = partial(self._handle_get, holder, message.request)
-                if self._submitted and (self._features.max_priority or not self.ready_count):
+                if self._submitted and self._may_get_submitted():
                     self._call_after_submitted(partial(self._call_when_returned, get))
                 else:
                     self._call_when_returned(get)
@@ -720,6 +720,10 @@ class QueueLeader(Leader):
                 self.auto_deleter.last_used_ms = self._log.now_ms()
                 purge = partial(self._purge, node, message)
                 self._call_after_submitted(partial(self._call_when_returned, purge))
+
+    def _may_get_submitted(self) -> bool:
+        """Return whether a basic.get may be answered with a message that isn't applied yet."""
+        return bool(self._features.max_priority if self.ready_count else self._with_submitted(0))
 
     def _call_after_submitted(self, request: Callable[[], None]) -> None:
         if not self.hold_for_submitted(request):
