@@ -30,6 +30,7 @@ from leveret.tasks.exceptions import (
 from leveret.testing import cluster
 from leveret.testing.blocking import broker as blocking_broker
 from leveret.testing.tasks import worker
+from tests.support.node import slow_syncs
 from tests.support.tasks.workers import mortal_worker
 
 
@@ -50,7 +51,7 @@ def runs_of(app, *, seconds=10, **options):
     return feed, runs
 
 
-async def test_who_calls_a_task_that_waits_or_runs_gets_its_result(
+async def test_a_duplicate_call_gets_the_first_calls_result(
     app, leveret_worker, autojump_clock, caplog
 ):
     feed, runs = runs_of(app)
@@ -188,7 +189,7 @@ async def test_a_task_of_which_the_key_was_taken_over_waits_for_its_turn(
         assert [2, 1] == [await first, await second]
 
 
-async def test_a_mark_that_comes_late_names_nobody(app, leveret_worker, autojump_clock):
+async def test_a_stale_marker_is_ignored(app, leveret_worker, autojump_clock):
     feed, _ = runs_of(app)
 
     async with leveret_worker(app):
@@ -207,7 +208,7 @@ async def test_the_owner_of_a_key_is_not_read_from_the_text_of_a_refusal(
     app, leveret_worker, autojump_clock, monkeypatch
 ):
     monkeypatch.setattr("leveret.broker.arguments._format_value", lambda value: "")
-    await test_a_mark_that_comes_late_names_nobody(app, leveret_worker, autojump_clock)
+    await test_a_stale_marker_is_ignored(app, leveret_worker, autojump_clock)
 
 
 async def test_a_key_is_free_when_its_time_is_over(app, leveret_broker, autojump_clock):
@@ -260,6 +261,27 @@ async def test_a_key_does_not_outlive_a_worker_that_had_acknowledged_its_task(
         await trio.sleep(61)
         assert first != await call.send("bob")
     assert 1 == len(runs)
+
+
+@pytest.mark.parametrize(("node_count", "lifetime_s"), [(1, 0.5), (3, 2)])
+async def test_a_dead_workers_key_expires_on_slow_disks_too(
+    app, autojump_clock, monkeypatch, node_count, lifetime_s
+):
+    monkeypatch.setattr("leveret.tasks.worker.unique_keys.RENEWED_KEY_TTL_MS", 4_000)
+    runs_of(app, acks_late=False)
+
+    with slow_syncs.taking(0.004):
+        async with cluster(node_count) as nodes:
+            caller = App("farm", broker=nodes.url, backend="rpc://", set_as_current=False)
+            call, _ = runs_of(caller)
+            async with caller.open():
+                async with mortal_worker(app, nodes.url):
+                    await trio.sleep(1)
+                    first = await call.send("bob")
+                    await trio.sleep(lifetime_s)
+                    assert first == await call.send("bob")
+                await trio.sleep(5)
+                assert first != await call.send("bob")
 
 
 @pytest.mark.drops("purged", "celery")
@@ -401,7 +423,7 @@ def test_what_cannot_be_a_key_is_told_before_anything_is_sent(app, options, text
         feed.delay("bob")
 
 
-def test_who_purges_gives_the_keys_back(app):
+def test_a_purge_frees_the_keys(app):
     feed, _ = runs_of(app)
     app.conf.task_queues = [RoutedQueue("celery"), RoutedQueue("nobody-made-this-one-yet")]
 

@@ -30,6 +30,7 @@ from leveret.task_protocol.failures import (
     HAS_CONSUMER_TIMEOUT,
     IS_TAKEN_BACK,
 )
+from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 
 from . import confirmed_acks, direct_reply_to, queue_declare
 
@@ -266,7 +267,9 @@ class Amqp091Channel(Channel):
         for _ in range(DECLARE_ATTEMPTS_MAX):
             queue, counts = await queue_declare.declare_and_count(self, method)
             if counts is not None:
-                if not is_stream(queue):  # Clients take a stream's count for an offset.
+                # Clients take a stream's count for an offset. And a worker that got a unique task
+                # before its sync must not reach the key before the task's caller does.
+                if not (is_stream(queue) or queue.name.startswith(KEY_QUEUE_PREFIX)):
                     self.reply_after_catalog()
                 return spec.QueueDeclareOk(
                     queue=queue.name, message_count=counts.ready, consumer_count=counts.consumers

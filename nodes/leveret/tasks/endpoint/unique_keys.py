@@ -89,6 +89,20 @@ def release_key(
     return None
 
 
+def remove_late_marker(key: str, id_: str, kept_ttl_ms: int) -> KeyOperation:
+    """Remove the caller's marker, which may be before or after the worker's first one.
+
+    kept_ttl_ms: the time to live of the worker's markers. They return when the channel closes.
+    """
+    with suppress(NotFound):
+        while (marker := (yield "get", {"queue": key})) is not None:
+            properties = marker.properties
+            if properties.correlation_id == id_ and properties.expiration != str(kept_ttl_ms):
+                yield marker.ack, {}
+                break
+    return None
+
+
 def declare_key_queue(
     key: str, id_: str, idle_ms: int, *, check_only: bool = False
 ) -> Generator[OperationStep, Any, Queue | None]:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import trio
@@ -22,6 +24,7 @@ from leveret.tasks.endpoint.unique_keys import (
     acquire_key,
     marker_batch,
     release_key,
+    remove_late_marker,
 )
 from leveret.tasks.execution.runner import REPLACED, TaskOutcome
 from leveret.tasks.protocol.message import Request
@@ -33,6 +36,8 @@ log = logging.getLogger("leveret.tasks.worker")
 RENEWED_KEY_TTL_MS: Final = 60_000
 """The time to live of an early-acknowledged task's key, which the worker keeps renewing. If the
 worker dies, the key expires after this time."""
+LATE_MARKER_DELAY_S: Final = 1.0
+"""When to look again for the caller's marker, if the task has started before it was stored."""
 RETRY_DELAY_S: Final = 0.5
 RETRY_DELAY_MAX_S: Final = 30.0
 """The maximum delay between checks of whether a key is free."""
@@ -75,10 +80,12 @@ class UniqueKeyManager:
                 await self._held_messages.hold_for(wait_s)
                 wait_s = min(2 * wait_s, RETRY_DELAY_MAX_S)
             if acks_early:
-                await self._transport.channel.purge_queue(key)
+                was_marked = await self._transport.channel.purge_queue(key) > 0
                 await self._transport.send(marker_batch(key, request.id, RENEWED_KEY_TTL_MS))
                 scope = self._renewal_scopes[id(request)] = trio.CancelScope()
-                self._nursery.start_soon(self._renew_periodically, key, request.id, scope)
+                self._nursery.start_soon(
+                    partial(self._renew_periodically, key, request.id, scope, was_marked=was_marked)
+                )
             else:
                 await self._transport.send(marker_batch(key, request.id, _key_ttl_ms(request)))
         except ClientError as error:
@@ -92,8 +99,15 @@ class UniqueKeyManager:
                 await self._held_messages.hold_for(RETRY_DELAY_MAX_S)
             raise RequeueMessage from error
 
-    async def _renew_periodically(self, key: str, id_: str, scope: trio.CancelScope) -> None:
+    async def _renew_periodically(
+        self, key: str, id_: str, scope: trio.CancelScope, *, was_marked: bool
+    ) -> None:
         with scope:
+            if not was_marked:
+                await trio.sleep(LATE_MARKER_DELAY_S)
+                steps = remove_late_marker(key, id_, RENEWED_KEY_TTL_MS)
+                with suppress(ClientError):  # then the key lasts for `unique_for` after a crash
+                    await self._transport.run_operation(steps)
             while True:
                 await trio.sleep(RENEWED_KEY_TTL_MS / 3000)
                 try:
