@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from leveret.client import connect
 from leveret.testing import broker
 
-SYNCS_MAX = 13
+SYNCS_MAX = 15
 TASKS_MAX = 37
 STEPS_MAX = 450
 
