@@ -154,6 +154,45 @@ def test_a_get_does_not_wait_for_messages_that_a_consumer_will_take() -> None:
     play(main)
 
 
+def test_a_cancel_waits_only_for_messages_that_need_its_consumer() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        client, first, last = [await connect(world, node) for node in await start(world)]
+        consume = spec.BasicConsume(queue=QUEUE, consumer_tag="c")
+        for consumer in first, last:
+            await consumer.call(consume, spec.BasicConsumeOk)
+        await trio.sleep(1)
+        set_syncs(world, 1)
+        await publish(client)
+        assert await declare(client) == 0
+
+        await first.call(spec.BasicCancel(consumer_tag="c"), spec.BasicCancelOk, within_s=0.1)
+        await last.send(spec.BasicCancel(consumer_tag="c"))
+        assert isinstance(await last.next_event(within_s=3), ContentReceived)
+
+    play(main)
+
+
+@pytest.mark.parametrize("priority", [0, 3])
+def test_a_get_returns_the_highest_counted_priority_without_a_sync(priority) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        client, other, _ = [await connect(world, node) for node in await start(world)]
+        arguments = {"x-max-priority": 5}
+        await declare(client, "ranked", **arguments)
+        for _ in range(2):
+            await publish(client, "ranked")
+        await client.send(spec.BasicGet(queue="ranked"))  # moves the watermark
+        await client.next_event(within_s=3)
+        set_syncs(world, 0.5)
+        properties = Properties(delivery_mode=2, priority=priority)
+        await client.publish_together([("ranked", b"new", properties)])
+        assert await declare(client, "ranked", **arguments) == 2
+
+        await other.send(spec.BasicGet(queue="ranked"))
+        assert (await other.next_event(within_s=0.1)).body == (b"new" if priority else b"x")
+
+    play(main)
+
+
 def test_a_declaration_counts_no_message_that_will_not_be_ready() -> None:
     async def main(world: SimulatedCluster) -> None:
         _, node, _ = await start(world)

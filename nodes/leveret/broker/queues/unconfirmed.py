@@ -13,6 +13,7 @@ from leveret.transport import Format
 
 from .interfaces import UnconfirmedCounts
 from .logs.shard import Shard
+from .replicated.message_attributes import read_attributes
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -91,11 +92,16 @@ class UnconfirmedPublishes:
         on_done(reply)
 
     def _count(self, batches: list[PublishBatch], features: QueueFeatures) -> int:
-        """Return the number of unconfirmed messages, or 0 if some may not become ready."""
+        """Return the number of unconfirmed messages, or 0 if they can't be counted in advance."""
         count = 0
         for batch in batches:
             if not batch.needs_response:
                 if batch.deferral is None or batch.has_attributes:
+                    return 0
+                # Such a message may overtake the ready ones, so every get would wait for it.
+                if features.max_priority and any(
+                    read_attributes(batch.records, features).priorities
+                ):
                     return 0
                 count += len(batch.records)
         ttl_ms = features.message_ttl_ms

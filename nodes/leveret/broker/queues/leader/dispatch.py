@@ -135,11 +135,13 @@ class Dispatcher:
             for one in self._subscribed
         )
 
-    def idle_credit(self, enough: int | None = None) -> int:
+    def idle_credit(self, enough: int | None = None, *, without: Consumer | None = None) -> int:
         """Return how many messages the consumers would take now, up to `enough` or `BURST_MAX`."""
         credit, enough = 0, enough or BURST_MAX
         for consumers in () if self.messages.state.is_paused else self._eligible_consumers():
             for one in filter(Consumer.available_credit, consumers):
+                if one is without:
+                    continue
                 is_limited = one.prefetch and not one.no_ack
                 credit += one.prefetch - len(one.held_messages) if is_limited else BURST_MAX
                 if credit >= enough:

@@ -647,7 +647,7 @@ class QueueLeader(Leader):
                 self.polled_ms = self.auto_deleter.last_used_ms = self._log.now_ms()
                 holder = consumer or self._add_get_consumer(node, message)
                 get = partial(self._handle_get, holder, message.request)
-                if self._submitted and self._may_get_submitted():
+                if self._submitted and not self.ready_count and self._with_submitted(0):
                     self._call_after_submitted(partial(self._call_when_returned, get))
                 else:
                     self._call_when_returned(get)
@@ -700,7 +700,10 @@ class QueueLeader(Leader):
                 self._claimed_sequences.pop((node, message.consumer), None)
                 self._remove_consumer(consumer)
             case protocol.Cancel():
-                self._call_after_submitted(partial(self._cancel, node, message))
+                if consumer and self._is_needed_for_submitted(consumer):
+                    self._call_after_submitted(partial(self._cancel, node, message))
+                else:
+                    self._cancel(node, message)
             case protocol.Attach():
                 self.auto_deleter.on_consumers_changed()
                 self.messages.now_ms = self.auto_deleter.last_used_ms
@@ -721,9 +724,12 @@ class QueueLeader(Leader):
                 purge = partial(self._purge, node, message)
                 self._call_after_submitted(partial(self._call_when_returned, purge))
 
-    def _may_get_submitted(self) -> bool:
-        """Return whether a basic.get may be answered with a message that isn't applied yet."""
-        return bool(self._features.max_priority if self.ready_count else self._with_submitted(0))
+    def _is_needed_for_submitted(self, consumer: Consumer) -> bool:
+        """Return whether a count has left out messages that only this consumer has room for."""
+        if self._submitted is None or not (count := self._submitted.count()):
+            return False
+        idle_credit = self.dispatcher.idle_credit
+        return idle_credit(count, without=consumer) < idle_credit(count)
 
     def _call_after_submitted(self, request: Callable[[], None]) -> None:
         if not self.hold_for_submitted(request):
