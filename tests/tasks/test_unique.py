@@ -13,12 +13,14 @@ import trio
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.tasks import App
 from leveret.tasks import Queue as RoutedQueue
+from leveret.tasks.endpoint.operations import run_steps_async
 from leveret.tasks.endpoint.unique_keys import (
     MARKER_TIMEOUT_S,
     acquire_key,
     key_queue_name,
     marker_batch,
     release_key,
+    remove_late_marker,
 )
 from leveret.tasks.exceptions import (
     DuplicateTaskError,
@@ -202,6 +204,19 @@ async def test_a_stale_marker_is_ignored(app, leveret_worker, autojump_clock):
         await app._async_transport.send(marker_batch(name, first.id, 60_000))
         await app._async_transport.send(marker_batch(name, second.id, 60_000))
         assert second == await app.call_async(feed.s("bob"), unique_key="bob")
+
+
+async def test_a_worker_that_stalls_while_it_removes_a_marker_keeps_its_key(
+    app, leveret_worker, autojump_clock
+):
+    async with leveret_worker(app):
+        transport, key = app._async_transport, key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob")
+        await transport.run_operation(acquire_key(key, "first"))
+        for _ in range(2):
+            await transport.send(marker_batch(key, "first", 60_000))
+        async with transport.connection.channel() as stalled:
+            await run_steps_async(remove_late_marker(key, "first", 60_000), stalled)
+            assert "first" == await transport.run_operation(acquire_key(key, "second"))
 
 
 async def test_the_owner_of_a_key_is_not_read_from_the_text_of_a_refusal(

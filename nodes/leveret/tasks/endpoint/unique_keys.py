@@ -92,10 +92,15 @@ def release_key(
 def remove_late_marker(key: str, id_: str, kept_ttl_ms: int) -> KeyOperation:
     """Remove the caller's marker, which may be before or after the worker's first one.
 
+    The last marker is never fetched, or the key would look abandoned if this process stalled.
+
     kept_ttl_ms: the time to live of the worker's markers. They return when the channel closes.
     """
     with suppress(NotFound):
-        while (marker := (yield "get", {"queue": key})) is not None:
+        queue = yield from declare_key_queue(key, id_, KEY_IDLE_EXPIRY_MS, check_only=True)
+        for _ in range(queue.message_count - 1 if queue else 0):
+            if (marker := (yield "get", {"queue": key})) is None:
+                break
             properties = marker.properties
             if properties.correlation_id == id_ and properties.expiration != str(kept_ttl_ms):
                 yield marker.ack, {}

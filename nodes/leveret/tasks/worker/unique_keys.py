@@ -107,6 +107,7 @@ class UniqueKeyManager:
                 await trio.sleep(LATE_MARKER_DELAY_S)
                 steps = remove_late_marker(key, id_, RENEWED_KEY_TTL_MS)
                 with suppress(ClientError):  # then the key lasts for `unique_for` after a crash
+                    await self._transport.send(marker_batch(key, id_, RENEWED_KEY_TTL_MS))
                     await self._transport.run_operation(steps)
             while True:
                 await trio.sleep(RENEWED_KEY_TTL_MS / 3000)
