@@ -267,6 +267,20 @@ async def test_a_stream_keeps_what_it_got_while_the_clocks_disagreed(machines, a
                 assert b"kept" == await first_from(channel, queue, "first")
 
 
+async def test_a_small_step_that_ends_a_dispute_expires_no_queue_early(machines, autojump_clock):
+    async with managed(3) as here:
+        await start_two_that_disagree(here, machines, 3_000)
+        await trio.sleep(20)  # A new leader would restart the idle time.
+        async with connect(here.cluster.urls[1]) as connection, connection.channel() as channel:
+            await channel.declare_queue("idle", durable=True, arguments={"x-expires": 5_000})
+            await channel.publish(b"x", "idle")
+            machines.ahead_ms[2] = 1_800
+            await trio.sleep(4.5)
+
+            assert [] == await wrong_clocks(here)
+            assert await channel.get("idle")
+
+
 async def test_three_clocks_that_all_differ_give_the_middle_time(machines, autojump_clock) -> None:
     machines.ahead_ms = {1: DAY_MS, 2: -DAY_MS}
     async with managed(3) as here:

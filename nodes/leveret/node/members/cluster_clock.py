@@ -28,6 +28,8 @@ POLL_INTERVAL_S: Final = 5.0
 UNSURE_POLL_INTERVAL_S: Final = 0.2
 DISPUTE_WAIT_S: Final = 5.0
 """How long starting nodes whose clocks disagree wait for the others, which spares them a margin."""
+STEP_MIN_MS: Final = 100
+"""A disputed time steps by any amount. Smaller steps are noise, and aren't recorded."""
 
 _Corrections = tuple[bool, int, Collection[tuple[int, int]]]
 """The end of an answer from format 9 on: whether the time is disputed, its margin and its steps."""
@@ -218,7 +220,7 @@ class ClusterClock:
         size_ms, self._offset, self._target = int(offset - self._offset), offset, offset
         if self.is_disputed:
             self.corrections.margin_ms = max(self.corrections.margin_ms - size_ms, 0)
-        if size_ms > CLOCK_TOLERANCE_MS:
+        if size_ms > STEP_MIN_MS:
             self.corrections.steps.append((int(self._turn.now_s() * 1000 + offset), size_ms))
         if abs(size_ms) > CLOCK_TOLERANCE_MS:
             log.info("the cluster's time has stepped", extra={"seconds": round(size_ms / 1000)})
