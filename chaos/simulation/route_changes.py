@@ -21,6 +21,7 @@ from chaos.simulation.network import Lag
 from chaos.simulation.workload import SimulatedClients
 from leveret.amqp import ContentReceived, Event, MethodReceived, spec
 from leveret.amqp.fields import Table
+from leveret.broker.queues.provisional_ttl import PROVISIONAL_TTL_MIN_MS
 from leveret.management.operations.configuration import policies
 from leveret.management.operations.table import OperationError
 from leveret.transport import NodeId
@@ -265,7 +266,10 @@ class RouteClients:
     async def _remove_policy(self, number: int) -> None:
         world, rng, queue = self._world, self._rng, f"limited-{number}"
         async with self._declared(queue):
-            await self._set_policy(queue, dict(rng.choice(DROPPING_POLICIES)))
+            rule = rng.choice(DROPPING_POLICIES)
+            if "message-ttl" in rule and number % 2:
+                rule = {"message-ttl": PROVISIONAL_TTL_MIN_MS}
+            await self._set_policy(queue, dict(rule))
         await self._publish("", queue)
         await self._wait_for_fault()
         self._delay_catalog()
