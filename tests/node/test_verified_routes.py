@@ -362,6 +362,21 @@ def test_an_outdated_ttl_is_corrected_in_a_queue_with_a_limit(catalogs) -> None:
     assert [1, 1] == counts_after_stale_ttl(catalogs, CLEAR, "follower lags", **limit)
 
 
+def test_a_dead_nodes_message_keeps_its_ttl_and_blocks_no_request(catalogs) -> None:
+    async def main(world) -> None:
+        leader, follower, _ = await start_with_ttl(world, catalogs)
+        assert await is_confirmed(await connected(world, follower), "a", b"", 2)
+        world.kill(follower)
+        await trio.sleep(TTL_S - 1)
+        await catalogs[leader].change(CLEAR, 10)
+        client = await client_of(world, leader)
+        set_syncs(world, 1)
+        await trio.sleep(1.1)
+        await client.call(spec.BasicGet(queue="a"), spec.BasicGetEmpty, within_s=SOON_S)
+
+    play(main)
+
+
 def test_expiry_by_a_provisional_deadline_is_found(catalogs) -> None:
     target = "leveret.broker.queues.leader.queue_leader:QueueLeader._expire"
     with source_edits_applied([SourceEdit(target, "first_ms - 1", "first_ms")]):

@@ -2,7 +2,7 @@
 
 The log marks its deadline as *provisional*, and no leader expires anything by such a deadline. Once
 the publisher's node has the proof, it finalizes the deadline with the TTL that holds then. If that
-node fails first, the queue's leader does so when the deadline has come.
+node fails first, the queue's leader does so a few seconds later.
 
 Spec: docs/decisions/0010-a-node-that-is-cut-off-waits-and-says-so.md.
 """
@@ -16,12 +16,20 @@ from .replicated import machine
 
 if TYPE_CHECKING:
     from .interfaces import QueueActorState, QueueContext, QueueLog, TimerHandle
+    from .replicated.state import ProvisionalDeadline
 
 PROVISIONAL_TTL_MIN_MS: Final = 5_000
 """A shorter TTL is proven first, because deliveries wait while a provisional one is overdue."""
 FINALIZE_DELAY_S: Final = 2.5
 """How long a proof waits to share the log entry of the next message. An entry of its own would
 make that message wait for a second sync."""
+ORPHANED_AFTER_MS: Final = 4_000
+"""The age at which the leader finalizes a deadline. It must be below `PROVISIONAL_TTL_MIN_MS`."""
+
+
+def orphaned_at_ms(provisional: dict[bytes, ProvisionalDeadline]) -> int:
+    """Return when the leader stops waiting for the publishers' nodes."""
+    return min(one.time_ms - one.ttl_ms for one in provisional.values()) + ORPHANED_AFTER_MS
 
 
 class DeadlineFinalizer:

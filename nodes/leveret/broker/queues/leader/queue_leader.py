@@ -23,6 +23,7 @@ from leveret.broker.publishing.lag import BACKLOG_MAX, ConsumerLag
 from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.messages import CommandsApplied, ResumeWork
+from leveret.broker.queues.provisional_ttl import orphaned_at_ms
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED
 from leveret.broker.queues.replicated.labels import LabelMaker
@@ -77,6 +78,7 @@ class QueueLeader(Leader):
         "_deliverer",
         "_gets_awaiting_acks",
         "_has_replicated_state",
+        "_is_expiry_unknown",
         "_is_finalizing",
         "_lapse_barrier",
         "_lapses",
@@ -164,8 +166,9 @@ class QueueLeader(Leader):
         self._lapse_barrier = log.lapse_barrier
         self._resume = partial(tell, ref, ResumeWork())
         self._pending_revocations = 0
-        self._is_finalizing = False
+        self._is_expiry_unknown = False
         """Whether a provisional deadline has come, so it is unknown which messages are ready."""
+        self._is_finalizing = False
         self.is_running_action = False
         """Whether an operator action is running. Only one can run at a time."""
         self._move_labels = LabelMaker()
@@ -367,12 +370,12 @@ class QueueLeader(Leader):
 
     def _expire(self, now_ms: int) -> None:
         """Fire the messages' timers, but stop before the first provisional deadline."""
-        provisional = self._state.provisional
-        if provisional and (first_ms := min(one.time_ms for one in provisional.values())) <= now_ms:
-            now_ms = first_ms - 1
+        if (provisional := self._state.provisional) and orphaned_at_ms(provisional) <= now_ms:
             if not self._is_finalizing:
                 self._is_finalizing = True
                 self.rule_check.run_later(partial(self._finalize_deadlines, list(provisional)))
+            if (first_ms := min(one.time_ms for one in provisional.values())) <= now_ms:
+                self._is_expiry_unknown, now_ms = True, first_ms - 1
         self.settler.dead_letter_or_drop(self.messages.fire_timers(now_ms), "expired")
 
     def _finalize_deadlines(self, ids: list[bytes]) -> None:
@@ -380,7 +383,7 @@ class QueueLeader(Leader):
         self._log.submit(command, self._on_finalized, self._features.durability)
 
     def _on_finalized(self, _: object) -> None:
-        self._is_finalizing = False
+        self._is_finalizing = self._is_expiry_unknown = False
         self.schedule_flush()
 
     def _enforce_limits(self, now_ms: int, *, is_exact: bool = False) -> None:
@@ -399,7 +402,8 @@ class QueueLeader(Leader):
         if self._state.intake or (features.drops_head and self.dead_letterer.waiting_count):
             self.dead_letterer.update_intake()
         is_claiming = self._unfinished_claims or self._claimed_sequences
-        if features.limit is None or messages.is_catching_up or is_claiming or self._is_finalizing:
+        is_count_unknown = messages.is_catching_up or is_claiming or self._is_expiry_unknown
+        if features.limit is None or is_count_unknown:
             return
         if features.drops_head:
             is_behind |= self._is_head_unknown
@@ -422,7 +426,7 @@ class QueueLeader(Leader):
     @property
     def _is_count_too_high(self) -> bool:
         has_excess = self._features.drops_head and self._is_head_unknown
-        return has_excess or self._is_finalizing or self.messages.is_count_too_high
+        return has_excess or self._is_expiry_unknown or self.messages.is_count_too_high
 
     def _is_behind_consumers(self) -> bool:
         """Return whether a consumer has room for a message that waits only for this leader."""
@@ -443,7 +447,7 @@ class QueueLeader(Leader):
             or self.messages.is_catching_up
             or (self._may_read_ahead and self._read_ahead.is_recalling)
             or self._pending_revocations > 0
-            or self._is_finalizing
+            or self._is_expiry_unknown
             or (
                 self._lapses.is_watching
                 and self._lapse_barrier is not None
@@ -544,8 +548,11 @@ class QueueLeader(Leader):
         for part in self._background_parts:
             if part.deadline_ms <= now_ms:
                 part.on_deadline(now_ms)
-        parts = self._timed_parts if self._is_finalizing else (self.messages, *self._timed_parts)
-        deadline_ms = min(map(_deadline_of, parts))
+        deadline_ms = min(map(_deadline_of, self._timed_parts))
+        if not self._is_expiry_unknown:
+            deadline_ms = min(deadline_ms, self.messages.deadline_ms)
+        if self._state.provisional and self.messages.has_attributes and not self._is_finalizing:
+            deadline_ms = min(deadline_ms, orphaned_at_ms(self._state.provisional))
         self._timer.wake_no_later_than(deadline_ms, now_ms)
 
     def _expire_consumers(self, now_ms: int) -> None:
