@@ -23,7 +23,7 @@ from tests.support.nodes import LeveretProcess, NodeFailed
 ROOT: Final = Path(__file__).parents[1]
 USER: Final = "chaos"
 POLL_INTERVAL_S: Final = 0.1
-REQUEST_TIMEOUT_S: Final = 2.0
+REQUEST_TIMEOUT_S: Final = 10.0
 _TRACEBACK: Final = re.compile(
     r"(?m)^(.*?)Traceback \(most recent call last\):\n(?:\1 .*\n)*\s*(.*)"
 )
