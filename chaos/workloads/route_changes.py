@@ -95,7 +95,10 @@ class _Round:
                             )
                     except NotFound:
                         return
-                    # The channel of an earlier attempt may still hold a message.
+                    # The channel of an earlier attempt may hold a message for as long as faults
+                    # hide from its node that the client has left.
+                    if self._clients.is_publishing:
+                        patient_until_s = trio.current_time() + ATTEMPT_TIMEOUT_S
                     if not owed or not attempt or trio.current_time() > patient_until_s:
                         await channel.delete_queue(queue)
                         return
