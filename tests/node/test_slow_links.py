@@ -73,6 +73,23 @@ def test_a_node_stays_slow_while_its_delay_comes_and_goes(slow_s: float, fast_s:
     play(main)
 
 
+def test_a_slow_node_hands_over_although_one_of_its_links_is_down() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        slow, linked, unlinked = await start(world)
+        ends = world.hosts[slow].address, world.hosts[unlinked].address
+        delay(world, slow, [linked], 6)
+        await trio.sleep(1)
+        world.network.block(*ends)
+        world.network.block(*reversed(ends))
+        world.network.reset_connections(*ends)
+        await trio.sleep(9)
+
+        assert [slow] == await failing_nodes(world)
+        assert await is_confirmed(await connected(world, unlinked), QUEUE, b"x", 0.1)
+
+    play(main)
+
+
 def test_both_ends_of_one_slow_link_leave_the_leaders_to_the_third_node() -> None:
     async def main(world: SimulatedCluster) -> None:
         one, other, third = await start(world)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import defaultdict, deque
+from itertools import product
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import trio
@@ -23,6 +24,8 @@ from .link import Link, tick_interval_s
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+    from .relay import TunnelManager
 
 
 log = logging.getLogger("leveret.transport")
@@ -109,6 +112,8 @@ class _Verdict:
 class _Report(NamedTuple):
     slow_peers: tuple[NodeId, ...] = ()
     is_busy: bool = False
+    broken_links: tuple[tuple[NodeId, NodeId], ...] = ()
+    """Each is a slow peer, and a fast one that has no link to it, and so can't report it."""
 
 
 class LinkHealth:
@@ -119,11 +124,13 @@ class LinkHealth:
     majority_delay_s: the round trip to the fastest majority if even that is slow, or else 0.
     """
 
-    def __init__(self, peers: _Peers, links: Mapping[NodeId, Link], node: NodeId) -> None:
+    def __init__(
+        self, peers: _Peers, links: Mapping[NodeId, Link], relays: TunnelManager, node: NodeId
+    ) -> None:
         self.slow_nodes: frozenset[NodeId] = frozenset()
         self.slow_links: list[tuple[NodeId, NodeId]] = []
         self.majority_delay_s = 0.0
-        self._peers, self._links, self._node = peers, links, node
+        self._peers, self._links, self._relays, self._node = peers, links, relays, node
         self._traffic: dict[NodeId, _Traffic] = {}
         self._reports = {node: _Report()}
         self._verdicts: dict[NodeId, _Verdict] = defaultdict(_Verdict)
@@ -188,12 +195,23 @@ class LinkHealth:
     def _reporters(self, node: NodeId) -> set[NodeId]:
         return {other for other, report in self._reports.items() if node in report.slow_peers}
 
+    def cut_off_from(self, node: NodeId) -> set[NodeId]:
+        """Return the nodes that have no link to a slow node, although others reach them."""
+        links = (link for report in self._reports.values() for link in report.broken_links)
+        return {other for slow, other in links if slow == node}
+
     def _update(self) -> None:
         peers, reports = self._peers, self._reports
         delay_s = peers.delivery_leases.last_majority_round_trip_s()
         self.majority_delay_s = delay_s if delay_s >= SLOW_ROUND_TRIP_S else 0.0
         slow_peers = sorted(node for node, verdict in self._verdicts.items() if verdict.is_slow)
-        report = _Report(tuple(slow_peers), self._is_busy())
+        broken_links = [
+            (node, other)
+            for node in slow_peers
+            for other in self._relays.peers_without_link_to(node)
+            if other not in slow_peers
+        ]
+        report = _Report(tuple(slow_peers), self._is_busy(), tuple(broken_links))
         if report != reports[self._node]:
             reports[self._node] = report
             for node in sorted(peers.up_nodes):
@@ -205,7 +223,11 @@ class LinkHealth:
             if node in reports and not reports[node].is_busy
         }
         node_count = len(peers.known_nodes) + 1
-        slow_nodes = frozenset(node for node, by in reporters.items() if 2 * len(by) > node_count)
+        slow_nodes = frozenset(
+            node
+            for node, by in reporters.items()
+            if 2 * len(by | self.cut_off_from(node)) > node_count
+        )
         if slow_nodes != self.slow_nodes:
             self._set_slow_nodes(slow_nodes)
         self.slow_links = sorted(
@@ -245,7 +267,9 @@ class LinkHealth:
 
     def _receive(self, sender: NodeId, payload: object) -> None:
         match payload:
-            case ([*nodes], bool(is_busy), *_) if sender in self._reports:
+            case ([*nodes], bool(is_busy), [*links], *_) if sender in self._reports:
                 known = (self._node, *map(NodeId, self._peers.known_nodes))
-                self._reports[sender] = _Report(tuple(n for n in known if n in nodes), is_busy)
+                slow = tuple(node for node in known if node in nodes)
+                broken = tuple(link for link in product(slow, known) if link in links)
+                self._reports[sender] = _Report(slow, is_busy, broken)
                 self._update()

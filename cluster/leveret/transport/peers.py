@@ -219,7 +219,7 @@ class Peers:
         # Routing goes on without a lease, only more slowly. Deliveries don't.
         self.routing_leases = leases("routing-lease", duration_max_s=LEASE_S)
         self.delivery_leases = leases("delivery-lease", duration_max_s=SLOW_LEASE_MAX_S)
-        self.link_health = LinkHealth(self, self._links, identity.node)
+        self.link_health = LinkHealth(self, self._links, self._relays, identity.node)
         # Each declaration would have to wait until it has revoked a slow node's lease.
         self.routing_leases.is_wanted = lambda: not self.link_health.is_slow
 

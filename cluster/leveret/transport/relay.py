@@ -149,6 +149,10 @@ class TunnelManager:
             if links.get(node) and self._links[via].can_relay
         ]
 
+    def peers_without_link_to(self, node: NodeId) -> list[NodeId]:
+        """Return the peers that have announced their links, but none to `node`."""
+        return [peer for peer, links in sorted(self._peer_links.items()) if node not in links]
+
     def open(self, via: NodeId, node: NodeId, tunnel_id: int) -> Tunnel:
         """Open a tunnel to `node` through the relay `via`, and return it.
 

@@ -186,7 +186,8 @@ class LeaderBalancer:
         """Give up a group's leadership if the faster nodes form a majority."""
         members = group.configuration
         faster = sorted(filter(self._is_faster_on, self._peers.up_nodes & members.voters.keys()))
-        if not members.is_majority(len(faster)):
+        unlinked = self._links.cut_off_from(self._node) & members.voters.keys()
+        if not members.is_majority(len(unlinked.union(faster))):
             return
         if group.is_leader:
             roomy = [node for node in faster if node not in self._low_nodes]
