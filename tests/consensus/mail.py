@@ -18,6 +18,9 @@ class FastLinks:
     is_slow = may_turn_slow = False
     majority_delay_s = 0.0
 
+    def cut_off_from(self, _):
+        return set()
+
     def is_slow_on(self, node: NodeId) -> bool:
         return False
 
