@@ -90,6 +90,26 @@ def test_a_slow_node_hands_over_although_one_of_its_links_is_down() -> None:
     play(main)
 
 
+def test_a_relayed_link_leaves_a_relay_that_turns_slow(monkeypatch) -> None:
+    monkeypatch.setattr("leveret.transport.dialler.RELAY_HOLD_RANGE_S", (60.0, 60.0))
+
+    async def main(world: SimulatedCluster) -> None:
+        one, other, relay = await start(world)
+        ends = world.hosts[one].address, world.hosts[other].address
+        world.network.block(*ends)
+        await trio.sleep(5)
+        world.network.unblock(*ends)
+        await trio.sleep(2)
+        assert {"relayed_link"} == {kind for kind, _ in await problems(world, one)}
+        delay(world, relay, [one, other], 2)
+        await trio.sleep(10)
+
+        assert await is_confirmed(await connected(world, other), QUEUE, b"x", 0.1)
+        assert [relay] == await failing_nodes(world)
+
+    play(main)
+
+
 def test_both_ends_of_one_slow_link_leave_the_leaders_to_the_third_node() -> None:
     async def main(world: SimulatedCluster) -> None:
         one, other, third = await start(world)

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from .link_health import slow_limit_s
 from .wire import connect, describe_error
 
 if TYPE_CHECKING:
@@ -69,6 +70,7 @@ class Dialler:
         relays: TunnelManager,
         handshake: Callable[[NodeId, Connection, str], Awaitable[None]],
         probe: Callable[[NodeId | None, Connection, Address], Awaitable[None]],
+        round_trip_s: Callable[[NodeId], float],
         seed: Address | None,
         log_filter: RepeatedLogFilter,
         config: TransportConfig,
@@ -81,6 +83,7 @@ class Dialler:
         self._relays = relays
         self._handshake = handshake
         self._probe = probe
+        self._round_trip_s = round_trip_s
         self._seed = seed
         self._hints = dict(members)
         self._last_dialled: dict[NodeId, Address] = {}
@@ -96,6 +99,8 @@ class Dialler:
         self._ticks_unreachable: dict[NodeId, int] = {}
         self._relay_hold_periods: dict[NodeId, tuple[float, float]] = {}
         """When each node's link last moved to a relay, and how long it must stay there."""
+        self._relay_round_trips_s: dict[NodeId, float] = {}
+        """The round trip to each node's relay at that time."""
 
     def start(self, node: NodeId, nursery: trio.Nursery) -> None:
         """Keep dialling `node` while it is a member, if this node has the higher ID."""
@@ -189,12 +194,17 @@ class Dialler:
 
     def _needs_direct_connection(self, node: NodeId) -> bool:
         link = self._links.get(node)
-        if link is None:
+        if link is None or self._has_relay_turned_slow(link):
             return True
         if link.is_stalled:
             # Prefer a relay, because a path that passes the handshake may still drop large packets.
             return link.session_id > 0 and not self._relays.relays_to(node)
         return link.via is not None and trio.current_time() >= sum(self._relay_hold_periods[node])
+
+    def _has_relay_turned_slow(self, link: Link) -> bool:
+        return link.via is not None and self._round_trip_s(link.via) >= slow_limit_s(
+            self._relay_round_trips_s[link.node]
+        )
 
     async def _dial(self, node: NodeId) -> None:
         hint, listed = self._addresses(node)
@@ -227,7 +237,9 @@ class Dialler:
         if link is not None or ticks >= RELAY_AFTER_TICKS:
             self._nodes_dialled_via_relay.add(node)
             self._start_relay_hold(node)
-            tunnel = self._relays.open(self._rng.choice(relays), node, next(self._tunnel_numbers))
+            via = self._rng.choice(relays)
+            self._relay_round_trips_s[node] = self._round_trip_s(via)
+            tunnel = self._relays.open(via, node, next(self._tunnel_numbers))
             nursery.start_soon(self._dial_tunnel, tunnel)
 
     def _start_relay_hold(self, node: NodeId) -> None:

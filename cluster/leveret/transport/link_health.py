@@ -53,6 +53,11 @@ PEAK_DECAY: Final = 0.99
 """The factor by which each tick lowers a link's remembered peak rate."""
 
 
+def slow_limit_s(usual_s: float) -> float:
+    """Return the shortest round trip that is slow beside a usual one."""
+    return max(SLOW_ROUND_TRIP_S, SLOW_FACTOR * usual_s)
+
+
 class _Peers(Links, Protocol):
     delivery_leases: Leases
 
@@ -167,7 +172,7 @@ class LinkHealth:
         if majority_s < SLOW_ROUND_TRIP_S:
             self._fast_at_s = now_s
         for node in filter(peers.is_responsive, peers.up_nodes):
-            self._sample(node, limit_s=max(SLOW_ROUND_TRIP_S, SLOW_FACTOR * majority_s))
+            self._sample(node, limit_s=slow_limit_s(majority_s))
         self._update()
 
     def _sample(self, node: NodeId, *, limit_s: float) -> None:

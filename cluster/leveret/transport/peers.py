@@ -199,19 +199,6 @@ class Peers:
         self._before_link_hook: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self._agreed_format: Callable[[], int] = lambda: 1
         self._log_filter = RepeatedLogFilter()
-        self._dialler = Dialler(
-            identity.node,
-            members=self._members,
-            links=self._links,
-            relays=self._relays,
-            handshake=self._handshake_as_dialler,
-            probe=self._probe,
-            seed=seed,
-            log_filter=self._log_filter,
-            config=self.config,
-            rng=rng,
-            sockets=sockets,
-        )
         self._nursery: trio.Nursery | None = None
         self.voters: Callable[[], Mapping[NodeId, int]] = dict
         """Returns the catalog's voters and their incarnations, if they are known."""
@@ -222,6 +209,20 @@ class Peers:
         self.link_health = LinkHealth(self, self._links, self._relays, identity.node)
         # Each declaration would have to wait until it has revoked a slow node's lease.
         self.routing_leases.is_wanted = lambda: not self.link_health.is_slow
+        self._dialler = Dialler(
+            identity.node,
+            members=self._members,
+            links=self._links,
+            relays=self._relays,
+            handshake=self._handshake_as_dialler,
+            probe=self._probe,
+            round_trip_s=self.delivery_leases.round_trip_s,
+            seed=seed,
+            log_filter=self._log_filter,
+            config=self.config,
+            rng=rng,
+            sockets=sockets,
+        )
 
     def on_message(self, channel: str, handler: Callable[[NodeId, object], None]) -> None:
         """Call `handler(node, payload)` for each message on `channel`. One handler per channel."""
