@@ -128,7 +128,8 @@ def test_a_task_that_kills_its_process_fails_and_all_others_are_done(farm):
 def test_a_task_does_not_run_again_if_its_caller_has_the_result(farm, name):
     Path("slow.py").write_text(
         "import time\n"
-        "from leveret.tasks.worker import direct_reply, thread_pool\n"
+        "from leveret.tasks.worker import direct_reply\n"
+        "from leveret.tasks.worker.pools import thread_pool\n"
         "from leveret.tasks.worker.prefetch import AdaptivePrefetch\n"
         "from leveret.tasks.worker.crash_journal import CrashJournal\n"
         "direct_reply.STORE_DELAY_S = thread_pool.STORE_DELAY_S = 600.0\n"

@@ -12,7 +12,7 @@ from tests.support.programs import Program
 FARM = """
 import os, signal, sys, time
 from leveret.tasks import App, signals
-from leveret.tasks.worker import processes
+from leveret.tasks.worker.pools import processes
 
 app = App("farm", broker={url!r}, backend="rpc://", worker_soft_shutdown_timeout=600)
 processes.EXIT_TIMEOUT_S = 0

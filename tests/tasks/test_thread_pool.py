@@ -6,7 +6,7 @@ from contextvars import ContextVar
 import pytest
 import trio
 
-from leveret.tasks.worker.thread_pool import ThreadPool
+from leveret.tasks.worker.pools.thread_pool import ThreadPool
 from tests.support.waiting import WITHIN_S
 
 
@@ -54,7 +54,7 @@ class Turns(trio.abc.Instrument):
 async def test_a_thread_that_has_nothing_to_do_is_woken_within_few_turns_of_the_loop(
     lanes, monkeypatch
 ):
-    monkeypatch.setattr("leveret.tasks.worker.thread_pool.SLOT_TIME_SLICE_S", 1000)
+    monkeypatch.setattr("leveret.tasks.worker.pools.thread_pool.SLOT_TIME_SLICE_S", 1000)
     threads = {await lanes.run(threading.get_ident)}
     turns = Turns()
     trio.lowlevel.add_instrument(turns)
@@ -154,7 +154,7 @@ async def has_ended(lanes, count):
 
 
 async def test_the_loop_hears_of_a_function_that_may_wait_with_the_next_one(lanes, monkeypatch):
-    monkeypatch.setattr("leveret.tasks.worker.thread_pool.STORE_DELAY_S", 1000)
+    monkeypatch.setattr("leveret.tasks.worker.pools.thread_pool.STORE_DELAY_S", 1000)
     known = []
 
     async def run():
@@ -165,20 +165,20 @@ async def test_the_loop_hears_of_a_function_that_may_wait_with_the_next_one(lane
         await has_ended(lanes, 1)
         assert not known
 
-        monkeypatch.setattr("leveret.tasks.worker.thread_pool.STORE_DELAY_S", 0.001)
+        monkeypatch.setattr("leveret.tasks.worker.pools.thread_pool.STORE_DELAY_S", 0.001)
         await lanes.run(lambda: None)
 
     assert ["hare"] == known
 
 
 async def test_a_long_function_does_not_hold_up_the_end_of_another(lanes, monkeypatch):
-    monkeypatch.setattr("leveret.tasks.worker.thread_pool.STORE_DELAY_S", 1000)
+    monkeypatch.setattr("leveret.tasks.worker.pools.thread_pool.STORE_DELAY_S", 1000)
     is_over = threading.Event()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lanes.run, lambda: None, lambda: True)
         await has_ended(lanes, 1)
 
-        monkeypatch.setattr("leveret.tasks.worker.thread_pool.STORE_DELAY_S", 0.01)
+        monkeypatch.setattr("leveret.tasks.worker.pools.thread_pool.STORE_DELAY_S", 0.01)
         nursery.start_soon(lanes.run, is_over.wait)
         await has_ended(lanes, 0)
         is_over.set()

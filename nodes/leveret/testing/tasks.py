@@ -101,10 +101,13 @@ async def _run_worker(
     test_worker = Worker(app, **{"concurrency": 4, "heartbeats": False, **options})  # type: ignore[arg-type]  # as Worker says
     with (
         patch("leveret.task_protocol.clock.now", now),
-        patch("leveret.tasks.worker.thread_pool.run_sync_in_thread", _run_in_thread_holding_clock),
+        patch(
+            "leveret.tasks.worker.pools.thread_pool.run_sync_in_thread",
+            _run_in_thread_holding_clock,
+        ),
         patch("leveret.tasks.endpoint.shared_loop.wait_for_job", _wait_holding_clock),
         # Make idle threads exit at once, because the virtual clock wouldn't wait for their timeout.
-        patch("leveret.tasks.worker.thread_pool.IDLE_TIMEOUT_S", 0),
+        patch("leveret.tasks.worker.pools.thread_pool.IDLE_TIMEOUT_S", 0),
         killing(kill),
     ):
         async with background_nursery() as nursery:

@@ -19,7 +19,7 @@ from outcome import Outcome, capture
 
 from leveret.cli.main import cli
 from leveret.cli.tasks.supervisor import FORWARDED_SIGNALS
-from leveret.tasks.worker.fork_server import run_and_exit
+from leveret.tasks.worker.pools.fork_server import run_and_exit
 
 _BUFFERED_FILES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 

@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.tasks.compat.celery_alias import AS_CELERY_ENV_VARIABLE
 from leveret.tasks.compat.worker_internals import KEEP_CELERYS_WORKER
-from leveret.tasks.worker import greenlets
-from leveret.tasks.worker.pools import GEVENT, PREFORK, PROCESSES, SOLO, THREADS
+from leveret.tasks.worker.pools import GEVENT, PREFORK, PROCESSES, SOLO, THREADS, greenlets
 
 if TYPE_CHECKING:
     from leveret.tasks import App

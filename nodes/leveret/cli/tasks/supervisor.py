@@ -25,10 +25,10 @@ import trio
 
 from leveret.cli.exits import InternalFailure
 from leveret.client import ClientError
-from leveret.tasks.worker.child_process import ignore_stop_signals
 from leveret.tasks.worker.crash_journal import CrashJournal, CrashReport
 from leveret.tasks.worker.poison_tasks import connect_and_publish_crash_report
-from leveret.tasks.worker.processes import describe_exit
+from leveret.tasks.worker.pools.child_process import ignore_stop_signals
+from leveret.tasks.worker.pools.processes import describe_exit
 
 FORWARDED_SIGNALS: Final = (
     signal.SIGINT,

@@ -38,9 +38,9 @@ from leveret.tasks.app.loader import import_path_of
 from leveret.tasks.beat import Beat
 from leveret.tasks.endpoint.async_transport import connect_with_retry
 from leveret.tasks.endpoint.urls import DJANGO_DB, broker_urls, external_backend, results_enabled
-from leveret.tasks.worker import Worker, greenlets
+from leveret.tasks.worker import Worker
 from leveret.tasks.worker.autoscale import parse_bounds
-from leveret.tasks.worker.pools import GEVENT, SOLO
+from leveret.tasks.worker.pools import GEVENT, SOLO, greenlets
 
 log = logging.getLogger("leveret.tasks")
 

@@ -17,7 +17,7 @@ from leveret.tasks.endpoint.failed_messages import give_up
 from leveret.tasks.exceptions import ContentDisallowed, InvalidTaskError
 from leveret.tasks.protocol import serialization
 
-from . import thread_pool
+from .pools import thread_pool
 
 if TYPE_CHECKING:
     from leveret.client import Channel

@@ -34,7 +34,6 @@ from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime.async_library import ASYNCIO
 from leveret.tasks.utils.functional import LRUCache
 
-from . import thread_pool
 from .attempt import Attempt, Resource
 from .decisions import (
     Action,
@@ -52,7 +51,7 @@ from .finalizer import TaskFinalizer, is_plain_success
 from .held_messages import HeldMessages, RequeueMessage
 from .permits import WAITING_TASKS_MAX, ClusterLimiter
 from .poison_tasks import SuspectReporter
-from .pools import TimeLimits, fail_abandoned_task
+from .pools import TimeLimits, fail_abandoned_task, thread_pool
 from .progress import ProgressReporter
 from .rate_limiter import RateLimiter
 from .request import finish_request_hooks, start_request_hooks

@@ -58,10 +58,11 @@ from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature, signature
 from leveret.tasks.workflows.messages import convert_result_for_destination
 
-from . import follow_ups, thread_pool
+from . import follow_ups
 from .delays import limit_blocking_delay
 from .duplicates import attempt_number
 from .held_messages import HeldMessages, RequeueMessage
+from .pools import thread_pool
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

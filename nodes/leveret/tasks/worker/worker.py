@@ -44,7 +44,7 @@ from leveret.tasks.workflows.wakeup_consumer import (
     serve_workflows,
 )
 
-from . import control, permits, thread_pool
+from . import control, permits
 from .autoscale import CHECK_INTERVAL_S, Autoscaler, parse_bounds
 from .bootstep_runner import BootstepRunner, run_consumer
 from .crash_journal import CrashJournal, CrashReport
@@ -57,8 +57,8 @@ from .garbage import GarbageCollectorTuner
 from .held_messages import HeldMessages
 from .leases import Leases
 from .poison_tasks import publish_crash_report
-from .pools import PROCESSES, SOLO, THREADS, ExecutionPools
-from .processes import ProcessPool
+from .pools import PROCESSES, SOLO, THREADS, ExecutionPools, thread_pool
+from .pools.processes import ProcessPool
 from .stalls import watch_asyncio_loop, watch_slots
 from .worker_state import WorkerState
 

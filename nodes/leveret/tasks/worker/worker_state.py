@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from leveret.tasks.task import Task
 
     from .pools import ExecutionPools
-    from .processes import ProcessPool
+    from .pools.processes import ProcessPool
 
 
 class WorkerState:

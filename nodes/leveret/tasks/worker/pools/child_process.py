@@ -33,8 +33,8 @@ from leveret.tasks.execution.runner import (
 )
 from leveret.tasks.execution.step_errors import PickledByState, is_step
 from leveret.tasks.protocol.message import CustomEvent, Request
+from leveret.tasks.worker import follow_ups
 
-from . import follow_ups
 from .child_pipe import ChildPipe
 from .portable import dumps_if_plain, portable, portable_error
 

@@ -35,22 +35,11 @@ from leveret.tasks.execution.runner import (
 )
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.task import Task
+from leveret.tasks.worker.autoscale import CONCURRENCY_MAX
 
 from . import greenlets, thread_pool
-from .autoscale import CONCURRENCY_MAX
 from .processes import OnStart, ProcessPool, TimeLimits
 from .solo import MainThreadRunner
-
-__all__ = [
-    "GEVENT",
-    "PREFORK",
-    "PROCESSES",
-    "SOLO",
-    "THREADS",
-    "THREADS_PER_SLOT",
-    "ExecutionPools",
-    "TimeLimits",
-]
 
 THREADS: Final = "threads"
 PROCESSES: Final = "processes"
