@@ -215,6 +215,41 @@ def test_the_only_upward_imports_by_name_are_those_that_the_architecture_lists()
     assert upward == {(lower, one) for lower, higher in UPWARD_IMPORTS.items() for one in higher}
 
 
+def private_names(tree: ast.AST) -> Iterator[str]:
+    """Yield the private methods and attributes that a module defines."""
+    for node in ast.walk(tree):
+        match node:
+            case (
+                ast.FunctionDef(name=found)
+                | ast.AsyncFunctionDef(name=found)
+                | ast.AnnAssign(target=ast.Name(id=found))
+                | ast.Attribute(value=ast.Name(id="self"), attr=found, ctx=ast.Store())
+            ) if found.startswith("_") and not found.endswith("__"):
+                yield found
+
+
+def test_tasks_use_no_private_name_of_the_client() -> None:
+    # Elsewhere, ruff's SLF001 forbids this. It is off in `tasks`, whose modules share private
+    # names with each other. What they need of the client belongs in `client/lowlevel.py`.
+    client, tasks = (
+        {path: ast.parse(path.read_text()) for path in PRODUCT if module(path).startswith(package)}
+        for package in ("leveret.client", "leveret.tasks")
+    )
+    also_in_tasks = {"_parents", "_source", "_task", "_unread", "_waiting"}
+    forbidden = {one for tree in client.values() for one in private_names(tree)} - also_in_tasks
+    tolerated = {"attempt.py", "activation.py", "writer.py"}
+
+    assert [] == [
+        f"{name(path)}:{node.lineno}: {node.attr}"
+        for path, tree in tasks.items()
+        if path.name not in tolerated
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Attribute)
+        and node.attr in forbidden
+        and ast.unparse(node.value) not in {"self", "cls", "super()"}
+    ]
+
+
 def test_the_actor_kernel_imports_trio_and_outcome_alone() -> None:
     paths = [path for path in PRODUCT if "actors" in path.parts]
     foreign = set().union(*map(top_level, paths)) - set(sys.stdlib_module_names)

@@ -236,10 +236,10 @@ def test_parts_that_end_together_call_the_body_once(backend, bodies):
 def test_a_part_is_stored_though_another_worker_ends_the_chord_meanwhile(backend, url, monkeypatch):
     lock = ChordQueue._lock
 
-    def lock_too_late(queue, prefetch):
+    async def lock_too_late(queue, channel, prefetch):
         with connect(url) as connection, connection.channel() as other_worker:
             other_worker.purge_queue(queue.name)
-            deliveries = yield from lock(queue, prefetch)
+            deliveries = await lock(queue, channel, prefetch)
             other_worker.delete_queue(queue.name)
         return deliveries
 

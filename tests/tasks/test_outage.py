@@ -64,15 +64,15 @@ async def test_a_worker_that_starts_meanwhile_waits_for_its_end(autojump_clock):
 def test_a_call_goes_on_when_the_broker_had_no_majority_for_its_queue(
     leveret_blocking_broker, monkeypatch, name
 ):
-    ask, asked = publish_planner.declare_queue_steps, []
+    ask, asked = publish_planner.declare_queue, []
 
-    def refuse_once(queue):
+    def refuse_once(channel, queue):
         asked.append(queue.name)
         if queue.name == name and asked.count(name) == 1:
             raise ConnectionClosed("506 RESOURCE_ERROR", reply_code=506)
-        return ask(queue)
+        return ask(channel, queue)
 
-    monkeypatch.setattr(publish_planner, "declare_queue_steps", refuse_once)
+    monkeypatch.setattr(publish_planner, "declare_queue", refuse_once)
     with farm(leveret_blocking_broker.url) as app:
         app.send_task("add", (2, 3))
 

@@ -33,15 +33,15 @@ CALLS = {
 @pytest.fixture
 def deletions(monkeypatch):
     """A list: for each of its items, the queue is deleted once, right after its declaration."""
-    pending, declare = [], publish_planner.declare_queue_steps
+    pending, declare = [], publish_planner.declare_queue
 
-    def declare_and_delete(queue):
-        declared = yield from declare(queue)
+    async def declare_and_delete(channel, queue):
+        declared = await declare(channel, queue)
         if queue.name == "celery" and pending:
-            yield "delete_queue", {"queue": pending.pop()}
+            await channel.delete_queue(pending.pop())
         return declared
 
-    monkeypatch.setattr(publish_planner, "declare_queue_steps", declare_and_delete)
+    monkeypatch.setattr(publish_planner, "declare_queue", declare_and_delete)
     return pending
 
 

@@ -13,7 +13,7 @@ import trio
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.tasks import App
 from leveret.tasks import Queue as RoutedQueue
-from leveret.tasks.endpoint.operations import run_steps_async
+from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.unique_keys import (
     MARKER_TIMEOUT_S,
     acquire_key,
@@ -165,7 +165,9 @@ async def test_a_key_is_free_when_its_caller_died_before_it_called(
 
     async with leveret_worker(app):
         await app._async_transport.run_operation(
-            acquire_key(key_queue_name(KEY_QUEUE_PREFIX, "feed", "meal"), "of a caller that died")
+            lambda channel: acquire_key(
+                channel, key_queue_name(KEY_QUEUE_PREFIX, "feed", "meal"), "of a caller that died"
+            )
         )
         begun = trio.current_time()
         called = await app.call_async(feed.s("bob"), unique_key="meal")
@@ -183,7 +185,9 @@ async def test_a_task_of_which_the_key_was_taken_over_waits_for_its_turn(
         first = await app.call_async(feed.s("bob"), countdown=20, unique_key="bob")
         # As when its caller had died before it could say that the task has left.
         await app._async_transport.run_operation(
-            release_key(key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob"), first.id)
+            lambda channel: release_key(
+                channel, key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob"), first.id
+            )
         )
         await trio.sleep(15)
         second = await app.call_async(feed.s("bob"), unique_key="bob")
@@ -199,8 +203,12 @@ async def test_a_stale_marker_is_ignored(app, leveret_worker, autojump_clock):
         await first
         second = await app.call_async(feed.s("bob"), unique_key="bob")
         name = key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob")
-        await app._async_transport.run_operation(release_key(name, second.id))
-        await app._async_transport.run_operation(acquire_key(name, second.id))
+        await app._async_transport.run_operation(
+            lambda channel: release_key(channel, name, second.id)
+        )
+        await app._async_transport.run_operation(
+            lambda channel: acquire_key(channel, name, second.id)
+        )
         await app._async_transport.send(marker_batch(name, first.id, 60_000))
         await app._async_transport.send(marker_batch(name, second.id, 60_000))
         assert second == await app.call_async(feed.s("bob"), unique_key="bob")
@@ -211,12 +219,14 @@ async def test_a_worker_that_stalls_while_it_removes_a_marker_keeps_its_key(
 ):
     async with leveret_worker(app):
         transport, key = app._async_transport, key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob")
-        await transport.run_operation(acquire_key(key, "first"))
+        await transport.run_operation(lambda channel: acquire_key(channel, key, "first"))
         for _ in range(2):
             await transport.send(marker_batch(key, "first", 60_000))
         async with transport.connection.channel() as stalled:
-            await run_steps_async(remove_late_marker(key, "first", 60_000), stalled)
-            assert "first" == await transport.run_operation(acquire_key(key, "second"))
+            await remove_late_marker(OperationChannel(stalled), key, "first", 60_000)
+            assert "first" == await transport.run_operation(
+                lambda channel: acquire_key(channel, key, "second")
+            )
 
 
 async def test_the_owner_of_a_key_is_not_read_from_the_text_of_a_refusal(
@@ -327,7 +337,9 @@ async def test_callers_behind_one_that_died_call_one_task(app, leveret_broker, a
     app.conf.broker_url = leveret_broker.url
     async with app.open() as link:
         await link.run_operation(
-            acquire_key(key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob"), "of a caller that died")
+            lambda channel: acquire_key(
+                channel, key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob"), "of a caller that died"
+            )
         )
         async with trio.open_nursery() as nursery:
             for _ in range(10):

@@ -4,8 +4,6 @@ A message that the destination doesn't take stays here, unacknowledged, and is s
 delay. It isn't requeued, because that would use up the source queue's delivery limit.
 """
 
-# ruff: noqa: SLF001 - the client's public calls would decode and encode every message again
-
 from __future__ import annotations
 
 import math
@@ -19,6 +17,7 @@ import trio
 from leveret.actors.pacing import STEP_WORK_MAX
 from leveret.amqp import spec
 from leveret.broker.publishing.batch import LINK_PREFIX
+from leveret.client import lowlevel
 from leveret.client.errors import (
     ChannelClosed,
     ClientError,
@@ -145,7 +144,7 @@ class Forwarder:
         """Publish on this channel from now on. The previous channel must be closed."""
         self._can_renumber = has_capability(connection, "publisher_renumbering")
         self._channel, self._next_number = channel, None
-        self._header_bytes_max = connection._core.wire.payload_max
+        self._header_bytes_max = lowlevel.connection_core(connection).wire.payload_max
 
     def send(self) -> float:
         """Send the messages that are due. Return the time at which to call again."""
@@ -208,7 +207,7 @@ class Forwarder:
             self._can_renumber and transfer.position is not None and not self._acks_early
         )
         if self._acks_early and not message.is_settled:
-            message._ack()
+            lowlevel.ack_nowait(message)
 
     def _announce_number(self, channel: ChannelCore, source: str, sequence: int) -> None:
         """Make the next message's number depend only on its position at the source.
@@ -248,7 +247,7 @@ class Forwarder:
     def _finish(self, transfer: Transfer) -> None:
         del self.unfinished[transfer]
         if not transfer.message.is_settled:
-            transfer.message._ack()
+            lowlevel.ack_nowait(transfer.message)
         self._status.forwarded += 1
         self._in_flight_max += 1
         if self._status.reason:

@@ -1,7 +1,5 @@
 """The base class of all links: connects both ends, forwards messages, and retries after errors."""
 
-# ruff: noqa: SLF001 - the client's public calls would decode and encode every message again
-
 from __future__ import annotations
 
 import logging
@@ -23,8 +21,9 @@ from leveret.broker.queues.replicated.message_attributes import read_delay_or_no
 from leveret.broker.routing.delays import DELAY_HEADER
 from leveret.broker.vhost_ids import add_vhost_id_command, find_vhost_id
 from leveret.catalog.catalog import CatalogError
-from leveret.client import Connection, sockets
+from leveret.client import Connection, lowlevel, sockets
 from leveret.client.errors import ClientError, NotFound
+from leveret.client.loops import current_loop
 from leveret.client.reconnect import FIRST_HURRIED_GREETING_S, SHORT_SESSION_S, Backoff
 
 from .forwarder import Forwarder, Output, Transfer, has_capability
@@ -314,8 +313,8 @@ class Link:
                 )
                 if replaces:
                     self._login_count += 1
-                    connection._core.failover_id = self._position_header
-                    connection._core.login_count = self._login_count
+                    lowlevel.connection_core(connection).failover_id = self._position_header
+                    lowlevel.connection_core(connection).login_count = self._login_count
                 try:
                     await stack.enter_async_context(connection)
                     _check(connection)
@@ -362,7 +361,9 @@ class Link:
                     acks_early=self._acks_early,
                 )
                 async with connection.channel(confirms=False) as channel:
-                    step = partial(self._consume, connection, channel._core, source, forwarder)
+                    step = partial(
+                        self._consume, connection, lowlevel.channel_core(channel), source, forwarder
+                    )
                     try:
                         while not (self.is_stopping or self.is_complete):
                             try:
@@ -371,7 +372,7 @@ class Link:
                                 raise
                             except LinkFailed as error:
                                 await self._back_off(str(error))
-                                _check(connection, channel._core)
+                                _check(connection, lowlevel.channel_core(channel))
                     finally:
                         self._inbox.clear()
                         self._consumer, self.status.pending = None, 0
@@ -387,8 +388,10 @@ class Link:
                 while not (self.is_stopping or self.is_complete):
                     await self.prepare_destination(connection)
                     async with connection.channel() as channel:
-                        forwarder.attach(connection, channel._core)
-                        await self._forward(connection, channel._core, forwarder, step)
+                        forwarder.attach(connection, lowlevel.channel_core(channel))
+                        await self._forward(
+                            connection, lowlevel.channel_core(channel), forwarder, step
+                        )
 
     async def _forward(
         self,
@@ -446,7 +449,7 @@ class Link:
                 header = _with_delay_elapsed(header)
             position = self.position_of(message, position)
             if (output := self.build_output(message, header)) is None:
-                message._ack()
+                lowlevel.ack_nowait(message)
             else:
                 forwarder.add(Transfer(message, output, position))
         self.status.pending = len(forwarder.unfinished)
@@ -463,7 +466,7 @@ class Link:
                 tag=source.tag,
             )
             consumer.on_message = self._inbox.append
-            await connection._loop.wait_for(consumer.started)
+            await current_loop().wait_for(consumer.started)
             self.wake()
         if consumer is not None:
             consumer.notify = self.wake
@@ -517,12 +520,14 @@ def _with_delay_elapsed(header: bytes) -> bytes:
 
 def _check(connection: Connection, channel: ChannelCore | None = None) -> None:
     """Raise `ClientError` if a connection or channel is of no more use."""
-    connection._core.check_open()
+    lowlevel.connection_core(connection).check_open()
     if channel is not None:
         channel.check_open()
     if is_cut_off(connection.blocked):
         error = ClientError(str(connection.blocked))
-        connection._core.close_with_error(error)  # such a node is slow to confirm a close
+        lowlevel.connection_core(connection).close_with_error(
+            error
+        )  # such a node is slow to confirm a close
         raise error
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
+from leveret.client import lowlevel
 from leveret.client.errors import ClientError
 
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ class _Shared:
             return True
         if isinstance(self.result, Exception):
             return False
-        core = self.result.connection._core  # noqa: SLF001 - the client has no public call for it
+        core = lowlevel.connection_core(self.result.connection)
         channels = (core.wire.protocol.channel_max or CHANNELS_MAX) - 1
         return core.is_ready and self.link_count < max(channels // CHANNELS_PER_LINK, 1)
 

@@ -20,6 +20,7 @@ from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.messages import GetCounts
 from leveret.broker.stream_arguments import OFFSET_ARGUMENT
 from leveret.catalog.commands import ClearParameter, SetParameter
+from leveret.client import lowlevel
 from leveret.client.errors import ChannelClosed, ClientError, NotFound
 
 from . import SHOVEL, SHOVEL_PROGRESS
@@ -245,7 +246,7 @@ class Shovel(Link):
             # A later offset means that retention has removed the message.
             if found.is_at_same_message(bookmark):
                 if bookmark.is_forwarded:
-                    message._ack()  # noqa: SLF001 - as in `Link`
+                    lowlevel.ack_nowait(message)
                     self.status.stream_offset = found.offset
                     return False
             elif found.offset <= bookmark.offset:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 from uuid import uuid4
 
@@ -347,7 +348,7 @@ class Control:
                                 break
                 count += channel.purge_queue(queue.name)
         for key, id_ in keys.items():
-            self.app.link.run_operation(release_key(key, id_))
+            self.app.link.run_operation(partial(release_key, key=key, id_=id_))
         return count
 
     discard_all = purge

@@ -42,8 +42,8 @@ from leveret.tasks.calls.chord_queue import (
 )
 from leveret.tasks.calls.planner import chord_parts_queue
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
-from leveret.tasks.endpoint.operations import Operation
-from leveret.tasks.endpoint.publish_planner import declare_once_steps, declare_stream_steps
+from leveret.tasks.endpoint.operations import Operation, OperationChannel
+from leveret.tasks.endpoint.publish_planner import declare_once, declare_stream
 from leveret.tasks.endpoint.result_cache import SAVED, describe_run
 from leveret.tasks.endpoint.result_queue import stream_queue
 from leveret.tasks.endpoint.result_store import (
@@ -161,20 +161,24 @@ class LeveretBackend(KeyValueStoreBackend):
             self._urls = urls
         return _shared_transport(self._urls)
 
-    def _run(self, steps: Callable[[], Operation[T]], stream: str = RESULT_STREAM) -> T:
+    def _run(self, operation: Operation[T], stream: str = RESULT_STREAM) -> T:
         """Run an operation that needs `stream`, and create the stream if it is missing."""
         with _celery_errors():
-            return self._transport.run_on_idle_channel(partial(self._with_stream, steps, stream))
+            return self._transport.run_on_idle_channel(
+                partial(self._with_stream, operation, stream)
+            )
 
-    def _with_stream(self, steps: Callable[[], Operation[T]], stream: str) -> Operation[T]:
+    async def _with_stream(
+        self, operation: Operation[T], stream: str, channel: OperationChannel
+    ) -> T:
         try:
-            return (yield from steps())
+            return await operation(channel)
         except (NotFound, Unroutable):
             retention_s = self.expires if stream == RESULT_STREAM else CHORD_STREAM_RETENTION_S
-            yield from declare_stream_steps(stream_queue(stream, retention_s))
+            await declare_stream(channel, stream_queue(stream, retention_s))
         if self._transport.has_stream_index:
-            yield from start_index(stream)
-        return (yield from steps())
+            await start_index(channel, stream)
+        return await operation(channel)
 
     # Storing
 
@@ -201,10 +205,11 @@ class LeveretBackend(KeyValueStoreBackend):
         if self.expires:
             headers[EXPIRY_HEADER] = time.time() + self.expires
         properties = state_properties(task_id, state, content_type, encoding, headers)
-        message = {"body": ensure_bytes(body), "properties": properties, "mandatory": True}
 
-        def publish() -> Operation[None]:
-            yield "publish", {"routing_key": RESULT_STREAM, **message}
+        async def publish(channel: OperationChannel) -> None:
+            await channel.publish(
+                ensure_bytes(body), RESULT_STREAM, properties=properties, mandatory=True
+            )
 
         while True:
             try:
@@ -222,13 +227,15 @@ class LeveretBackend(KeyValueStoreBackend):
         self._store_result(bytes_to_str(key), bytes_to_str(value), SAVED)
 
     def delete(self, key: bytes | str) -> None:
-        self._run(partial(delete_key, bytes_to_str(key)))
+        self._run(lambda channel: delete_key(channel, bytes_to_str(key)))
 
     # Reading
 
     def _read(self, ids: Sequence[str], *, newest: bool) -> StoredMessages:
         has_index = self._transport.has_stream_index
-        return self._run(partial(read_stored, ids, has_index=has_index, newest=newest))
+        return self._run(
+            lambda channel: read_stored(channel, ids, has_index=has_index, newest=newest)
+        )
 
     def _loads(self, message: BaseMessage | Part) -> Any:
         properties = message.properties
@@ -294,15 +301,15 @@ class LeveretBackend(KeyValueStoreBackend):
         """
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         wanted, transport = set(ids), self._transport
-        read = partial(read_stored, ids, has_index=transport.has_stream_index, cancels=False)
+        read = partial(read_stored, keys=ids, has_index=transport.has_stream_index, cancels=False)
         while True:
-            steps = partial(
+            operation = partial(
                 self._with_stream, partial(read, newest=not with_history), RESULT_STREAM
             )
             # If the stream is deleted, start again. If the broker is unreachable, that read fails.
             with (
                 _celery_errors(),
-                transport.watch(steps) as (stored, receive),
+                transport.watch(operation) as (stored, receive),
                 suppress(exceptions.OperationalError),
             ):
                 for id_, current in self._current_metas(stored).items():
@@ -454,7 +461,9 @@ class LeveretBackend(KeyValueStoreBackend):
                     "contains groups, so the results would be mixed up. Give each task its own ID"
                 )
         expires_s = self.expires and max(self.expires, CHORD_EXPIRY_MIN_S)
-        self._run(partial(declare_once_steps, chord_parts_queue(group_id, None, expires_s)))
+        self._run(
+            lambda channel: declare_once(channel, chord_parts_queue(group_id, None, expires_s))
+        )
         self._store_layout(group_id, nesting=nesting)
         if isinstance(body, dict):
             body[HAS_LAYOUT_FIELD] = True
@@ -465,7 +474,7 @@ class LeveretBackend(KeyValueStoreBackend):
 
     def _store_layout(self, group_id: str, **layout: object) -> None:
         queue = ChordQueue(self._transport, group_id)
-        self._run(partial(queue.store_layout, **layout), CHORD_STREAM)
+        self._run(lambda channel: queue.store_layout(channel, **layout), CHORD_STREAM)
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         task = self.app.current_worker_task
@@ -484,12 +493,12 @@ class LeveretBackend(KeyValueStoreBackend):
         if has_failed and size:  # as Leveret's workers do for the chords that Leveret starts
             fail = partial(self._fail_for_dependency, request, request.id, result)
             with _celery_errors():
-                self._transport.run_operation(queue.fail(fail))
+                self._transport.run_operation(lambda channel: queue.fail(channel, fail))
             return
         content_type, encoding, body = self._encode(self.encode_result(result, state))
         part = make_part(request, content_type, encoding, ensure_bytes(body), has_failed=has_failed)
         handlers = partial(self._send_body, request), partial(self._fail_body, request)
-        self._run(partial(queue.submit, part, request.chord, *handlers))
+        self._run(lambda channel: queue.submit(channel, part, request.chord, *handlers))
 
     def _send_body(self, request: Any, header: CompleteHeader) -> None:
         if (failed := header.failed_part) is not None:

@@ -24,7 +24,7 @@ from uuid import NAMESPACE_OID, uuid5
 import trio
 
 from leveret.amqp.system_queues import system_mark
-from leveret.client import ClientError
+from leveret.client import ClientError, lowlevel
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import BEAT_QUEUE_PREFIX, RESULT_STREAM
@@ -542,7 +542,9 @@ class Beat:
             else None
         )
         if key is not None and (
-            holder := await transport.run_operation(unique_keys.acquire_key(key.name, id_))
+            holder := await transport.run_operation(
+                lambda channel: unique_keys.acquire_key(channel, key.name, id_)
+            )
         ):
             log.info(
                 "skipped the periodic task %s, because task %s has the same unique key and has "
@@ -571,7 +573,7 @@ async def _consume_alone(channel: Channel, queue: Queue) -> Deliveries:
     while (await declare_bound_queue(channel, queue)).consumer_count:  # noqa: ASYNC110 - no event
         await trio.sleep(RETAKE_INTERVAL_S)
     deliveries = channel.consume(queue.name, prefetch=0, arguments=NO_TIMEOUT_CONSUMER_ARGUMENTS)
-    await deliveries._start_consumer(is_resumable=False)
+    await lowlevel.start_consumer(deliveries, is_resumable=False)
     return deliveries
 
 

@@ -9,7 +9,7 @@ import trio
 
 from leveret.amqp.errors import IN_EXCLUSIVE_USE
 from leveret.amqp.spec import CONNECTION_FORCED
-from leveret.client import ClientError, ConnectionClosed, ConnectionLost
+from leveret.client import ClientError, ConnectionClosed, ConnectionLost, lowlevel
 from leveret.client.errors import is_transient
 from leveret.tasks.endpoint.async_transport import RETRY_DELAY_S, is_closed
 
@@ -40,7 +40,7 @@ async def hold_lock(
             await transport.declare(lock)
             async with transport.connection.channel() as channel:
                 deliveries = channel.consume(lock.name, exclusive=True)
-                await deliveries._start_consumer(is_resumable=False)
+                await lowlevel.start_consumer(deliveries, is_resumable=False)
                 retakes_left = RETAKES_MAX
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(serve)

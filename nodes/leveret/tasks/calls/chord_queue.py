@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from leveret.client import (
     AccessRefused,
@@ -30,8 +30,9 @@ from leveret.client import (
     PublishRefused,
     Unroutable,
 )
+from leveret.client.outcomes import completed
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, CHORD_STREAM
-from leveret.tasks.endpoint.operations import CONSUME_STEP, RECEIVE_STEP, SLEEP_STEP, Operation
+from leveret.tasks.endpoint.operations import AnyDeliveries, AnyMessage, Operation, OperationChannel
 from leveret.tasks.endpoint.result_store import delete_key, read_stored
 
 from .planner import MULTI_PART_HEADER
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 
+T = TypeVar("T")
 CHORD_STREAM_RETENTION_S: Final = 30 * 86_400
 HAS_LAYOUT_FIELD: Final = "has_layout"
 """Marks the body of a chord whose layout was stored before its first task was sent. Earlier
@@ -141,7 +143,7 @@ def _nest(ids: list[Any], values: Mapping[Any, Any]) -> list[Any]:
 
 @dataclass(frozen=True)
 class ChordQueue:
-    """The queue of one chord. Its methods return operations for `transport`."""
+    """The queue of one chord. Its methods are operations, and their callbacks may be async."""
 
     transport: BlockingTransport | AsyncTransport
     group_id: str
@@ -150,13 +152,14 @@ class ChordQueue:
     def name(self) -> str:
         return f"{CHORD_QUEUE_PREFIX}{self.group_id}"
 
-    def submit(
+    async def submit(
         self,
+        channel: OperationChannel,
         own: Part,
         body: Mapping[str, Any],
         on_complete: Callable[[CompleteHeader], object],
         on_lost: Callable[[str], object],
-    ) -> Operation[None]:
+    ) -> None:
         """Publish a part. If it is the last one, call `on_complete` and delete the queue.
 
         body: the signature of the chord's body.
@@ -165,89 +168,98 @@ class ChordQueue:
         size = body.get("chord_size")  # None if Celery has started the chord
         while True:
             try:
-                yield from self._publish(own)
+                await self._publish(channel, own)
             except Unroutable:
                 return  # the body was sent, or a part has failed
             except PublishRefused:
-                if size is not None:
-                    steps = self._complete_with(own, size, on_complete)
-                    if (yield self.transport.run_operation, {"steps": steps}):
-                        return
-                yield SLEEP_STEP, {"seconds": RETRY_DELAY_S}
+                if size is not None and await self._on_new_channel(
+                    lambda new: self._complete_with(new, own, size, on_complete)
+                ):
+                    return
+                await channel.sleep(RETRY_DELAY_S)
             else:
                 break
         if size is not None:
             return
-        length = yield from self._length()
+        length = await self._length(channel)
         if length is None or length < body.get(SIZE_MIN_FIELD, {}).get(self.group_id, 0):
             return
-        layout = yield from self._read_layout()
+        layout = await self._read_layout(channel)
         if "size" in layout:  # otherwise the last task hasn't been sent yet
-            yield from self._complete_if_full(layout, length, on_complete)
+            await self._complete_if_full(channel, layout, length, on_complete)
         elif not layout and body.get(HAS_LAYOUT_FIELD):
             reason = (
                 f"the chord {self.group_id} cannot finish, because the stream {CHORD_STREAM}, "
                 "which held its size, was purged or deleted. Start the chord again"
             )
-            yield self.transport.run_operation, {"steps": self.fail(partial(on_lost, reason))}
+            await self._on_new_channel(lambda new: self.fail(new, partial(on_lost, reason)))
 
-    def fail(self, on_first_failure: Callable[[], object]) -> Operation[None]:
+    async def fail(self, channel: OperationChannel, on_first_failure: Callable[[], object]) -> None:
         """Abort the chord after a part has failed, by deleting its queue.
 
         on_first_failure: called only by the first part that fails.
         """
         while True:
             try:
-                deliveries = yield from self._lock(prefetch=1)
+                deliveries = await self._lock(channel, prefetch=1)
             except NotFound:
                 return  # another part has ended it
             except AccessRefused:
-                yield SLEEP_STEP, {"seconds": RETRY_DELAY_S}
+                await channel.sleep(RETRY_DELAY_S)
             else:
                 break
-        yield on_first_failure, {}
-        yield "delete_queue", {"queue": self.name}  # while we still consume it exclusively
-        yield deliveries.cancel, {}
+        await completed(on_first_failure())
+        await channel.delete_queue(self.name)  # while we still consume it exclusively
+        await channel.cancel(deliveries)
 
-    def _publish(self, part: Part) -> Operation[None]:
-        options = {"body": part.body, "properties": part.properties, "mandatory": True}
-        yield "publish", {"routing_key": self.name, **options}
+    async def _on_new_channel(self, operation: Operation[T]) -> T:
+        """Run an operation on its own channel, whose closing returns the parts that were read."""
+        return await completed(self.transport.run_operation(operation))
 
-    def _length(self) -> Operation[int | None]:
+    async def _publish(self, channel: OperationChannel, part: Part) -> None:
+        await channel.publish(part.body, self.name, properties=part.properties, mandatory=True)
+
+    async def _length(self, channel: OperationChannel) -> int | None:
         """Return the number of parts that no worker is reading, or None if the chord has ended."""
         try:
-            queue = yield "declare_queue", {"name": self.name, "passive": True}
+            queue = await channel.declare_queue(self.name, passive=True)
         except NotFound:
             return None
-        return int(queue.message_count)
+        return queue.message_count
 
-    def _lock(self, prefetch: int) -> Operation[Any]:
-        return (yield CONSUME_STEP, {"queue": self.name, "exclusive": True, "prefetch": prefetch})
+    async def _lock(self, channel: OperationChannel, prefetch: int) -> AnyDeliveries:
+        return await channel.consume(self.name, exclusive=True, prefetch=prefetch)
 
-    def _read(self, length: int) -> Operation[tuple[Any, list[Any]]]:
+    async def _read(
+        self, channel: OperationChannel, length: int
+    ) -> tuple[AnyDeliveries, list[AnyMessage]]:
         """Lock the queue, and return the consumer and the messages. They stay unacknowledged."""
-        deliveries, messages = (yield from self._lock(prefetch=0)), list[Any]()
+        deliveries, messages = await self._lock(channel, prefetch=0), list[AnyMessage]()
         while len(messages) < length:
-            message = yield RECEIVE_STEP, {"deliveries": deliveries, "timeout_s": PART_TIMEOUT_S}
+            message = await channel.receive(deliveries, PART_TIMEOUT_S)
             if message is None:
                 break
             messages.append(message)
         return deliveries, messages
 
-    def _delete(self, deliveries: Any) -> Operation[None]:
-        yield deliveries.cancel, {}  # the parts stay unacknowledged, so nobody else gets them
-        yield "delete_queue", {"queue": self.name}
+    async def _delete(self, channel: OperationChannel, deliveries: AnyDeliveries) -> None:
+        await channel.cancel(deliveries)  # nobody else gets the unacknowledged parts
+        await channel.delete_queue(self.name)
 
     # Chords that Leveret has started
 
-    def _complete_with(
-        self, own: Part, size: int, on_complete: Callable[[CompleteHeader], object]
-    ) -> Operation[bool]:
+    async def _complete_with(
+        self,
+        channel: OperationChannel,
+        own: Part,
+        size: int,
+        on_complete: Callable[[CompleteHeader], object],
+    ) -> bool:
         """Complete the chord if the queue has all other parts. Return whether it is finished."""
-        if (length := (yield from self._length())) is None:
+        if (length := await self._length(channel)) is None:
             return True
         try:
-            deliveries, messages = yield from self._read(length)
+            deliveries, messages = await self._read(channel, length)
         except NotFound:
             return True
         except _LOCK_ERRORS:
@@ -262,47 +274,49 @@ class ChordQueue:
             # A duplicate from a task that ran twice takes up the slot of a missing part, so drop
             # it. If it is a redelivery after a reconnect, this ack has no effect.
             for message in duplicates:
-                yield message.ack, {}
-            yield deliveries.cancel, {}
+                await channel.ack(message)
+            await channel.cancel(deliveries)
             return False
-        yield on_complete, {"header": CompleteHeader([parts[index] for index in sorted(parts)])}
-        yield from self._delete(deliveries)
+        await completed(on_complete(CompleteHeader([parts[index] for index in sorted(parts)])))
+        await self._delete(channel, deliveries)
         return True
 
     # Chords that Celery has started
 
-    def store_layout(self, **layout: object) -> Operation[None]:
+    async def store_layout(self, channel: OperationChannel, **layout: object) -> None:
         """Store the chord's `size`, or the `nesting` of its header."""
         properties = Properties(correlation_id=self.group_id, delivery_mode=2)
-        options = {"body": json.dumps(layout).encode(), "properties": properties, "mandatory": True}
-        yield "publish", {"routing_key": CHORD_STREAM, **options}
+        await channel.publish(
+            json.dumps(layout).encode(), CHORD_STREAM, properties=properties, mandatory=True
+        )
 
-    def add_part(self) -> Operation[None]:
+    async def add_part(self, channel: OperationChannel) -> None:
         """Make the chord wait for one more part."""
         try:
-            yield from self._publish(
-                Part(Properties(delivery_mode=2, headers={ADDED_HEADER: True}), b"")
+            await self._publish(
+                channel, Part(Properties(delivery_mode=2, headers={ADDED_HEADER: True}), b"")
             )
         except Unroutable:
             return  # the chord has failed
 
-    def _read_layout(self) -> Operation[dict[str, Any]]:
+    async def _read_layout(self, channel: OperationChannel) -> dict[str, Any]:
         layout: dict[str, Any] = {}
         has_index = self.transport.has_stream_index
         with suppress(NotFound):  # no layout has ever been stored
-            stored = yield from read_stored(
-                [self.group_id], has_index=has_index, stream=CHORD_STREAM
+            stored = await read_stored(
+                channel, [self.group_id], has_index=has_index, stream=CHORD_STREAM
             )
             for message in stored.by_key.get(self.group_id, ()):
                 layout |= json.loads(message.body)
         return layout
 
-    def _complete_if_full(
+    async def _complete_if_full(
         self,
+        channel: OperationChannel,
         layout: Mapping[str, Any],
         length: int | None,
         on_complete: Callable[[CompleteHeader], object],
-    ) -> Operation[None]:
+    ) -> None:
         """Complete the chord if the queue has all its parts.
 
         While a worker reads the parts, the queue looks shorter to the others, so they return. If
@@ -312,29 +326,36 @@ class ChordQueue:
         while length is not None and checks < REQUEUE_CHECKS_MAX:
             if length == read_count or (not read_count and length < layout["size"]):
                 return
-            count = 0
+            count: int | None = 0
             if length > read_count:
-                steps = self._complete_from_queue(layout, length, on_complete)
-                count = yield self.transport.run_operation, {"steps": steps}
-                if count is None:
-                    return
+                count = await self._on_new_channel(
+                    partial(
+                        self._complete_from_queue,
+                        layout=layout,
+                        length=length,
+                        on_complete=on_complete,
+                    )
+                )
             else:
                 checks += 1
+            if count is None:
+                return
             if count > read_count:
                 read_count, checks = count, 0
             else:
-                yield SLEEP_STEP, {"seconds": RETRY_DELAY_S}
-            length = yield from self._length()
+                await channel.sleep(RETRY_DELAY_S)
+            length = await self._length(channel)
 
-    def _complete_from_queue(
+    async def _complete_from_queue(
         self,
+        channel: OperationChannel,
         layout: Mapping[str, Any],
         length: int,
         on_complete: Callable[[CompleteHeader], object],
-    ) -> Operation[int | None]:
+    ) -> int | None:
         """Complete the chord and return None, or else return how many messages were read."""
         try:
-            deliveries, messages = yield from self._read(length)
+            deliveries, messages = await self._read(channel, length)
         except NotFound:
             return None
         except _LOCK_ERRORS:
@@ -349,10 +370,10 @@ class ChordQueue:
             else:  # several tasks may have the same ID, and an added task has no index of its own
                 parts[part.headers.get(TASK_ID_HEADER), part.position] = part
         if len(parts) < size:
-            yield deliveries.cancel, {}
+            await channel.cancel(deliveries)
             return len(messages)
         in_order = sorted(parts.values(), key=lambda part: part.position)
-        yield on_complete, {"header": CompleteHeader(in_order, layout.get("nesting"))}
-        yield from self._delete(deliveries)
-        yield from delete_key(self.group_id, CHORD_STREAM)
+        await completed(on_complete(CompleteHeader(in_order, layout.get("nesting"))))
+        await self._delete(channel, deliveries)
+        await delete_key(channel, self.group_id, CHORD_STREAM)
         return None

@@ -36,7 +36,9 @@ from leveret.tasks.runtime.runnable import RunnableTask
 
 if TYPE_CHECKING:
     from leveret.tasks.endpoint.batch import OutgoingBatch
-    from leveret.tasks.endpoint.operations import KeyOperation
+    from leveret.tasks.endpoint.operations import (
+        OperationChannel,
+    )
     from leveret.tasks.result import AnyResult, AsyncResult
     from leveret.tasks.signature import Signature, SignatureApp
 
@@ -75,13 +77,13 @@ def send_unique(
         DuplicateTaskError: the key is held, and `raise_on_duplicate` is set.
     """
     with _Claim(app, key) as claim:
-        if (holder := app._run_operation(claim.acquire())) is not None:
+        if (holder := app._run_operation(claim.acquire)) is not None:
             return handle_duplicate(app, result, key, holder)
         try:
             app._send(batch)
         except OperationalError as error:
             if _is_refusal(error):
-                app._run_operation(claim.release())
+                app._run_operation(claim.release)
             raise
         claim.is_sent = True
         with suppress(OperationalError):  # the task is sent, and its worker verifies the key
@@ -94,14 +96,14 @@ async def send_unique_async(
 ) -> AnyResult:
     """Send a task if its unique key is free. This is the async version of `send_unique`."""
     with _Claim(app, key) as claim:
-        holder = await app._run_operation_async(claim.acquire(), must_finish=True)
+        holder = await app._run_operation_async(claim.acquire, must_finish=True)
         if holder is not None:
             return handle_duplicate(app, result, key, holder)
         try:
             await app._send_async(batch)
         except OperationalError as error:
             if _is_refusal(error):
-                await app._run_operation_async(claim.release(), must_finish=True)
+                await app._run_operation_async(claim.release, must_finish=True)
             raise
         claim.is_sent = True
         with suppress(OperationalError):
@@ -126,26 +128,24 @@ class _Claim:
             return
         if isinstance(error, OperationalError):
             return  # the broker is away, or the key is released already
-        self._app._start_operation(self._mark_as_sent() if self.is_sent else self.release())
+        self._app._start_operation(self._mark_as_sent if self.is_sent else self.release)
 
-    def acquire(self) -> KeyOperation:
-        holder = yield from acquire_key(self._key.name, self._key.task_id)
+    async def acquire(self, channel: OperationChannel) -> str | None:
+        holder = await acquire_key(channel, self._key.name, self._key.task_id)
         try:
             self._is_held.set_result(holder is None)
         except InvalidStateError:
             if holder is None:
-                yield from self.release()
+                await self.release(channel)
         return holder
 
-    def release(self) -> KeyOperation:
+    async def release(self, channel: OperationChannel) -> None:
         # The task may have been sent after all. Its worker marks the key when the task starts.
-        return release_key(self._key.name, self._key.task_id, unless_marked=True)
+        await release_key(channel, self._key.name, self._key.task_id, unless_marked=True)
 
-    def _mark_as_sent(self) -> KeyOperation:
+    async def _mark_as_sent(self, channel: OperationChannel) -> None:
         (marker,) = self._key.sent_marker_batch().messages
-        options = {"routing_key": marker.routing_key, "properties": marker.properties}
-        yield "publish", {"body": marker.body, **options}
-        return None
+        await channel.publish(marker.body, marker.routing_key, properties=marker.properties)
 
 
 def _is_refusal(error: OperationalError) -> bool:

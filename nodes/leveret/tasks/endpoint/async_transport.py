@@ -25,6 +25,7 @@ from leveret.client import (
 from leveret.client.core import stream_keys
 from leveret.client.core.connection import State
 from leveret.client.loops import current_loop
+from leveret.client.lowlevel import connection_core, open_nowait
 from leveret.client.reconnect import Backoff
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.exceptions import OperationalError
@@ -33,11 +34,11 @@ from leveret.tasks.protocol.message import RESENT_HEADER
 from .async_bridge import await_future
 from .background import BackgroundTasks
 from .direct_reply import DirectReplyReceiver
-from .operations import run_steps_async
+from .operations import OperationChannel
 from .publish_planner import (
     PublishPlanner,
-    declare_queue_steps,
-    declare_result_queue_steps,
+    declare_queue,
+    declare_result_queue,
     is_mandatory,
     publish_error,
 )
@@ -60,7 +61,7 @@ if TYPE_CHECKING:
     from leveret.tasks.routing import Queue
 
     from .batch import OutgoingBatch, OutgoingMessage
-    from .operations import KeyOperation, Operation
+    from .operations import Operation
     from .result_queue import ResultQueue
 
     Connect = Callable[..., AbstractAsyncContextManager[Connection]]
@@ -76,12 +77,12 @@ RETRY_DELAY_MAX_S: Final = 30.0
 
 async def declare_bound_queue(channel: Channel, queue: Queue) -> DeclaredQueue:
     """Declare a queue with its exchanges and bindings, as Celery does."""
-    return await run_steps_async(declare_queue_steps(queue), channel)
+    return await declare_queue(OperationChannel(channel), queue)
 
 
 def is_closed(connection: Connection) -> bool:
     """Return whether a connection is closed permanently, and isn't just reconnecting."""
-    return connection._core.state is State.CLOSED
+    return connection_core(connection).state is State.CLOSED
 
 
 def retry_backoff(last_s: float = RETRY_DELAY_S) -> Backoff:
@@ -183,42 +184,41 @@ class AsyncTransport:
         """Whether the node knows keyed streams."""
         return stream_keys.SERVER_PROPERTY in self.connection.server_properties
 
-    async def run_operation(self, steps: Operation[T]) -> T:
+    async def run_operation(self, operation: Operation[T]) -> T:
         """Run a multi-step operation on a new channel, and return its result.
 
         Raises:
             ClientError: the operation failed.
         """
         channel = self.connection.channel()
-        channel._open_nowait()  # shares a round trip with the first step
+        open_nowait(channel)
         try:
-            return await run_steps_async(steps, channel)
+            return await operation(OperationChannel(channel))
         finally:
             await channel.close()
 
-    async def run_operation_with_timeout(self, steps: KeyOperation, timeout_s: float) -> str | None:
+    async def run_operation_with_timeout(self, operation: Operation[T], timeout_s: float) -> T:
         """Run a multi-step operation within `timeout_s`, and return its result.
 
         Raises:
             OperationalError: the operation failed or timed out.
         """
         with self._publish_timeout(timeout_s):
-            return await self.run_operation(steps)
-        return None
+            return await self.run_operation(operation)
 
-    async def run_until_done(self, steps: Callable[[], Operation[None]]) -> None:
+    async def run_until_done(self, operation: Operation[None]) -> None:
         """Run an operation that waits for results, and repeat it after a loss of the connection.
 
         Raises:
             OperationalError: the operation failed.
         """
         try:
-            await retry_until_quorum(self.connection, lambda: self.run_operation(steps()))
+            await retry_until_quorum(self.connection, lambda: self.run_operation(operation))
         except ClientError as error:
             raise _results_error(error) from error
 
     def start_unattended(
-        self, steps: KeyOperation, timeout_s: float, *, must_finish: bool = False
+        self, operation: Operation[None], timeout_s: float, *, must_finish: bool = False
     ) -> None:
         """Start an operation whose outcome nobody waits for, and log its failure.
 
@@ -227,7 +227,7 @@ class AsyncTransport:
 
         async def run() -> None:
             try:
-                await self.run_operation_with_timeout(steps, timeout_s)
+                await self.run_operation_with_timeout(operation, timeout_s)
             except OperationalError as error:
                 level = logging.WARNING if must_finish else logging.DEBUG
                 reason = error.__cause__ or error
@@ -240,11 +240,11 @@ class AsyncTransport:
 
     async def declare(self, queue: Queue) -> None:
         """Declare a queue, unless this transport has already declared it."""
-        for steps in self._planner.queue_declarations(queue):
-            await self._declare(steps)
+        for operation in self._planner.queue_declarations(queue):
+            await self._declare(operation)
 
-    async def _declare(self, steps: Callable[[], Operation[object]]) -> None:
-        await retry_until_quorum(self.connection, lambda: run_steps_async(steps(), self.channel))
+    async def _declare(self, operation: Operation[object]) -> None:
+        await retry_until_quorum(self.connection, lambda: operation(OperationChannel(self.channel)))
 
     def forget_declaration(self, queue: Queue) -> None:
         """Forget that a queue was declared, so that its next use declares it again."""
@@ -264,7 +264,7 @@ class AsyncTransport:
         publish = partial(self._publish, channel or self.channel)
         for _ in batch.step_through_chunks():
             try:
-                await run_steps_async(self._planner.send_steps(batch, self._declare_for, publish))
+                await self._planner.send(batch, self._declare_for, publish)
             except PublishRefused as error:
                 refusal = refusal or error
                 refused += batch.messages
@@ -273,8 +273,8 @@ class AsyncTransport:
             raise refusal
 
     async def _declare_for(self, batch: OutgoingBatch) -> None:
-        for steps in self._planner.declarations(batch):
-            await self._declare(steps)
+        for operation in self._planner.declarations(batch):
+            await self._declare(operation)
 
     async def _publish(self, channel: Channel, batch: OutgoingBatch) -> list[ClientError | None]:
         messages = batch.messages
@@ -304,7 +304,7 @@ class AsyncTransport:
 
         async def consume() -> None:
             async with self.connection.channel() as channel, AsyncExitStack() as stack:
-                await run_steps_async(declare_result_queue_steps(result_queue), channel)
+                await declare_result_queue(OperationChannel(channel), result_queue)
                 ack_policy = ResultAckPolicy(result_queue)
                 deliveries = await stack.enter_async_context(
                     channel.consume(name, prefetch=RESULT_PREFETCH, **options)

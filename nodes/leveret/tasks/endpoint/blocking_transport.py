@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast
 
 from leveret.amqp.blocked import is_cut_off
 from leveret.client import (
@@ -24,25 +24,27 @@ from leveret.client import (
     ConnectionClosed,
     ConnectionLost,
     TimedOut,
+    lowlevel,
 )
 from leveret.client import Queue as DeclaredQueue
 from leveret.client.blocking import Channel, Connection, Deliveries, Message, connect
 from leveret.client.core import stream_keys
 from leveret.client.core.message import BaseMessage
+from leveret.client.outcomes import run_blocking
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.message import RESENT_HEADER
 from leveret.tasks.routing import Exchange, Queue
 
+from . import publish_planner
 from .async_bridge import await_future_with_timeout, run_in_thread
 from .batch import OutgoingBatch, OutgoingMessage
 from .direct_reply import DirectReplyReceiver, result_store_wait_s
-from .operations import Operation, run_steps, run_steps_async
+from .operations import Operation, OperationChannel
 from .publish_planner import (
     PublishPlanner,
-    declare_exchange_steps,
-    declare_queue_steps,
-    declare_result_queue_steps,
+    declare_queue,
+    declare_result_queue,
     is_mandatory,
     publish_error,
 )
@@ -75,12 +77,12 @@ calls."""
 
 def declare_bound_queue(channel: Channel, queue: Queue) -> DeclaredQueue:
     """Declare a queue with its exchanges and bindings, as Celery does."""
-    return run_steps(declare_queue_steps(queue), channel)
+    return run_blocking(declare_queue(OperationChannel(channel), queue))
 
 
 def declare_exchange(channel: Channel, exchange: Exchange) -> None:
     """Declare an exchange."""
-    run_steps(declare_exchange_steps(exchange), channel)
+    run_blocking(publish_planner.declare_exchange(OperationChannel(channel), exchange))
 
 
 class BlockingTransport:
@@ -167,7 +169,7 @@ class BlockingTransport:
         except ClientError as error:
             raise self._to_operational_error(error) from error
 
-    def run_operation(self, steps: Operation[T]) -> T:
+    def run_operation(self, operation: Operation[T]) -> T:
         """Run a multi-step operation on a new channel, and return its result.
 
         Raises:
@@ -175,7 +177,7 @@ class BlockingTransport:
         """
         with self.channel() as channel:
             try:
-                return run_steps(steps, channel)
+                return run_blocking(operation(OperationChannel(channel)))
             except ClientError as error:
                 raise self._to_operational_error(error) from error
 
@@ -205,7 +207,7 @@ class BlockingTransport:
         else:
             channel.close()
 
-    def run_on_idle_channel(self, steps: Callable[[], Operation[T]]) -> T:
+    def run_on_idle_channel(self, operation: Operation[T]) -> T:
         """Run an operation that leaves its channel as it found it, and that may be repeated.
 
         Raises:
@@ -214,7 +216,7 @@ class BlockingTransport:
 
         def run() -> T:
             with self._borrow_channel() as channel:
-                return run_steps(steps(), channel)
+                return run_blocking(operation(OperationChannel(channel)))
 
         try:
             return self._retry_until_quorum(run)
@@ -247,16 +249,16 @@ class BlockingTransport:
                     raise
             time.sleep(RETRY_DELAY_S)
 
-    # Calls
+    # Calls. `_declare_for` and `_publish_and_wait` block, so they are for `run_blocking`.
 
-    def _declare_for(self, batch: OutgoingBatch) -> None:
+    async def _declare_for(self, batch: OutgoingBatch) -> None:
         channel = self._ensure_channel()
         with self._lock:
-            for steps in self._planner.declarations(batch):
-                self._declare(channel, steps)
+            for operation in self._planner.declarations(batch):
+                self._declare(channel, operation)
 
-    def _declare(self, channel: Channel, steps: Callable[[], Operation[object]]) -> None:
-        self._retry_until_quorum(lambda: run_steps(steps(), channel))
+    def _declare(self, channel: Channel, operation: Operation[object]) -> None:
+        self._retry_until_quorum(lambda: run_blocking(operation(OperationChannel(channel))))
 
     def _publish(self, batch: OutgoingBatch) -> list[tuple[OutgoingMessage, Future[None]]]:
         """Publish a batch's messages, and return each with the future of its confirm."""
@@ -289,7 +291,7 @@ class BlockingTransport:
         else:
             for start in range(0, len(batch.messages), WRITE_MESSAGES_MAX):
                 messages = batch.messages[start : start + WRITE_MESSAGES_MAX]
-                connection._write_at_once(partial(write, messages))
+                lowlevel.write_at_once(connection, partial(write, messages))
         if self._direct_replies is not None and len(sent) == 1:
             self._direct_replies[0].track_confirm(*sent[0])
         return sent
@@ -304,9 +306,7 @@ class BlockingTransport:
             self._check_connection()
             try:
                 self._ensure_channel()
-                run_steps(
-                    self._planner.send_steps(batch, self._declare_for, self._publish_and_wait)
-                )
+                run_blocking(self._planner.send(batch, self._declare_for, self._publish_and_wait))
             except (ClientError, TimeoutError) as error:
                 raise self._to_operational_error(error) from error
 
@@ -317,18 +317,14 @@ class BlockingTransport:
             try:
                 if self._channel is None or self._pid != os.getpid():
                     await run_in_thread(self._ensure_channel)
-                await run_steps_async(
-                    self._planner.send_steps(
-                        batch, self._declare_in_thread, self._publish_and_await
-                    )
-                )
+                await self._planner.send(batch, self._declare_in_thread, self._publish_and_await)
             except (ClientError, TimeoutError) as error:
                 raise self._to_operational_error(error) from error
 
     async def _declare_in_thread(self, batch: OutgoingBatch) -> None:
-        await run_in_thread(partial(self._declare_for, batch))
+        await run_in_thread(lambda: run_blocking(self._declare_for(batch)))
 
-    def _publish_and_wait(self, batch: OutgoingBatch) -> list[BaseException | None]:
+    async def _publish_and_wait(self, batch: OutgoingBatch) -> list[BaseException | None]:
         sent = self._publish(batch)
         try:
             return [confirm.exception(self._timeout_s) for _, confirm in sent]
@@ -392,7 +388,7 @@ class BlockingTransport:
         """
         channel, receiver = self.channel(), DirectReplyReceiver(on_result)
         try:
-            self._declare(channel, partial(declare_result_queue_steps, result_queue))
+            self._declare(channel, partial(declare_result_queue, result_queue=result_queue))
             name, options = result_queue.queue.name, result_queue.consume_options
             deliveries = self._retry_until_quorum(
                 lambda: channel.consume(name, prefetch=RESULT_PREFETCH, **options)
@@ -438,7 +434,7 @@ class BlockingTransport:
             OperationalError: the broker is unreachable.
         """
         deadline = time.monotonic() + (timeout_s or 0)
-        read = partial(read_stored, [task_id], has_index=self.has_stream_index)
+        read = partial(read_stored, keys=[task_id], has_index=self.has_stream_index)
         if timeout_s is not None:
             with self.watch(partial(read, cancels=False)) as (stored, receive):
                 yield from stored.by_key.get(task_id, [])
@@ -446,7 +442,7 @@ class BlockingTransport:
                     if message.properties.correlation_id == task_id:
                         yield message
             return
-        poll = partial(poll_stored, [task_id], has_index=self.has_stream_index)
+        poll = partial(poll_stored, keys=[task_id], has_index=self.has_stream_index)
         stored = self.run_on_idle_channel(poll if is_poll else read)
         messages = stored.by_key.get(task_id, [])
         if stored.is_partial:
@@ -470,7 +466,7 @@ class BlockingTransport:
         Raises:
             OperationalError: the broker is unreachable.
         """
-        read = partial(read_stored, task_ids, has_index=self.has_stream_index, cancels=False)
+        read = partial(read_stored, keys=task_ids, has_index=self.has_stream_index, cancels=False)
         with self.watch(read, until) as (stored, receive):
             stored.pass_to(take)
             on_caught_up()
@@ -481,7 +477,7 @@ class BlockingTransport:
 
     @contextmanager
     def watch(
-        self, read: Callable[[], Operation[StoredMessages]], until: Future[None] | None = None
+        self, read: Operation[StoredMessages], until: Future[None] | None = None
     ) -> Generator[tuple[StoredMessages, Callable[[float], BaseMessage | None]]]:
         """Run a read that leaves its consumers running. Older nodes may send other keys, too.
 
@@ -516,16 +512,16 @@ class BlockingTransport:
         def start() -> tuple[StoredMessages, ExitStack]:
             with ExitStack() as stack:
                 channel = stack.enter_context(self._borrow_channel())
-                return run_steps(read(), channel), stack.pop_all()
+                return run_blocking(read(OperationChannel(channel))), stack.pop_all()
 
         if until is not None:
             until.add_done_callback(lambda _: inbox.put(None))
         try:
             stored, stack = self._retry_until_quorum(start)
-            consumers: list[Deliveries] = stored.consumers
+            consumers = cast("list[Deliveries]", stored.consumers)
             with stack:
                 for one in consumers:
-                    stack.callback(one._cancel_soon)
+                    stack.callback(lowlevel.cancel_nowait, one)
                     one.hand_to(on_message, partial(inbox.put, None))
                 yield stored, receive
         except ClientError as error:

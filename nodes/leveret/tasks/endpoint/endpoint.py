@@ -13,7 +13,7 @@ from concurrent.futures import Future, InvalidStateError
 from contextlib import asynccontextmanager, closing, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeVar
 
 import trio
 from outcome import Error, Outcome
@@ -47,9 +47,11 @@ if TYPE_CHECKING:
     from leveret.tasks.config.configuration import Configuration
 
     from .async_transport import Connect
-    from .operations import KeyOperation
+    from .operations import Operation
 
 log = logging.getLogger("leveret.tasks.endpoint")
+
+T = TypeVar("T")
 
 _own_transport: Final[ContextVar[AsyncTransport | None]] = ContextVar("own_transport", default=None)
 """The transport of the `open` block that the current code has entered last."""
@@ -221,7 +223,7 @@ class Endpoint:
         )
         await transport.consume_results(result_queue, self.take_reply, on_lost)
         if transport.has_stream_index:
-            transport.start_unattended(start_index(), self.conf.task_publish_timeout)
+            transport.start_unattended(start_index, self.conf.task_publish_timeout)
         return os.getpid(), result_queue
 
     # Results
@@ -336,8 +338,14 @@ class Endpoint:
         if results is None or not results[1].is_stream or self._has_other_results:
             return self._watch_in_thread(task_ids, on_caught_up)
         has_index = transport.has_stream_index
-        steps = partial(watch_states, task_ids, self.take_reply, on_caught_up, has_index=has_index)
-        return transport.background.submit(partial(transport.run_until_done, steps))
+        operation = partial(
+            watch_states,
+            task_ids=task_ids,
+            take=self.take_reply,
+            on_caught_up=on_caught_up,
+            has_index=has_index,
+        )
+        return transport.background.submit(partial(transport.run_until_done, operation))
 
     def _watch_in_thread(
         self, task_ids: list[str], on_caught_up: Callable[[], None]
@@ -433,18 +441,20 @@ class Endpoint:
         """
         if self.reply_to() == RESULT_STREAM:
             may_be_late = self.replies.has_final_state(task_id) and result_store_wait_s(task_id) > 0
-            steps = partial(delete_result, task_id, may_be_late=may_be_late)
+            operation = partial(delete_result, task_id=task_id, may_be_late=may_be_late)
             transport = self._async_transport
             if transport is None:
-                self.link.run_on_idle_channel(partial(steps, has_index=self.link.has_stream_index))
+                self.link.run_on_idle_channel(
+                    partial(operation, has_index=self.link.has_stream_index)
+                )
             elif transport.background.is_in_loop_thread:
                 transport.start_unattended(
-                    steps(has_index=transport.has_stream_index),
+                    partial(operation, has_index=transport.has_stream_index),
                     self.conf.task_publish_timeout,
                     must_finish=True,
                 )
             else:
-                self._run_operation(steps(has_index=transport.has_stream_index))
+                self._run_operation(partial(operation, has_index=transport.has_stream_index))
         self.replies.forget(task_id)
 
     # Sending
@@ -471,35 +481,41 @@ class Endpoint:
             send = partial(transport.send_call, batch, self.conf.task_publish_timeout)
             await transport.background.run_from_any_loop(send)
 
-    def _run_operation(self, steps: KeyOperation) -> str | None:
+    def _run_operation(self, operation: Operation[T]) -> T:
         """Run a multi-step broker operation, and return its result."""
         transport = self._async_transport
         if transport is None or transport.background.is_in_loop_thread:
-            return self.link.run_operation(steps)
-        run = partial(transport.run_operation_with_timeout, steps, self.conf.task_publish_timeout)
+            return self.link.run_operation(operation)
+        run = partial(
+            transport.run_operation_with_timeout, operation, self.conf.task_publish_timeout
+        )
         return transport.background.run_from_thread(run)
 
     async def _run_operation_async(
-        self, steps: KeyOperation, *, must_finish: bool = False
-    ) -> str | None:
+        self, operation: Operation[T], *, must_finish: bool = False
+    ) -> T:
         """Run a multi-step broker operation from trio or asyncio code, and return its result.
 
         must_finish: the operation continues if the caller is cancelled.
         """
         transport = self._async_transport
         if transport is None:
-            return await run_in_thread(partial(self.link.run_operation, steps))
-        run = partial(transport.run_operation_with_timeout, steps, self.conf.task_publish_timeout)
+            return await run_in_thread(partial(self.link.run_operation, operation))
+        run = partial(
+            transport.run_operation_with_timeout, operation, self.conf.task_publish_timeout
+        )
         if must_finish:
             return await await_future(transport.background.submit(run, must_finish=True))
         return await transport.background.run_from_any_loop(run)
 
-    def _start_operation(self, steps: KeyOperation) -> None:
+    def _start_operation(self, operation: Operation[None]) -> None:
         """Start a broker operation that nobody waits for, even while the caller is cancelled."""
         transport = self._async_transport
         if transport is None:
-            trio.lowlevel.start_thread_soon(partial(self.link.run_operation, steps), lambda _: None)
+            trio.lowlevel.start_thread_soon(
+                partial(self.link.run_operation, operation), lambda _: None
+            )
         else:
             timeout_s = self.conf.task_publish_timeout
-            run = partial(transport.run_operation_with_timeout, steps, timeout_s)
+            run = partial(transport.run_operation_with_timeout, operation, timeout_s)
             transport.background.submit(run, must_finish=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from traceback import format_exception
 
-from leveret.client import Channel, ClientError, Message
+from leveret.client import Channel, ClientError, Message, lowlevel
 from leveret.client.outcomes import describe_failure, is_dead_lettered, keep_failed
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -19,7 +19,9 @@ async def give_up(
         has_dead_letter = await is_dead_lettered(channel, queue, message)
         if not has_dead_letter:
             failure = describe_failure(handler, error, "".join(format_exception(error)))
-            await keep_failed(channel._connection, queue, message.body, message.properties, failure)
+            await keep_failed(
+                lowlevel.connection_of(channel), queue, message.body, message.properties, failure
+            )
     except (ClientError, TypeError, ValueError) as reason:
         log.warning("could not keep a failed message, so it stays unacknowledged: %s", reason)
     else:

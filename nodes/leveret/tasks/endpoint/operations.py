@@ -1,92 +1,126 @@
 """Multi-step broker operations, written once for both threads and event loops.
 
-An operation is a generator. It yields a callable or the name of a channel method, with the
-arguments, and is sent the result. If the broker refuses a step, the error is raised inside the
-generator.
+An operation is an async function that takes an `OperationChannel`. If that wraps a blocking
+channel, the operation never suspends, so `run_blocking` runs it without an event loop.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Generator
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from collections.abc import Callable, Coroutine, Mapping
+from datetime import datetime
+from typing import TypeAlias, TypeVar
 
-from outcome import Error, Outcome, Value
-
-from leveret.client import ChannelClosed, ConsumerCancelled, PublishRefused, Unroutable
+from leveret.amqp.fields import Value
+from leveret.client import Channel, Deliveries, Message, Properties, Queue, blocking, lowlevel
 from leveret.client.loops import current_loop
+from leveret.client.outcomes import completed
 
-if TYPE_CHECKING:
-    from leveret.client import Channel, blocking
-
-SLEEP_STEP: Final = "sleep"
-"""The method name that an operation yields in order to sleep. Its only argument is `seconds`."""
-CONSUME_STEP: Final = "consume"
-"""Starts a consumer."""
-RECEIVE_STEP: Final = "receive"
-"""Waits for the next message of the consumer `deliveries`. The result is None after `timeout_s`."""
-_REFUSALS: Final = (ChannelClosed, ConsumerCancelled, PublishRefused, Unroutable)
-OperationStep: TypeAlias = tuple[str | Callable[..., Any], dict[str, Any]]
 T = TypeVar("T")
-Operation: TypeAlias = Generator[OperationStep, Any, T]
-KeyOperation: TypeAlias = Operation[str | None]
+Operation: TypeAlias = Callable[["OperationChannel"], Coroutine[object, None, T]]
+AnyMessage: TypeAlias = Message | blocking.Message
+AnyDeliveries: TypeAlias = Deliveries | blocking.Deliveries
 
 
-def run_steps(steps: Operation[T], channel: blocking.Channel | None = None) -> T:
-    """Run an operation on a blocking channel, and return its result.
+class OperationChannel:
+    """An async or a blocking channel. The arguments and errors are those of the client."""
 
-    An operation that yields only callables needs no channel.
+    def __init__(self, channel: Channel | blocking.Channel) -> None:
+        self._channel = channel
 
-    Raises:
-        ClientError: the broker is unreachable, or the operation didn't handle a refusal.
-    """
-    step_outcome: Outcome[Any] = Value(None)
-    while True:
-        try:
-            method, options = step_outcome.send(steps)
-        except StopIteration as end:
-            result: T = end.value
-            return result
-        try:
-            if method == SLEEP_STEP:
-                time.sleep(options["seconds"])
-                step_outcome = Value(None)
-            elif method == RECEIVE_STEP:
-                options["deliveries"]._timeout_s = options["timeout_s"]
-                step_outcome = Value(next(options["deliveries"], None))
-            else:
-                step_outcome = Value(_resolve_method(channel, method)(**options))
-        except _REFUSALS as error:
-            step_outcome = Error(error)
+    async def declare_queue(
+        self,
+        name: str,
+        *,
+        durable: bool = True,
+        exclusive: bool = False,
+        auto_delete: bool = False,
+        passive: bool = False,
+        arguments: Mapping[str, Value] | None = None,
+    ) -> Queue:
+        return await completed(
+            self._channel.declare_queue(
+                name,
+                durable=durable,
+                exclusive=exclusive,
+                auto_delete=auto_delete,
+                passive=passive,
+                arguments=arguments,
+            )
+        )
 
+    async def declare_exchange(
+        self,
+        name: str,
+        kind: str,
+        *,
+        durable: bool,
+        auto_delete: bool,
+        arguments: Mapping[str, Value] | None,
+    ) -> None:
+        await completed(
+            self._channel.declare_exchange(
+                name, kind, durable=durable, auto_delete=auto_delete, arguments=arguments
+            )
+        )
 
-async def run_steps_async(steps: Operation[T], channel: Channel | None = None) -> T:
-    """Run an operation on an async channel, and return its result."""
-    step_outcome: Outcome[Any] = Value(None)
-    loop = current_loop()
-    while True:
-        try:
-            method, options = step_outcome.send(steps)
-        except StopIteration as end:
-            result: T = end.value
-            return result
-        try:
-            if method == SLEEP_STEP:
-                await loop.sleep(options["seconds"])
-                step_outcome = Value(None)
-            elif method == CONSUME_STEP:
-                assert channel is not None
-                step_outcome = Value(await channel.consume(**options).__aenter__())
-            elif method == RECEIVE_STEP:
-                step_outcome = Value(None)
-                with loop.cancel_scope(loop.now() + options["timeout_s"]):
-                    step_outcome = Value(await anext(options["deliveries"], None))
-            else:
-                step_outcome = Value(await _resolve_method(channel, method)(**options))
-        except _REFUSALS as error:
-            step_outcome = Error(error)
+    async def bind_queue(
+        self, queue: str, exchange: str, routing_key: str, *, arguments: Mapping[str, Value] | None
+    ) -> None:
+        await completed(self._channel.bind_queue(queue, exchange, routing_key, arguments=arguments))
 
+    async def delete_queue(self, queue: str, *, if_empty: bool = False) -> None:
+        await completed(self._channel.delete_queue(queue, if_empty=if_empty))
 
-def _resolve_method(channel: object, method: str | Callable[..., Any]) -> Callable[..., Any]:
-    found: Callable[..., Any] = getattr(channel, method) if isinstance(method, str) else method
-    return found
+    async def publish(
+        self, body: bytes, queue: str, *, properties: Properties, mandatory: bool = False
+    ) -> None:
+        await completed(
+            self._channel.publish(body, queue, properties=properties, mandatory=mandatory)
+        )
+
+    async def get(self, queue: str) -> AnyMessage | None:
+        if isinstance(self._channel, Channel):
+            return await self._channel.get(queue)
+        return self._channel.get(queue)
+
+    async def ack(self, message: AnyMessage) -> None:
+        await completed(message.ack())
+
+    async def nack(self, message: AnyMessage) -> None:
+        await completed(message.nack())
+
+    async def consume(
+        self,
+        queue: str,
+        *,
+        prefetch: int,
+        exclusive: bool = False,
+        offset: str | int | datetime | None = None,
+        arguments: Mapping[str, Value] | None = None,
+    ) -> AnyDeliveries:
+        """Start a consumer. It runs until `cancel` is called, or the channel closes."""
+        deliveries = self._channel.consume(
+            queue, prefetch=prefetch, exclusive=exclusive, offset=offset, arguments=arguments
+        )
+        if isinstance(deliveries, Deliveries):
+            await deliveries.__aenter__()  # so that a timeout in `receive` doesn't cancel it
+        return deliveries
+
+    async def receive(self, deliveries: AnyDeliveries, timeout_s: float) -> AnyMessage | None:
+        """Return a consumer's next message, or None after `timeout_s`."""
+        if isinstance(deliveries, blocking.Deliveries):
+            return lowlevel.next_within(deliveries, timeout_s)
+        loop = current_loop()
+        with loop.cancel_scope(loop.now() + timeout_s):
+            return await anext(deliveries, None)
+        return None
+
+    async def cancel(self, deliveries: AnyDeliveries) -> None:
+        await completed(deliveries.cancel())
+
+    async def sleep(self, seconds: float) -> None:
+        if isinstance(self._channel, Channel):
+            await current_loop().sleep(seconds)
+        else:
+            time.sleep(seconds)  # noqa: ASYNC251 - a blocking channel has no event loop

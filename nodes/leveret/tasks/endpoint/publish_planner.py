@@ -13,13 +13,13 @@ from leveret.client import ClientError, PreconditionFailed, PublishRefused, Time
 from leveret.tasks.exceptions import OperationalError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from leveret.client import Queue as DeclaredQueue
     from leveret.tasks.routing import Exchange, Queue
 
     from .batch import OutgoingBatch, OutgoingMessage
-    from .operations import Operation
+    from .operations import Operation, OperationChannel
     from .result_queue import ResultQueue
 
 log = logging.getLogger("leveret.tasks")
@@ -58,14 +58,14 @@ class PublishPlanner:
                 return False
         return True
 
-    def declarations(self, batch: OutgoingBatch) -> Iterator[Callable[[], Operation[object]]]:
+    def declarations(self, batch: OutgoingBatch) -> Iterator[Operation[object]]:
         """Yield the operations that declare the queues and exchanges that a batch needs.
 
         The caller must run each operation before it advances the iterator, because advancing
         records the declaration as done.
         """
         for queue in batch.queues:
-            yield partial(declare_once_steps, queue)
+            yield partial(declare_once, queue=queue)
         batch.queues.clear()
         for outgoing in batch.messages:
             destination = outgoing.queue
@@ -75,21 +75,21 @@ class PublishPlanner:
                 yield from self.queue_declarations(destination)
             else:
                 assert destination.exchange is not None
-                yield partial(declare_exchange_steps, destination.exchange)
+                yield partial(declare_exchange, exchange=destination.exchange)
                 self._declared.add(target)
 
-    def queue_declarations(self, queue: Queue) -> Iterator[Callable[[], Operation[object]]]:
+    def queue_declarations(self, queue: Queue) -> Iterator[Operation[object]]:
         """Yield the declaration of one queue, unless this connection has already made it."""
         if ("queue", queue.name) not in self._declared:
-            yield partial(declare_queue_steps, queue)
+            yield partial(declare_queue, queue=queue)
             self._declared.add(("queue", queue.name))
 
-    def send_steps(
+    async def send(
         self,
         batch: OutgoingBatch,
-        declare: Callable[..., object],
-        publish: Callable[..., object],
-    ) -> Operation[None]:
+        declare: Callable[[OutgoingBatch], Awaitable[None]],
+        publish: Callable[[OutgoingBatch], Awaitable[Sequence[BaseException | None]]],
+    ) -> None:
         """Declare what a batch needs, and publish it until the broker has confirmed all of it.
 
         declare, publish: the transport's functions, which get `batch`. The first runs its
@@ -103,8 +103,8 @@ class PublishPlanner:
         refusal: PublishRefused | None = None
         for _ in range(PUBLISH_ATTEMPTS_MAX):
             if not self.is_declared(batch):
-                yield declare, {"batch": batch}
-            errors = yield publish, {"batch": batch}
+                await declare(batch)
+            errors = await publish(batch)
             returned: list[OutgoingMessage] = []
             for outgoing, error in zip(batch.messages, errors, strict=True):
                 if error is None:
@@ -145,74 +145,68 @@ def publish_error(error: ClientError | TimeoutError, timeout_s: float) -> Operat
     return OperationalError(f"the broker did not accept the task: {reason}")
 
 
-def declare_queue_steps(queue: Queue) -> Operation[DeclaredQueue]:
+async def declare_queue(channel: OperationChannel, queue: Queue) -> DeclaredQueue:
     """Declare a queue with its exchanges and bindings, as Celery does."""
     try:
-        return (yield from _declare_and_bind_steps(queue))
+        return await _declare_and_bind(channel, queue)
     except PreconditionFailed as error:
         if queue.fallback is None:
             raise
         log.warning("the settings cannot change the type of the queue %r: %s", queue.name, error)
-    return (yield from _declare_and_bind_steps(queue.fallback))
+    return await _declare_and_bind(channel, queue.fallback)
 
 
-def _declare_and_bind_steps(queue: Queue) -> Operation[DeclaredQueue]:
-    options = {
-        "name": queue.name,
-        "durable": queue.durable,
-        "exclusive": queue.exclusive,
-        "auto_delete": queue.auto_delete,
-        "arguments": queue.arguments,
-    }
-    declared: DeclaredQueue = yield "declare_queue", options
+async def _declare_and_bind(channel: OperationChannel, queue: Queue) -> DeclaredQueue:
+    declared = await channel.declare_queue(
+        queue.name,
+        durable=queue.durable,
+        exclusive=queue.exclusive,
+        auto_delete=queue.auto_delete,
+        arguments=queue.arguments,
+    )
     for one in queue.all_bindings:
         if not one.exchange.no_declare:
-            yield from declare_exchange_steps(one.exchange)
-        binding = {
-            "queue": queue.name,
-            "exchange": one.exchange.name,
-            "routing_key": one.routing_key,
-            "arguments": one.arguments,
-        }
-        yield "bind_queue", binding
+            await declare_exchange(channel, one.exchange)
+        await channel.bind_queue(
+            queue.name, one.exchange.name, one.routing_key, arguments=one.arguments
+        )
     return declared
 
 
-def declare_exchange_steps(exchange: Exchange) -> Operation[None]:
+async def declare_exchange(channel: OperationChannel, exchange: Exchange) -> None:
     """Declare an exchange."""
-    options = {
-        "name": exchange.name,
-        "type": exchange.type,
-        "durable": exchange.durable,
-        "auto_delete": exchange.auto_delete,
-        "arguments": exchange.arguments,
-    }
-    yield "declare_exchange", options
+    await channel.declare_exchange(
+        exchange.name,
+        exchange.type,
+        durable=exchange.durable,
+        auto_delete=exchange.auto_delete,
+        arguments=exchange.arguments,
+    )
 
 
-def declare_result_queue_steps(result_queue: ResultQueue) -> Operation[None]:
+async def declare_result_queue(channel: OperationChannel, result_queue: ResultQueue) -> None:
     """Declare the queue from which a process reads its results."""
     if result_queue.is_stream:
-        yield from declare_stream_steps(result_queue.queue)
+        await declare_stream(channel, result_queue.queue)
     else:
-        yield from declare_queue_steps(result_queue.queue)
+        await declare_queue(channel, result_queue.queue)
 
 
-def declare_stream_steps(stream: Queue) -> Operation[None]:
+async def declare_stream(channel: OperationChannel, stream: Queue) -> None:
     """Declare a stream that several apps share."""
     try:
-        yield from declare_queue_steps(stream)
+        await declare_queue(channel, stream)
     except PreconditionFailed:
         # Another app has declared the stream with a different `result_expires`.
-        yield "declare_queue", {"name": stream.name, "passive": True}
+        await channel.declare_queue(stream.name, passive=True)
 
 
-def declare_once_steps(queue: Queue) -> Operation[None]:
+async def declare_once(channel: OperationChannel, queue: Queue) -> None:
     """Declare a queue that the client must not redeclare after a reconnect.
 
     Another process may have deleted the queue on purpose by then.
     """
-    (yield from declare_queue_steps(queue)).forget()
+    (await declare_queue(channel, queue)).forget()
 
 
 def _declaration_key(queue: Queue) -> tuple[str, str]:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 from leveret.amqp.fields import SHORTSTR_MAX
 from leveret.client import PreconditionFailed, Properties, TimedOut
@@ -21,7 +21,7 @@ from leveret.task_protocol.results import FINISHED_ATTEMPT_HEADER, STATE_HEADER,
 from leveret.task_protocol.states import FAILURE
 from leveret.tasks import states
 
-from .operations import CONSUME_STEP, RECEIVE_STEP, Operation
+from .operations import AnyDeliveries, OperationChannel
 from .result_queue import DELETE_HEADER, RESULT_PREFETCH, StreamReadMarkers
 
 KEY_ARGUMENT: Final = "x-stream-key"
@@ -48,7 +48,7 @@ class StoredMessages:
     """The outcome of a read: the messages of each key, oldest first."""
 
     by_key: dict[str, list[BaseMessage]] = field(default_factory=dict)
-    consumers: list[Any] = field(default_factory=list)
+    consumers: list[AnyDeliveries] = field(default_factory=list)
     """The consumers that were left running. They receive the later messages of these keys."""
     is_partial: bool = False
     """Whether messages were skipped."""
@@ -84,7 +84,8 @@ def finished_attempt_of(message: BaseMessage) -> int:
     return attempt if isinstance(attempt, int) else -1
 
 
-def read_stored(
+async def read_stored(
+    channel: OperationChannel,
     keys: Sequence[str],
     *,
     has_index: bool,
@@ -92,7 +93,7 @@ def read_stored(
     stream: str = RESULT_STREAM,
     cancels: bool = True,
     limit: int | None = None,
-) -> Operation[StoredMessages]:
+) -> StoredMessages:
     """Read the messages that the broker has confirmed for these keys.
 
     has_index: whether the node knows keyed streams. It refuses them until the whole cluster does.
@@ -109,30 +110,34 @@ def read_stored(
         chunk = list(keys[start : start + KEYS_PER_CONSUMER_MAX])
         if has_index:
             try:
-                deliveries = yield from _look_up(stored, stream, chunk, newest=newest, limit=limit)
+                deliveries = await _look_up(
+                    channel, stored, stream, chunk, newest=newest, limit=limit
+                )
             except PreconditionFailed:  # the cluster still has older nodes
                 has_index = False
         if not has_index:
-            deliveries = yield from _scan(stored, stream, chunk)
+            deliveries = await _scan(channel, stored, stream, chunk)
         if cancels:
-            yield deliveries.cancel, {}
+            await channel.cancel(deliveries)
         else:
             stored.consumers.append(deliveries)
     return stored
 
 
-def poll_stored(keys: Sequence[str], *, has_index: bool) -> Operation[StoredMessages]:
+async def poll_stored(
+    channel: OperationChannel, keys: Sequence[str], *, has_index: bool
+) -> StoredMessages:
     """Read the states of one task, or only the newest if there are many."""
-    stored = yield from read_stored(keys, has_index=has_index, limit=POLLED_STATES_MAX + 1)
+    stored = await read_stored(channel, keys, has_index=has_index, limit=POLLED_STATES_MAX + 1)
     if stored.is_partial:
-        stored = yield from read_stored(keys, has_index=has_index, newest=True)
+        stored = await read_stored(channel, keys, has_index=has_index, newest=True)
         stored.is_partial = True
         if any(
             _is_final(one) and finished_attempt_of(one) < 0
             for one in stored.by_key.get(keys[0], ())
         ):
             # Somebody may have revoked a finished task, and the first final state counts.
-            return (yield from read_stored(keys, has_index=has_index))
+            return await read_stored(channel, keys, has_index=has_index)
     return stored
 
 
@@ -140,13 +145,22 @@ def _is_valid_key(key: str) -> bool:
     return 0 < len(key.encode(errors="replace")) <= SHORTSTR_MAX
 
 
-def _look_up(
-    stored: StoredMessages, stream: str, keys: list[str], *, newest: bool, limit: int | None = None
-) -> Operation[Any]:
-    options = {"arguments": {KEY_ARGUMENT: keys, NEWEST_ARGUMENT: newest}}
-    deliveries = yield from _consume(stream, {**options, "prefetch": limit or RESULT_PREFETCH})
+async def _look_up(
+    channel: OperationChannel,
+    stored: StoredMessages,
+    stream: str,
+    keys: list[str],
+    *,
+    newest: bool,
+    limit: int | None = None,
+) -> AnyDeliveries:
+    deliveries = await channel.consume(
+        stream,
+        prefetch=limit or RESULT_PREFETCH,
+        arguments={KEY_ARGUMENT: [*keys], NEWEST_ARGUMENT: newest},
+    )
     count = 0
-    while not (message := (yield from _receive(deliveries))).is_end_marker:
+    while not (message := await _receive(channel, deliveries)).is_end_marker:
         if (count := count + 1) == limit:
             stored.is_partial = True
             break
@@ -154,98 +168,105 @@ def _look_up(
     return deliveries
 
 
-def _scan(stored: StoredMessages, stream: str, keys: list[str]) -> Operation[Any]:
+async def _scan(
+    channel: OperationChannel, stored: StoredMessages, stream: str, keys: list[str]
+) -> AnyDeliveries:
     markers, wanted = StreamReadMarkers(*keys), set(keys)
-    yield from _publish_empty(stream, markers.start_properties)
-    deliveries: Any = None
+    await _publish_empty(channel, stream, markers.start_properties)
+    deliveries = None
     for options in markers.read_attempts():
         if deliveries is not None:
-            yield deliveries.cancel, {}
+            await channel.cancel(deliveries)
         for key in keys:
             stored.by_key.pop(key, None)
-        deliveries = yield from _consume(stream, options)
-        yield from _publish_empty(stream, markers.end_properties)
-        while not markers.is_end(message := (yield from _receive(deliveries))):
+        deliveries = await channel.consume(stream, prefetch=RESULT_PREFETCH, **options)
+        await _publish_empty(channel, stream, markers.end_properties)
+        while not markers.is_end(message := await _receive(channel, deliveries)):
             if (found := message.properties.correlation_id) in wanted:
                 stored.add(found, message)
+    assert deliveries is not None
     return deliveries
 
 
-def _consume(stream: str, options: dict[str, Any]) -> Operation[Any]:
-    defaults = {"queue": stream, "prefetch": RESULT_PREFETCH}
-    return (yield CONSUME_STEP, defaults | options)
-
-
-def _receive(deliveries: Any, timeout_s: float = READ_TIMEOUT_S) -> Operation[BaseMessage]:
-    message: Any = yield RECEIVE_STEP, {"deliveries": deliveries, "timeout_s": timeout_s}
+async def _receive(
+    channel: OperationChannel, deliveries: AnyDeliveries, timeout_s: float = READ_TIMEOUT_S
+) -> BaseMessage:
+    message = await channel.receive(deliveries, timeout_s)
     if message is None:
-        yield deliveries.cancel, {}
+        await channel.cancel(deliveries)
         raise TimedOut(f"the broker sent no results for {timeout_s:g} s")
-    yield message.ack, {}
-    received: BaseMessage = message
-    return received
+    await channel.ack(message)
+    return message
 
 
-def _publish_empty(stream: str, properties: Properties) -> Operation[None]:
-    yield "publish", {"body": b"", "routing_key": stream, "properties": properties}
+async def _publish_empty(channel: OperationChannel, stream: str, properties: Properties) -> None:
+    await channel.publish(b"", stream, properties=properties)
 
 
-def watch_states(
+async def watch_states(
+    channel: OperationChannel,
     task_ids: Sequence[str],
     take: Callable[[BaseMessage], None],
     on_caught_up: Callable[[], None],
     *,
     has_index: bool,
-) -> Operation[None]:
+) -> None:
     """Pass the stored and all future states of some tasks to `take`, until this is cancelled."""
     assert len(task_ids) <= KEYS_PER_CONSUMER_MAX
-    stored = yield from read_stored(task_ids, has_index=has_index, cancels=False)
+    stored = await read_stored(channel, task_ids, has_index=has_index, cancels=False)
     stored.pass_to(take)
     on_caught_up()
     wanted = set(task_ids)
     while stored.consumers:
-        message = yield from _receive(stored.consumers[0], inf)
+        message = await _receive(channel, stored.consumers[0], inf)
         if message.body and message.properties.correlation_id in wanted:
             take(message)
 
 
-def start_index(stream: str = RESULT_STREAM) -> Operation[None]:
+async def start_index(channel: OperationChannel, stream: str = RESULT_STREAM) -> None:
     """Make the broker index a stream now, so that the first real lookup needn't wait for that."""
     with suppress(PreconditionFailed):  # the cluster still has older nodes
-        deliveries = yield from _look_up(StoredMessages(), stream, [stream], newest=True)
-        yield deliveries.cancel, {}
+        deliveries = await _look_up(channel, StoredMessages(), stream, [stream], newest=True)
+        await channel.cancel(deliveries)
 
 
-def await_earlier_results() -> Operation[None]:
+async def await_earlier_results(channel: OperationChannel) -> None:
     """Wait until the results that have already reached the broker can be read."""
-    yield from _publish_empty(RESULT_STREAM, StreamReadMarkers().start_properties)
+    await _publish_empty(channel, RESULT_STREAM, StreamReadMarkers().start_properties)
 
 
-def delete_key(key: str, stream: str = RESULT_STREAM) -> Operation[None]:
+async def delete_key(channel: OperationChannel, key: str, stream: str = RESULT_STREAM) -> None:
     """Delete a key's messages. The process that called the task also drops its cached result."""
     if not _is_valid_key(key):
         return
     headers = {**result_headers(key, None), DELETE_HEADER: True}
-    yield from _publish_empty(
-        stream, Properties(correlation_id=key, delivery_mode=2, headers=headers)
+    await _publish_empty(
+        channel, stream, Properties(correlation_id=key, delivery_mode=2, headers=headers)
     )
 
 
-def delete_result(task_id: str, *, has_index: bool, may_be_late: bool) -> Operation[None]:
+async def delete_result(
+    channel: OperationChannel, task_id: str, *, has_index: bool, may_be_late: bool
+) -> None:
     """Delete all stored states of a task.
 
     may_be_late: the worker may have sent the result directly, and not have stored it yet.
     """
     if may_be_late:
-        stored = yield from read_stored([task_id], has_index=has_index, cancels=False, newest=True)
+        stored = await read_stored(
+            channel, [task_id], has_index=has_index, cancels=False, newest=True
+        )
         is_stored = any(map(_is_final, stored.by_key.get(task_id, ())))
         for deliveries in stored.consumers:
-            options = {"deliveries": deliveries, "timeout_s": LATE_RESULT_TIMEOUT_S}
-            while not is_stored and (message := (yield RECEIVE_STEP, options)) is not None:
-                yield message.ack, {}
+            while (
+                not is_stored
+                and (message := await channel.receive(deliveries, LATE_RESULT_TIMEOUT_S))
+                is not None
+            ):
+                await channel.ack(message)
                 is_stored = message.properties.correlation_id == task_id and _is_final(message)
-            yield deliveries.cancel, {}
-    yield from delete_key(task_id)
+            await channel.cancel(deliveries)
+    await delete_key(channel, task_id)
 
 
 def _is_final(message: BaseMessage) -> bool:

@@ -9,11 +9,12 @@ a caller that is still sending or has died, so others take it over after a short
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from typing import Any, Final
 
+from leveret.amqp.fields import Table
 from leveret.amqp.system_queues import system_mark
 from leveret.client import NotFound, PreconditionFailed, Properties, Queue
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
@@ -22,7 +23,7 @@ from leveret.tasks.protocol.serialization import json_default
 from leveret.tasks.support.introspection import signature_of
 
 from .batch import OutgoingBatch, OutgoingMessage
-from .operations import SLEEP_STEP, KeyOperation, OperationStep
+from .operations import OperationChannel
 
 KEY_TEXT_LENGTH_MAX: Final = 200
 """The length above which `key_text` returns a hash."""
@@ -44,52 +45,60 @@ MARKER_POLL_INTERVAL_S: Final = 0.05
 """How often a competing caller checks for the marker."""
 
 
-def acquire_key(key: str, id_: str, idle_ms: int = KEY_IDLE_EXPIRY_MS) -> KeyOperation:
+async def acquire_key(
+    channel: OperationChannel, key: str, id_: str, idle_ms: int = KEY_IDLE_EXPIRY_MS
+) -> str | None:
     """Acquire a key for the task `id_`. Return None, or the ID of the task that holds it.
 
     idle_ms: how long the broker keeps a key that nobody uses.
     """
     waited_s, stale_holder = 0.0, None
     while True:
-        if (yield from declare_key_queue(key, id_, idle_ms)):
+        if await declare_key_queue(channel, key, id_, idle_ms):
             return None
         try:
-            marker = yield "get", {"queue": key}
+            marker = await channel.get(key)
         except NotFound:
             continue
         if marker is None:  # not sent yet, or another caller has fetched it
             if waited_s >= MARKER_TIMEOUT_S:
                 waited_s = 0.0
                 with suppress(PreconditionFailed):  # the marker has just arrived
-                    yield "delete_queue", {"queue": key, "if_empty": True}
+                    await channel.delete_queue(key, if_empty=True)
                 continue
-            yield SLEEP_STEP, {"seconds": MARKER_POLL_INTERVAL_S}
+            await channel.sleep(MARKER_POLL_INTERVAL_S)
             waited_s += MARKER_POLL_INTERVAL_S
             continue
         holder = str(marker.properties.correlation_id)
         if holder == stale_holder:
             # The marker is stale: before it arrived, its task finished and another task took the
             # key.
-            yield marker.ack, {}
+            await channel.ack(marker)
             continue
-        yield marker.nack, {}
+        await channel.nack(marker)
         with suppress(NotFound):
-            if (yield from declare_key_queue(key, holder, idle_ms, check_only=True)):
+            if await declare_key_queue(channel, key, holder, idle_ms, check_only=True):
                 return holder
             stale_holder = holder  # unless the key has changed hands just now
 
 
-def release_key(
-    key: str, id_: str, idle_ms: int = KEY_IDLE_EXPIRY_MS, *, unless_marked: bool = False
-) -> KeyOperation:
+async def release_key(
+    channel: OperationChannel,
+    key: str,
+    id_: str,
+    idle_ms: int = KEY_IDLE_EXPIRY_MS,
+    *,
+    unless_marked: bool = False,
+) -> None:
     """Release a key, unless another task holds it."""
-    if (yield from declare_key_queue(key, id_, idle_ms)):
+    if await declare_key_queue(channel, key, id_, idle_ms):
         with suppress(PreconditionFailed):  # it has a marker
-            yield "delete_queue", {"queue": key, "if_empty": unless_marked}
-    return None
+            await channel.delete_queue(key, if_empty=unless_marked)
 
 
-def remove_late_marker(key: str, id_: str, kept_ttl_ms: int) -> KeyOperation:
+async def remove_late_marker(
+    channel: OperationChannel, key: str, id_: str, kept_ttl_ms: int
+) -> None:
     """Remove the caller's marker, which may be before or after the worker's first one.
 
     The last marker is never fetched, or the key would look abandoned if this process stalled.
@@ -97,20 +106,19 @@ def remove_late_marker(key: str, id_: str, kept_ttl_ms: int) -> KeyOperation:
     kept_ttl_ms: the time to live of the worker's markers. They return when the channel closes.
     """
     with suppress(NotFound):
-        queue = yield from declare_key_queue(key, id_, KEY_IDLE_EXPIRY_MS, check_only=True)
+        queue = await declare_key_queue(channel, key, id_, KEY_IDLE_EXPIRY_MS, check_only=True)
         for _ in range(queue.message_count - 1 if queue else 0):
-            if (marker := (yield "get", {"queue": key})) is None:
+            if (marker := await channel.get(key)) is None:
                 break
             properties = marker.properties
             if properties.correlation_id == id_ and properties.expiration != str(kept_ttl_ms):
-                yield marker.ack, {}
+                await channel.ack(marker)
                 break
-    return None
 
 
-def declare_key_queue(
-    key: str, id_: str, idle_ms: int, *, check_only: bool = False
-) -> Generator[OperationStep, Any, Queue | None]:
+async def declare_key_queue(
+    channel: OperationChannel, key: str, id_: str, idle_ms: int, *, check_only: bool = False
+) -> Queue | None:
     """Declare a key's queue for the task `id_`, which acquires the key if it is free.
 
     Return the queue, or None if another task holds the key.
@@ -122,7 +130,7 @@ def declare_key_queue(
     # Brokers refuse a declaration with a different routing key, so no other task can acquire it.
     # That argument requires a dead-letter exchange. The one named here doesn't exist, so messages
     # that expire in this queue are dropped.
-    arguments = {
+    arguments: Table = {
         "x-queue-type": "classic",
         "x-expires": idle_ms,
         "x-dead-letter-exchange": KEY_QUEUE_PREFIX,
@@ -130,9 +138,8 @@ def declare_key_queue(
         **system_mark("lock"),
         **({"x-compare": True} if check_only else {}),
     }
-    options = {"name": key, "passive": check_only, "arguments": arguments}
     try:
-        queue: Queue = yield "declare_queue", options
+        queue = await channel.declare_queue(key, passive=check_only, arguments=arguments)
     except PreconditionFailed as error:
         if error.differs and error.differs[0] != _OWNER_ARGUMENT:
             raise

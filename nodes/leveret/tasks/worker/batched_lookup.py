@@ -13,7 +13,7 @@ from typing import Final, Generic, TypeVar
 
 import trio
 
-from leveret.client import Channel, ClientError, NotFound
+from leveret.client import Channel, ClientError, NotFound, lowlevel
 from leveret.tasks.endpoint.async_transport import AsyncTransport, retry_backoff
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -30,7 +30,7 @@ RETRY_DELAY_MAX_S: Final = 0.5
 def lookup_channel(transport: AsyncTransport) -> Iterator[Channel]:
     """Open and close a channel without waiting, because each round trip prolongs a failover."""
     channel = transport.connection.channel()
-    channel._open_nowait()
+    lowlevel.open_nowait(channel)
     try:
         yield channel
     finally:

@@ -20,8 +20,8 @@ from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import FINISHED_ATTEMPT_HEADER
 from leveret.tasks.endpoint import Endpoint
 from leveret.tasks.endpoint.async_transport import AsyncTransport
-from leveret.tasks.endpoint.operations import Operation, run_steps_async
-from leveret.tasks.endpoint.result_store import StoredMessages, await_earlier_results, read_stored
+from leveret.tasks.endpoint.operations import OperationChannel
+from leveret.tasks.endpoint.result_store import await_earlier_results, read_stored
 from leveret.tasks.protocol.message import BRANCH_HEADER, Request
 
 from .batched_lookup import BatchedLookup, lookup_channel
@@ -108,14 +108,11 @@ class DuplicateFilter:
     async def _read_finished_attempts(self, ids: set[str]) -> dict[str, int]:
         """Return the last finished attempt of each task, according to the result stream."""
         has_index = self._transport.has_stream_index
-
-        def read() -> Operation[StoredMessages]:
+        with lookup_channel(self._transport) as opened:
+            channel = OperationChannel(opened)
             if has_index:  # the previous worker may not have got its confirm
-                yield from await_earlier_results()
-            return (yield from read_stored(sorted(ids), has_index=has_index, cancels=False))
-
-        with lookup_channel(self._transport) as channel:
-            stored = await run_steps_async(read(), channel)
+                await await_earlier_results(channel)
+            stored = await read_stored(channel, sorted(ids), has_index=has_index, cancels=False)
         finished: dict[str, int] = {}
         for id_, messages in stored.by_key.items():
             attempts = (message.headers.get(FINISHED_ATTEMPT_HEADER) for message in messages)

@@ -10,7 +10,7 @@ from zlib import crc32
 
 import trio
 
-from leveret.client import ChannelClosed, ClientError, Properties
+from leveret.client import ChannelClosed, ClientError, Properties, lowlevel
 from leveret.client.outcomes import describe_failure, is_dead_lettered, keep_failed
 from leveret.task_protocol import clock
 from leveret.task_protocol.failures import FAILURE_HEADER
@@ -49,7 +49,7 @@ class FailedCallKeeper:
 
     def __init__(self, app: App, task_channel: Channel, held_messages: HeldMessages) -> None:
         self._app = app
-        self._task_channel, self._connection = task_channel, task_channel._connection
+        self._task_channel, self._connection = task_channel, lowlevel.connection_of(task_channel)
         self._held_messages = held_messages
         self._channels = trio.Semaphore(CHANNELS_MAX)
 

@@ -41,7 +41,7 @@ from leveret.tasks.canvas import (
     leaf_tasks,
 )
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage, refresh_delays
-from leveret.tasks.endpoint.operations import run_steps_async
+from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.result_cache import decoded_result, describe_run, state_message
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.exceptions import ChordError, Retry, WorkerLostError
@@ -367,13 +367,13 @@ class TaskFinalizer:
         part = make_part(request, *encoded, type_headers=serialization.type_headers(value, encoded))
         fail_body = partial(self._fail_chord_body, OutgoingBatch(), request)
         body = request.chord
-        steps = ChordQueue(self._transport, str(request.group)).submit(
+        await ChordQueue(self._transport, str(request.group)).submit(
+            OperationChannel(self._transport.channel),
             part,
             body,
             partial(self._send_chord_body, request, outcome),
             lambda reason: fail_body(signature(body, app=self._app), ChordError(reason), []),
         )
-        await run_steps_async(steps, self._transport.channel)
 
     async def _send_chord_body(
         self, request: Request, outcome: TaskOutcome, header: CompleteHeader
@@ -446,7 +446,8 @@ class TaskFinalizer:
         if not isinstance(reason, ChordError) and not isinstance(task, group):
             reason = ChordError(f"Dependency {request.id} raised {outcome.value!r}")
         report = partial(self._fail_chord_body, batch, request, task, reason, called_errbacks)
-        await self._transport.run_operation(ChordQueue(self._transport, str(group_id)).fail(report))
+        queue = ChordQueue(self._transport, str(group_id))
+        await self._transport.run_operation(lambda channel: queue.fail(channel, report))
 
     async def _fail_chord_body(
         self,

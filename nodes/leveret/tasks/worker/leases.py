@@ -18,7 +18,7 @@ import trio
 
 from leveret.amqp import spec
 from leveret.amqp.system_queues import system_mark
-from leveret.client import ClientError, Properties, Unroutable
+from leveret.client import ClientError, Properties, Unroutable, lowlevel
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import LEASE_EXCHANGE
 
@@ -204,7 +204,7 @@ class Leases:
         with lookup_channel(self._transport) as channel:
             # This brings the node's bindings up to date. The probes wait behind it in the broker.
             declaration = spec.ExchangeDeclare(exchange=LEASE_EXCHANGE, type="direct", durable=True)
-            channel._core.call(declaration, spec.ExchangeDeclareOk)
+            lowlevel.channel_core(channel).call(declaration, spec.ExchangeDeclareOk)
             errors = await channel.publish_all(
                 (LEASE_EXCHANGE, prefix + key, Properties(), b"", True)
                 for prefix, key in routing_keys

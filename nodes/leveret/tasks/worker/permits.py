@@ -22,17 +22,19 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
+from leveret.amqp.fields import Table
 from leveret.amqp.system_queues import system_mark
 from leveret.client import (
+    Channel,
     ClientError,
     ConnectionClosed,
     NotFound,
     Properties,
-    Queue,
     TransactionLost,
 )
 from leveret.tasks.calls.message_groups import check_group_options
 from leveret.tasks.config.rates import parse_rate
+from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.unique_keys import (
     acquire_key,
     check_key_option,
@@ -43,6 +45,7 @@ from leveret.tasks.endpoint.unique_keys import (
 )
 from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
 
+from .batched_lookup import lookup_channel
 from .held_messages import RequeueMessage
 
 if TYPE_CHECKING:
@@ -50,7 +53,6 @@ if TYPE_CHECKING:
 
     from leveret.client import Deliveries, Guarantee, Message
     from leveret.tasks.endpoint.async_transport import AsyncTransport
-    from leveret.tasks.endpoint.operations import KeyOperation
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
 
@@ -373,9 +375,8 @@ class ClusterLimiter:
     async def _permit_queue(self, pool: PermitPool) -> str:
         """Return the name of the permit queue, creating the queue if necessary."""
         if not pool.queue or trio.current_time() - pool.refreshed_at > REFRESH_INTERVAL_S:
-            steps = _find_or_create_permit_queue(pool.name, pool.limit)
-            found = await self._transport.run_operation(steps)
-            pool.queue = found or ""
+            with lookup_channel(self._transport) as channel:
+                pool.queue = await _find_or_create_permit_queue(channel, pool.name, pool.limit)
             pool.refreshed_at = trio.current_time()
         return pool.queue
 
@@ -383,7 +384,7 @@ class ClusterLimiter:
         """Release the key of a deleted permit queue, so that the queue is created again."""
         queue, pool.queue = pool.queue, ""
         await self._transport.run_operation(
-            release_key(pool.name, queue, pool.limit.idle_expiry_ms)
+            lambda channel: release_key(channel, pool.name, queue, pool.limit.idle_expiry_ms)
         )
 
     def _add_user(self, pool: PermitPool) -> None:
@@ -410,7 +411,7 @@ class ClusterLimiter:
             while True:
                 await trio.sleep(REFRESH_INTERVAL_S)
                 try:
-                    await self._transport.run_operation(_refresh_key(pool))
+                    await self._transport.run_operation(lambda channel: _refresh_key(channel, pool))
                 except ClientError as error:
                     log.info(
                         "could not refresh a task's rate or concurrency limit on the broker; "
@@ -420,32 +421,32 @@ class ClusterLimiter:
                     )
 
 
-def _find_or_create_permit_queue(name: str, limit: ClusterLimit) -> KeyOperation:
-    marker = None
+async def _find_or_create_permit_queue(opened: Channel, name: str, limit: ClusterLimit) -> str:
+    channel, marker = OperationChannel(opened), None
     with suppress(NotFound):
-        marker = yield "get", {"queue": name}
+        marker = await channel.get(name)
     if marker is not None:
-        yield marker.nack, {}
+        await channel.nack(marker)
         return str(marker.properties.correlation_id)
     queue = f"{name}.{token_hex(4)}"
     # A node crash can duplicate a permit. The length limit drops it once the queue is full.
-    arguments = {
+    arguments: Table = {
         "x-queue-type": "classic",
         "x-expires": 2 * limit.idle_expiry_ms,
         "x-max-length": limit.permits,
         **system_mark("permits"),
     }
-    (yield "declare_queue", {"name": queue, "arguments": arguments}).forget()
+    (await channel.declare_queue(queue, arguments=arguments)).forget()
     permit = ("", queue, Properties(delivery_mode=2), b"", True)
-    errors = yield "publish_all", {"messages": [permit] * limit.permits}
+    errors = await opened.publish_all([permit] * limit.permits)
     for error in errors:
         if error is not None:
             raise error
-    existing_queue = yield from acquire_key(name, queue, limit.idle_expiry_ms)
+    existing_queue = await acquire_key(channel, name, queue, limit.idle_expiry_ms)
     if existing_queue is None:
-        yield "publish", {"body": b"", "routing_key": name, "properties": _marker_properties(queue)}
+        await channel.publish(b"", name, properties=_marker_properties(queue))
         return queue
-    yield "delete_queue", {"queue": queue}
+    await channel.delete_queue(queue)
     return existing_queue
 
 
@@ -453,12 +454,8 @@ def _marker_properties(queue: str) -> Properties:
     return Properties(delivery_mode=2, correlation_id=queue)
 
 
-def _refresh_key(pool: PermitPool) -> KeyOperation:
+async def _refresh_key(channel: OperationChannel, pool: PermitPool) -> None:
     """Redeclare the key that names the permit queue, and restore its marker if it is missing."""
-    key_queue = yield from declare_key_queue(pool.name, pool.queue, pool.limit.idle_expiry_ms)
-    if isinstance(key_queue, Queue) and not key_queue.message_count:
-        yield (
-            "publish",
-            {"body": b"", "routing_key": pool.name, "properties": _marker_properties(pool.queue)},
-        )
-    return None
+    key_queue = await declare_key_queue(channel, pool.name, pool.queue, pool.limit.idle_expiry_ms)
+    if key_queue is not None and not key_queue.message_count:
+        await channel.publish(b"", pool.name, properties=_marker_properties(pool.queue))

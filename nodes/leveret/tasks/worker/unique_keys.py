@@ -70,7 +70,9 @@ class UniqueKeyManager:
         key, wait_s = str(request.headers[KEY_HEADER]), RETRY_DELAY_S
         try:
             while (
-                holder := await self._transport.run_operation(acquire_key(key, request.id))
+                holder := await self._transport.run_operation(
+                    lambda channel: acquire_key(channel, key, request.id)
+                )
             ) is not None:
                 log.info(
                     "task %s is waiting for task %s, which has the same unique key",
@@ -105,10 +107,11 @@ class UniqueKeyManager:
         with scope:
             if not was_marked:
                 await trio.sleep(LATE_MARKER_DELAY_S)
-                steps = remove_late_marker(key, id_, RENEWED_KEY_TTL_MS)
                 with suppress(ClientError):  # then the key lasts for `unique_for` after a crash
                     await self._transport.send(marker_batch(key, id_, RENEWED_KEY_TTL_MS))
-                    await self._transport.run_operation(steps)
+                    await self._transport.run_operation(
+                        lambda channel: remove_late_marker(channel, key, id_, RENEWED_KEY_TTL_MS)
+                    )
             while True:
                 await trio.sleep(RENEWED_KEY_TTL_MS / 3000)
                 try:
@@ -151,7 +154,9 @@ class UniqueKeyManager:
         """Release the key that a task's headers name, if any."""
         if KEY_HEADER in headers:
             try:
-                await self._transport.run_operation(release_key(str(headers[KEY_HEADER]), str(id_)))
+                await self._transport.run_operation(
+                    lambda channel: release_key(channel, str(headers[KEY_HEADER]), str(id_))
+                )
             except ClientError as error:
                 log.warning(
                     "could not release the lock of the unique task %s, so duplicates are skipped "

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import trio
 
-from leveret.client import AlreadySettled, Channel, ClientError, Connection, Message
+from leveret.client import AlreadySettled, Channel, ClientError, Connection, Message, lowlevel
 from leveret.client.deliveries import Deliveries
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
@@ -94,12 +94,12 @@ class HistoryReader:
             AccessRefused: another worker has the run. NotFound: the run doesn't exist.
         """
         self.channel = connection.channel(confirms=False)
-        self.channel._open_nowait()  # shares a round trip with the consume
+        lowlevel.open_nowait(self.channel)  # shares a round trip with the consume
         try:
             deliveries = self.channel.consume(
                 run, prefetch=0, exclusive=True, arguments=NO_TIMEOUT_CONSUMER_ARGUMENTS
             )
-            await deliveries._start_consumer()
+            await lowlevel.start_consumer(deliveries)
             async with trio.open_nursery() as self.nursery:
                 self.nursery.start_soon(self._receive_records, deliveries)
                 yield

@@ -17,7 +17,7 @@ from leveret.client import NotFound
 from leveret.client.loops import current_loop
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.records import Record
-from leveret.tasks.endpoint.operations import KeyOperation
+from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.exceptions import (
     OperationalError,
     TimeoutError,  # noqa: A004 - Celery's name
@@ -55,7 +55,7 @@ class ResultWaiter:
                 check_after_s *= CHECK_BACKOFF_FACTOR
                 # In a thread, so that the time-out holds while the broker is away.
                 trio.lowlevel.start_thread_soon(
-                    lambda: self._app._run_operation(self._check_steps()), lambda _: None
+                    lambda: self._app._run_operation(self._check_history), lambda _: None
                 )
 
         try:
@@ -77,24 +77,22 @@ class ResultWaiter:
             with loop.cancel_scope(loop.now() + delay_s):
                 return await self._answer
             with suppress(OperationalError):
-                await self._app._run_operation_async(self._check_steps())
+                await self._app._run_operation_async(self._check_history)
             delay_s *= CHECK_BACKOFF_FACTOR
 
-    def _check_steps(self) -> KeyOperation:
+    async def _check_history(self, channel: OperationChannel) -> None:
         watch = self._watch
         if watch is None:
-            return None
+            return
         with suppress(NotFound):  # the run has expired, and its result is on its way
-            history = yield "declare_queue", {"name": self._run, "passive": True}
+            history = await channel.declare_queue(self._run, passive=True)
             # The nodes add one record to a purged history, which pauses the run.
             if history.consumer_count or history.message_count > 1:
-                return None
+                return
             if history.message_count:
                 name = records.wakeup_queue_name(records.split_history_queue_name(self._run)[0])
-                if (yield "declare_queue", {"name": name, "passive": True}).message_count:
-                    return None  # it is more likely a new run that waits for a worker
+                if (await channel.declare_queue(name, passive=True)).message_count:
+                    return  # it is more likely a new run that waits for a worker
             watch.reply_to = self._app.reply_to()
             request = messages.history_and_wakeup_message(watch, self._run)
-            options = {"body": request.body, "properties": request.properties}
-            yield "publish", {"routing_key": self._run, **options}
-        return None
+            await channel.publish(request.body, self._run, properties=request.properties)

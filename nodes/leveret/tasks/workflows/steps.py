@@ -430,7 +430,7 @@ class StepExecutor:
         await self._send_record(run, record)
 
     async def _send_record(self, run: Run[Any], record: Record) -> None:
-        await self._writer.run_operation(run._check_exists_steps())
+        await self._writer.run_operation(run._check_exists)
         await self._writer.send(messages.history_and_wakeup_message(record, run._history_queue))
 
     # Records

@@ -21,7 +21,7 @@ from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.ids import new_id
 from leveret.tasks.calls.message_groups import GROUP_HEADER, group_name, ordered_headers
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
-from leveret.tasks.endpoint.operations import KeyOperation
+from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.unique_keys import check_key_option, key_value
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
@@ -393,11 +393,11 @@ class Run(Generic[T]):
         return batch
 
     def _send(self, record: Record) -> None:
-        self._app._run_operation(self._check_exists_steps())
+        self._app._run_operation(self._check_exists)
         self._app._send(self._batch_for_record(record))
 
     async def _send_async(self, record: Record) -> None:
-        await self._app._run_operation_async(self._check_exists_steps())
+        await self._app._run_operation_async(self._check_exists)
         await self._app._send_async(self._batch_for_record(record))
 
     def _prepare_reply(self, record: Record) -> AsyncResult[Any]:
@@ -422,11 +422,10 @@ class Run(Generic[T]):
         await self._send_async(record)
         return await answer
 
-    def _check_exists_steps(self) -> KeyOperation:
+    async def _check_exists(self, channel: OperationChannel) -> None:
         try:
-            yield "declare_queue", {"name": self._history_queue, "passive": True}
+            await channel.declare_queue(self._history_queue, passive=True)
         except NotFound as error:
             if is_transient(error):
                 raise
             raise UnknownRun.named(self._history_queue) from None
-        return None

@@ -18,7 +18,7 @@ from leveret.task_protocol.results import TASK_NAME_HEADER, TaskMeta
 from leveret.tasks import states
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
-from leveret.tasks.endpoint.operations import KeyOperation
+from leveret.tasks.endpoint.operations import Operation
 from leveret.tasks.endpoint.result_cache import ABORTED, state_message
 from leveret.tasks.execution.step_errors import step_error_to_dict
 from leveret.tasks.routing import Queue
@@ -106,7 +106,7 @@ class RunWriter:
         wakeup.due_ms = due_ms
         await self.send(messages.wakeup_message(wakeup, self.run, due_ms - messages.now_ms()))
 
-    async def run_operation(self, operation: KeyOperation) -> None:
+    async def run_operation(self, operation: Operation[None]) -> None:
         """Run a multi-step operation on the broker."""
         await self._transport.run_operation(operation)
 

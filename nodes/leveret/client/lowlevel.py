@@ -1,0 +1,73 @@
+"""What Leveret's own packages need beyond the client's public interface.
+
+Tasks and links use these functions instead of the client's private names. They aren't for
+applications, and may change in any release.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from . import blocking
+    from .channel import Channel
+    from .connection import Connection
+    from .connection_io import ConnectionIO
+    from .core.channel import ChannelCore
+    from .core.connection import ConnectionCore
+    from .core.message import BaseMessage
+    from .deliveries import Deliveries
+
+
+def connection_core(connection: Connection) -> ConnectionCore:
+    """Return a connection's protocol state."""
+    return connection._core
+
+
+def channel_core(channel: Channel) -> ChannelCore:
+    """Return an open channel's protocol state, whose methods neither wait nor encode messages."""
+    return channel._core
+
+
+def connection_of(channel: Channel) -> ConnectionIO:
+    """Return the connection that a channel belongs to."""
+    return channel._connection
+
+
+def open_nowait(channel: Channel) -> None:
+    """Open a channel in the same round trip as its first request, which raises any error."""
+    channel._open_nowait()
+
+
+async def start_consumer(deliveries: Deliveries, *, is_resumable: bool = True) -> None:
+    """Start a consumer without `async with`.
+
+    is_resumable: whether the client starts it again after a reconnect.
+    """
+    await deliveries._start_consumer(is_resumable=is_resumable)
+
+
+def ack_nowait(message: BaseMessage) -> None:
+    """Acknowledge a message of the async client from a function that can't await."""
+    message._ack()
+
+
+# The blocking client
+
+
+def next_within(deliveries: blocking.Deliveries, timeout_s: float) -> blocking.Message | None:
+    """Set a consumer's timeout, and return its next message, or None if none arrives."""
+    deliveries._timeout_s = timeout_s
+    return next(deliveries, None)
+
+
+def cancel_nowait(deliveries: blocking.Deliveries) -> None:
+    """Cancel a consumer without waiting for the broker's reply."""
+    deliveries._cancel_soon()
+
+
+def write_at_once(connection: blocking.Connection, write: Callable[[], None]) -> None:
+    """Call `write`, and send all that it publishes in one socket write."""
+    connection._write_at_once(write)
