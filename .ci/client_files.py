@@ -28,10 +28,11 @@ class ClientFiles(BuildHookInterface):
         """Take the Python files, and leave out the compiled modules: one wheel fits all systems."""
         nodes = Path(self.root).parent
         files = [nodes / "leveret" / module for module in MODULES]
-        for package in PACKAGES:
+        folders = [nodes / "leveret" / package for package in PACKAGES]
+        for folder in [*folders, nodes.parent / "cluster/leveret/actors"]:  # a worker is an actor
             for pattern in ("*.py", "*.pyi", "py.typed"):
-                files += (nodes / "leveret" / package).rglob(pattern)
+                files += folder.rglob(pattern)
         build_data["force_include"] = {
-            str(file): file.relative_to(nodes).as_posix() for file in sorted(files)
+            str(file): "/".join(file.relative_to(nodes.parent).parts[1:]) for file in sorted(files)
         }
         build_data["extra_metadata"] = {str(nodes.parent / "LICENSE"): "LICENSE"}

@@ -199,7 +199,7 @@ async def test_a_call_that_hits_a_bug_in_the_worker_is_kept(autojump_clock, monk
     mailer.is_down = False
     async with managed() as here, worker(mailer.app, here.cluster.url):
         with monkeypatch.context() as patch:
-            patch.setattr("leveret.tasks.worker.executor.decide_action", lambda _: 1 / 0)
+            patch.setattr("leveret.tasks.worker.admission.decide_action", lambda _: 1 / 0)
             await mailer.app.call_async(mailer.app.signature("mail", ["ann"]))
             await trio.sleep(5)
         assert 1 == await change_all(here.api, f"{CALLS}/rerun")

@@ -32,7 +32,7 @@ def draw() -> str:
     rules = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     contracts = rules["tool"]["importlinter"]["contracts"]
     node, program = (_rows(contract["layers"]) for contract in contracts[:2])
-    program = [row for row in program if not set(row) & {name for one in node for name in one}]
+    program = [row for row in program if set(row) - {name for one in node for name in one}]
     picture = SvgCanvas(WIDTH)
     split = WIDTH * 0.68
     bottom = int(_column(picture, "A node", node, (MARGIN, split - MARGIN), NODE))

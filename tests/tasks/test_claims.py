@@ -11,6 +11,7 @@ from leveret.tasks import App
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.worker import Worker, leases
 from leveret.tasks.worker.attempt import Attempt
+from leveret.tasks.worker.claim import StartClaim
 from leveret.tasks.worker.request_tracker import RequestTracker
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
@@ -138,8 +139,10 @@ async def test_an_end_is_told_that_came_while_claims_began_anew(
         RequestTracker(),
     )
     app.conf.broker_url = leveret_broker.url
-    attempt = Attempt(None, request, None, None)
-    attempt.started_at = 0.0
+    attempt = Attempt(
+        None, request, None, queue="", facts=None, claim=StartClaim(request, None, None)
+    )
+    attempt.claim.started_at = 0.0
     registry.add(attempt)
     answer = leases._hold_lease_queue
 

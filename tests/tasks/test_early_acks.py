@@ -10,7 +10,6 @@ from leveret.protocols.amqp091 import confirmed_acks, handshake
 from leveret.tasks import App
 from leveret.tasks.config.settings import DEFAULTS
 from leveret.tasks.worker.early_acks import COLLECT_S, EarlyAckBatcher
-from leveret.tasks.worker.executor import TaskExecutor
 from leveret.tasks.worker.pools import ExecutionPools
 from leveret.testing import broker, cluster
 from leveret.testing.tasks import worker
@@ -36,12 +35,6 @@ async def call(app, count):
 def act_as_prefork(monkeypatch):
     monkeypatch.setitem(DEFAULTS, "task_acks_late", value=False)
     monkeypatch.setattr(ExecutionPools, "runs_in_child", lambda *_: True)
-    run_here = TaskExecutor._run_in_pool  # a real child can't follow the simulated clock
-    monkeypatch.setattr(
-        TaskExecutor,
-        "_run_in_pool",
-        lambda *args, **options: run_here(*args, **options | {"in_child": False}),
-    )
 
 
 async def test_a_prefork_task_s_caller_does_not_wait_for_the_acknowledgement(

@@ -42,7 +42,7 @@ async def test_what_waits_holds_up_no_other_task(leveret_broker, autojump_clock)
 async def test_the_broker_keeps_what_is_too_much_to_wait_in_a_worker(
     leveret_broker, autojump_clock, monkeypatch
 ):
-    monkeypatch.setattr("leveret.tasks.worker.executor.WAITING_TASKS_MAX", 3)
+    monkeypatch.setattr("leveret.tasks.worker.admission.WAITING_TASKS_MAX", 3)
     farm = Farm(leveret_broker.url, at_most=1)
     app = farm.app()
 

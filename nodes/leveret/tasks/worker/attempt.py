@@ -8,6 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from leveret.tasks import states
+from leveret.tasks.exceptions import TaskRevokedError
+from leveret.tasks.execution.runner import TaskOutcome
+
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
@@ -15,16 +19,8 @@ if TYPE_CHECKING:
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
 
+    from .claim import Resource, StartClaim
     from .decisions import DeliveryFacts
-
-
-class Resource(Enum):
-    """What an attempt can wait for while it may still be given back to the broker."""
-
-    ITS_TURN = auto()
-    """Its ETA, its unique key, its rate limit or a permit."""
-    SLOT = auto()
-    ASYNCIO_LOOP = auto()
 
 
 class Phase(Enum):
@@ -37,32 +33,30 @@ class Phase(Enum):
 
 
 class Attempt:
-    """A delivery that the worker has accepted.
-
-    The event loop owns it. A thread may only claim it with `stop_waiting`, and then set
-    `started_at`.
-    """
+    """A delivery of a known task. The event loop owns it, and threads change only its claim."""
 
     def __init__(
         self,
         task: Task[..., Any, Any],
         request: Request,
         delivery: Message,
+        *,
+        queue: str,
         facts: DeliveryFacts,
+        claim: StartClaim,
     ) -> None:
         self.task = task
         self.request = request
         self.delivery = delivery
+        self.queue = queue
         self.facts = facts
+        self.claim = claim
+        self.can_postpone = True
         self.early_ack: Callable[[], Awaitable[bool | None]] | None = None
         """Waits for the acknowledgement that was sent as the task started."""
         self.cancel_scope = trio.CancelScope()
-        self.waits_for = [Resource.ITS_TURN]
-        """At most one item. Whoever removes it, in any thread, either starts or withdraws the
-        attempt."""
         self.withdrawn_from: Resource | None = None
         self.is_due = True
-        self.started_at: float | None = None
         self.has_stopped = False
         self.pid: int | None = None
         """The process that runs it, unless it runs in the shared thread pool."""
@@ -75,7 +69,7 @@ class Attempt:
         """The phase. It is derived, so that a late thread can't undo the attempt's end."""
         if self.has_stopped:
             return Phase.REPORTING
-        if self.started_at is not None:
+        if self.claim.started_at is not None:
             return Phase.ACTIVE
         return Phase.RESERVED if self.is_due else Phase.SCHEDULED
 
@@ -84,34 +78,22 @@ class Attempt:
         """Whether the broker takes the message back without counting the delivery."""
         return self.delivery._settlements.wire.broker_releases
 
-    def wait_for(self, resource: Resource) -> None:
-        """Record what the attempt waits for next, unless it has been withdrawn."""
-        if self.withdrawn_from is None:
-            self.waits_for[:] = [resource]
-
-    def stop_waiting(self) -> bool:
-        """End the wait, from any thread. Return False if somebody else has ended it."""
-        try:
-            self.waits_for.pop()
-        except IndexError:
-            return False
-        return True
-
-    def withdraw(self, resource: Resource) -> None:
-        """Cancel the attempt if it still waits for `resource`, so that another worker gets it."""
-        if resource in self.waits_for and self.stop_waiting():
+    def withdraw(self) -> None:
+        """Cancel the attempt if it still waits, so that another worker gets it."""
+        resource = self.claim.waits_for
+        if self.claim.close(only_if_waiting=True):
             self.withdrawn_from = resource
             self.cancel_scope.cancel()
 
     def revoke(self, *, terminate: bool, signum: int) -> None:
         """Cancel the attempt if it hasn't started. With `terminate`, cancel it anyway."""
-        if terminate or (self.started_at is None and self.stop_waiting()):
-            self.terminate_signal = signum
+        if self.claim.close(only_if_waiting=not terminate):
+            self.terminate_signal = signum if terminate else None
             self.cancel_scope.cancel()
 
     def describe(self) -> dict[str, Any]:
         """Return the attempt in the format of `inspect`."""
-        request, started_at = self.request, self.started_at
+        request, started_at = self.request, self.claim.started_at
         return {
             "id": request.id,
             "name": request.task,
@@ -127,3 +109,13 @@ class Attempt:
             },
             "worker_pid": None if started_at is None else self.pid or os.getpid(),
         }
+
+
+def task_label(request: Request) -> str:
+    """Return a call's name and ID, for the log."""
+    return f"{request.shadow or request.task}[{request.id}]"
+
+
+def revoked_outcome(reason: str) -> TaskOutcome:
+    """Return the outcome of a call that was revoked or terminated, or has expired."""
+    return TaskOutcome(states.REVOKED, TaskRevokedError(reason))

@@ -36,6 +36,8 @@ from .poison_tasks import SUSPECTS_HEADER
 if TYPE_CHECKING:
     from leveret.client import Channel, Message
 
+    from .mailbox import WorkerMailbox
+    from .request_tracker import RequestTracker
     from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -130,7 +132,9 @@ async def is_addressed_to(request: Mapping[str, Any], hostname: str) -> bool:
     return False
 
 
-async def serve_control_requests(worker: WorkerState, channel: Channel) -> None:
+async def serve_control_requests(
+    worker: WorkerState, mailbox: WorkerMailbox, channel: Channel
+) -> None:
     """Consume and answer remote-control requests, until cancelled."""
     exchange = requests_of(worker.app.conf)
     await channel.declare_exchange(exchange, "fanout", durable=False)
@@ -141,12 +145,14 @@ async def serve_control_requests(worker: WorkerState, channel: Channel) -> None:
     await channel.bind_queue(name, exchange)
     async for message in channel.consume(name, no_ack=True):
         try:
-            await _handle_request(worker, channel, message)
+            await _handle_request(worker, mailbox, channel, message)
         except Exception as error:  # noqa: BLE001 - one bad message must not crash every worker
             log.warning("could not answer a control request: %r", error)
 
 
-async def consume_revocation_stream(worker: WorkerState, channel: Channel) -> None:
+async def consume_revocation_stream(
+    worker: WorkerState, mailbox: WorkerMailbox, channel: Channel
+) -> None:
     """Apply the stored task revocations and crash reports, then new ones, until cancelled."""
     await channel.declare_queue(REVOCATION_STREAM, arguments=REVOCATION_STREAM_ARGUMENTS)
     # The marker has empty stamps, so other workers revoke nothing.
@@ -160,22 +166,25 @@ async def consume_revocation_stream(worker: WorkerState, channel: Channel) -> No
         try:
             if message.headers.get(MARKER_HEADER) == marker:
                 worker.revocations_loaded.set()
-            elif SUSPECTS_HEADER in message.headers:
-                worker.registry.crash_counts.apply_report(
-                    json.loads(str(message.headers[SUSPECTS_HEADER]))
-                )
-            elif message.headers.get(STAMPS_HEADER):
-                worker.registry.revoke_stamped(
-                    stamps_of(json.loads(str(message.headers[STAMPS_HEADER])))
-                )
             else:
-                worker.registry.revoke([message.body.decode()])
+                await mailbox.call(partial(_apply_revocation, worker.registry, message))
         except Exception as error:  # noqa: BLE001 - one bad message must not crash every worker
             log.warning("skipped a request to revoke tasks, because it cannot be read: %r", error)
         await message.ack()
 
 
-async def _handle_request(worker: WorkerState, channel: Channel, message: Message) -> None:
+def _apply_revocation(registry: RequestTracker, message: Message) -> None:
+    if SUSPECTS_HEADER in message.headers:
+        registry.crash_counts.apply_report(json.loads(str(message.headers[SUSPECTS_HEADER])))
+    elif message.headers.get(STAMPS_HEADER):
+        registry.revoke_stamped(stamps_of(json.loads(str(message.headers[STAMPS_HEADER]))))
+    else:
+        registry.revoke([message.body.decode()])
+
+
+async def _handle_request(
+    worker: WorkerState, mailbox: WorkerMailbox, channel: Channel, message: Message
+) -> None:
     conf = worker.app.conf
     request = serialization.decode(message.properties.content_type, message.body, accepted(conf))
     worker.events.clock.adjust(message.headers.get("clock"))
@@ -186,7 +195,7 @@ async def _handle_request(worker: WorkerState, channel: Channel, message: Messag
         reply: object = {"error": f"no such command: {request['method']!r}"}
     else:
         try:
-            reply = function(worker, request.get("arguments") or {})
+            reply = await mailbox.call(partial(function, worker, request.get("arguments") or {}))
             if isinstance(reply, Awaitable):
                 reply = await reply
         except ImproperlyConfigured as error:
@@ -246,7 +255,7 @@ def query_task(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Show the state of the tasks with these IDs."""
     found = {id_: worker.registry.find(id_) for id_ in _as_id_list(arguments.get("ids"))}
     return {
-        id_: ["reserved" if one.started_at is None else "active", one.describe()]
+        id_: ["reserved" if one.claim.started_at is None else "active", one.describe()]
         for id_, one in found.items()
         if one is not None
     }

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from leveret.tasks.endpoint.batch import OutgoingMessage
     from leveret.tasks.protocol.message import Request
 
+    from .claim import StartClaim
     from .crash_journal import CrashJournal
     from .worker_state import WorkerState
 
@@ -60,12 +62,9 @@ class DirectReplySender:
         self._transport = transport
         self._journal = journal
         self._channel: Channel | None = None
-        self._registry = worker.registry
         self._pools = worker.pools
         self._prefetch = worker.prefetch
         self._nursery = nursery
-        self._sent_by_threads: dict[str, OutgoingMessage] = {}
-        """The results that pool threads have sent directly, by task ID, until they are stored."""
         self._waiting_count = 0
         self._store_now = trio.Event()
 
@@ -100,7 +99,9 @@ class DirectReplySender:
             return None
         return channel, address
 
-    def send_from_thread(self, request: Request, result: OutgoingMessage) -> None:
+    def send_from_thread(
+        self, request: Request, result: OutgoingMessage, claim: StartClaim
+    ) -> None:
         """Try to send a direct reply from the task's own thread.
 
         If that fails, the event loop sends the result later.
@@ -109,16 +110,10 @@ class DirectReplySender:
         if route is None:
             return
         channel, address = route
-        self._sent_by_threads[request.id] = result
-        # Record the result before checking for revocation. Terminating a task does these steps in
-        # the opposite order, so at least one side sees the other.
-        if not self._registry.is_revoked(request):
-            self.journal_result(request, result)
-            if channel.publish_now(
-                result.body, address, properties=_reply_properties(result.properties)
-            ):
-                return
-        self._sent_by_threads.pop(request.id, None)
+        properties = _reply_properties(result.properties)
+        claim.reply(
+            result, partial(channel.publish_now, result.body, address, properties=properties)
+        )
 
     def journal_result(self, request: Request, result: OutgoingMessage) -> None:
         """Write a result to the crash journal, so that the task doesn't run again after a crash."""
@@ -149,31 +144,8 @@ class DirectReplySender:
         with suppress(ClientError), trio.move_on_after(STORE_DELAY_S):
             await channel.publish(outcome.body, TRACE_ADDRESS, properties=outcome.properties)
 
-    def was_sent(self, request: Request) -> bool:
-        """Return whether a thread has sent the task's result, which makes that outcome final."""
-        return request.id in self._sent_by_threads
-
-    def may_defer_wakeup(self, request: Request) -> bool:
-        """Return whether the task's thread may delay waking the event loop, to batch completions.
-
-        This is allowed if the caller already has the result, and few results are waiting to be
-        stored.
-        """
-        return (
-            request.id in self._sent_by_threads
-            and len(self._sent_by_threads) <= self._prefetch.extra_count // 2
-        )
-
-    def pop_sent(self, request: Request) -> OutgoingMessage | None:
-        """Remove and return the result that a thread has sent, if any."""
-        return self._sent_by_threads.pop(request.id, None)
-
-    async def reply_and_await_store_time(
-        self, request: Request, result: OutgoingMessage, *, is_sent: bool
-    ) -> None:
-        """Send a direct reply if no thread has, then wait until it is time to store the result."""
-        if is_sent:
-            return  # it was already delayed; see `may_defer_wakeup`
+    async def reply_and_await_store_time(self, request: Request, result: OutgoingMessage) -> None:
+        """Send a direct reply, then wait until it is time to store the result."""
         route = self._reply_route(request, result)
         if route is None:
             return

@@ -73,6 +73,7 @@ if TYPE_CHECKING:
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
 
+    from .claim import StartClaim
     from .direct_reply import DirectReplySender
     from .task_context import TaskContext
 
@@ -130,7 +131,7 @@ class TaskFinalizer:
             log.warning("could not report a state of task %s: %s", task_id, error)
 
     def reply_from_thread(
-        self, request: Request, task: Task[..., Any, Any], outcome: TaskOutcome
+        self, request: Request, task: Task[..., Any, Any], outcome: TaskOutcome, claim: StartClaim
     ) -> None:
         """Send a direct reply for a successful task that has no follow-ups.
 
@@ -144,7 +145,7 @@ class TaskFinalizer:
                 batch, request, task, *details, ends_attempt=True, runtime_s=outcome.runtime_s
             )
             for result in batch.messages:
-                self._direct_replies.send_from_thread(request, result)
+                self._direct_replies.send_from_thread(request, result, claim)
 
     async def report_unreadable(self, properties: Properties, error: Exception) -> None:
         """Report a failure to the sender of an unreadable message, if the sender is known."""
@@ -163,6 +164,7 @@ class TaskFinalizer:
         outcome: TaskOutcome,
         *,
         is_rejected: bool = False,
+        claim: StartClaim | None = None,
     ) -> TaskOutcome:
         """Publish a task's result and follow-ups. Return the outcome that was reported.
 
@@ -171,18 +173,25 @@ class TaskFinalizer:
 
         is_rejected: the message will be rejected. If it is replayed from a dead-letter queue, the
             task must run again.
+        claim: has the result if the task's thread has made it final.
 
         Raises:
             ClientError: the broker didn't accept the messages.
             RequeueMessage: the worker began to shut down first.
         """
-        if task is not None and self._has_nothing_to_publish(request, task, outcome):
+        if (
+            task is not None
+            and not (claim and claim.result)
+            and self._has_nothing_to_publish(request, task, outcome)
+        ):
             return outcome
         # Follow-up tasks belong to the caller's trace.
         with extracted(request.headers) if request.headers else nullcontext():
             children = list(request.children)
             try:
-                await self._publish_outcome(request, task, outcome, is_rejected=is_rejected)
+                await self._publish_outcome(
+                    request, task, outcome, is_rejected=is_rejected, claim=claim
+                )
             except Exception as error:
                 is_transient = isinstance(error, ClientError | RequeueMessage)
                 if outcome.is_failure or (
@@ -201,13 +210,9 @@ class TaskFinalizer:
     def _has_nothing_to_publish(
         self, request: Request, task: Task[..., Any, Any], outcome: TaskOutcome
     ) -> bool:
-        return (
-            is_plain_success(request, outcome)
-            and (
-                self._app.result_destination(request.reply_to) is None
-                or task.is_ignored(self._app.conf, request, outcome.state)
-            )
-            and not self._direct_replies.was_sent(request)
+        return is_plain_success(request, outcome) and (
+            self._app.result_destination(request.reply_to) is None
+            or task.is_ignored(self._app.conf, request, outcome.state)
         )
 
     async def _publish_outcome(
@@ -217,9 +222,10 @@ class TaskFinalizer:
         outcome: TaskOutcome,
         *,
         is_rejected: bool,
+        claim: StartClaim | None = None,
     ) -> None:
         # Send the result last, because a stored result means that the task needn't run again.
-        result, sent_result = OutgoingBatch(), None
+        result = OutgoingBatch()
         add_final_state = partial(
             self._add_result,
             result,
@@ -233,11 +239,10 @@ class TaskFinalizer:
             batch = request.task_context and await request.task_context.take_prepared(outcome)
             batch = batch or await self.prepare_follow_ups(request, task, outcome)
         if outcome.state == states.SUCCESS:
-            sent_result = self._direct_replies.pop_sent(request)
-            if sent_result is None:
+            if claim is None or claim.result is None:
                 add_final_state(outcome.state, outcome.value)
             else:
-                result.messages.append(sent_result)
+                result.messages.append(claim.result)
         elif outcome.state == states.RETRY:
             add_final_state(outcome.state, exception_to_dict(outcome.value), outcome.traceback)
         elif outcome.state == states.IGNORED and request.failure is not None:
@@ -256,11 +261,9 @@ class TaskFinalizer:
             request.direct_reply_to is not None
             and result.messages
             and outcome.state != states.RETRY
+            and not (claim and claim.has_replied)  # then the thread pool has delayed it
         ):
-            is_sent = sent_result is not None
-            await self._direct_replies.reply_and_await_store_time(
-                request, result.messages[0], is_sent=is_sent
-            )
+            await self._direct_replies.reply_and_await_store_time(request, result.messages[0])
         try:
             await self._send_with_retry(result)
         except MessageTooLarge as error:

@@ -89,7 +89,7 @@ class Leases:
         previously_running: set[str] = set()
         bound: set[str] = set()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._lease_all_on_interruption, nursery)
+            nursery.start_soon(self._follow_recoveries, nursery)
             while True:
                 self._sleep_scope = trio.CancelScope()
                 running = self._running_keys()
@@ -115,13 +115,10 @@ class Leases:
     def _running_keys(self) -> set[str]:
         return {attempt_key(one.request) for one in self._registry.active}
 
-    async def _lease_all_on_interruption(self, nursery: trio.Nursery) -> None:
-        """Lease all running tasks when the broker is about to redeliver them to other workers."""
+    async def _follow_recoveries(self, nursery: trio.Nursery) -> None:
         recovery = trio.CancelScope()
         while True:
             await self._transport.connection.wait_interrupted()
-            self._leased_keys |= self._running_keys()
-            self._sleep_scope.cancel()
             recovery.cancel()
             recovery = trio.CancelScope()
             nursery.start_soon(self._follow_recovery, recovery)
@@ -159,6 +156,11 @@ class Leases:
     def acquire(self, request: Request) -> None:
         """Lease a task now, because its message may have gone to another worker."""
         self._leased_keys.add(attempt_key(request))
+
+    def acquire_running(self) -> None:
+        """Lease all running tasks, because the broker is about to redeliver them."""
+        self._leased_keys |= self._running_keys()
+        self._sleep_scope.cancel()
 
     def release(self, request: Request) -> None:
         """Drop the lease of a task that no longer runs here."""

@@ -23,7 +23,7 @@ REVOKED_IDS_MAX: Final = 50_000
 
 
 class RequestTracker:
-    """A worker's attempts and the known revocations. Only the event loop changes them."""
+    """A worker's attempts and the known revocations. Only its actor changes them."""
 
     def __init__(self) -> None:
         self._attempts: dict[str, dict[Attempt, None]] = {}
@@ -96,11 +96,9 @@ class RequestTracker:
     ) -> list[str]:
         """Revoke the tasks that have any of these stamps. Return the IDs of terminated tasks."""
         wanted = {name: as_list(value) for name, value in stamps.items()}
-        revoked = dict(self.revoked_stamps)  # a copy, because threads read it
         for name, values in wanted.items():
-            known = revoked.setdefault(name, [])
+            known = self.revoked_stamps.setdefault(name, [])
             known.extend(value for value in values if value not in known)
-        self.revoked_stamps = revoked
         matching = [one for one in self if are_revoked(one.request.stamps, wanted)]
         for attempt in matching:
             attempt.revoke(terminate=terminate, signum=signum)

@@ -15,7 +15,9 @@ import trio
 from leveret.client import ClientError
 from leveret.tasks.endpoint import shared_loop
 
-from .attempt import Attempt, Phase, Resource
+from .attempt import Attempt, Phase
+from .claim import Resource
+from .mailbox import Stalled, WorkerMailbox
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -82,18 +84,19 @@ class LoopProbe:
 
 
 async def watch_asyncio_loop(
-    attempts: Iterable[Attempt], connection: Connection, loop: LoopProbe
+    attempts: Iterable[Attempt], mailbox: WorkerMailbox, connection: Connection, loop: LoopProbe
 ) -> None:
     """Give back the attempts that wait for a blocked asyncio loop, until cancelled."""
     while True:
         await trio.sleep(CHECK_INTERVAL_S)
         loop.check()
         if loop.is_blocked:
-            await _give_back(connection, list(attempts), Resource.ASYNCIO_LOOP)
+            await _give_back(mailbox, connection, list(attempts), Resource.ASYNCIO_LOOP)
 
 
 async def watch_slots(
     attempts: RequestTracker,
+    mailbox: WorkerMailbox,
     connection: Connection,
     prefetch: AdaptivePrefetch,
     lower_prefetch: Callable[[], Awaitable[None]],
@@ -106,10 +109,10 @@ async def watch_slots(
     stalled_s, batch_size = 0.0, prefetch.concurrency
     while True:
         await attempts.wait_for_any()
-        waiting = [one for one in attempts if Resource.SLOT in one.waits_for]
+        waiting = [one for one in attempts if one.claim.waits_for is Resource.SLOT]
         interval_s = SLOT_CHECK_INTERVAL_S if stalled_s < STALL_MAX_S else CHECK_INTERVAL_S
         await trio.sleep(interval_s)
-        left_count = len([one for one in waiting if Resource.SLOT in one.waits_for])
+        left_count = len([one for one in waiting if one.claim.waits_for is Resource.SLOT])
         started_count = len(waiting) - left_count
         waiting.clear()  # An idle worker must not keep their arguments in memory.
         if left_count * interval_s <= started_count * BACKLOG_MAX_S:
@@ -119,7 +122,9 @@ async def watch_slots(
         prefetch.record_stall(interval_s / max(started_count, 1))
         await lower_prefetch()  # first, or the broker would deliver the same tasks again
         limit = batch_size if stalled_s < STALL_MAX_S else None
-        count = await _give_back(connection, _surplus(attempts, prefetch), Resource.SLOT, limit)
+        count = await _give_back(
+            mailbox, connection, _surplus(attempts, prefetch), Resource.SLOT, limit
+        )
         batch_size = max(4 * count, prefetch.concurrency)
 
 
@@ -128,7 +133,7 @@ def _surplus(attempts: Iterable[Attempt], prefetch: AdaptivePrefetch) -> list[At
     using_credit = [
         one
         for one in attempts
-        if Resource.SLOT in one.waits_for
+        if one.claim.waits_for in {Resource.SLOT, Resource.POOL}
         or (one.phase is Phase.ACTIVE and not one.delivery.is_settled)
     ]
     return [
@@ -139,7 +144,11 @@ def _surplus(attempts: Iterable[Attempt], prefetch: AdaptivePrefetch) -> list[At
 
 
 async def _give_back(
-    connection: Connection, attempts: list[Attempt], resource: Resource, limit: int | None = None
+    mailbox: WorkerMailbox,
+    connection: Connection,
+    attempts: list[Attempt],
+    resource: Resource,
+    limit: int | None = None,
 ) -> int:
     """Withdraw the attempts that wait for `resource`, if their queues have other consumers.
 
@@ -149,8 +158,8 @@ async def _give_back(
     count = 0
     by_queue: dict[str, list[Attempt]] = {}
     for attempt in attempts:
-        if resource in attempt.waits_for:
-            by_queue.setdefault(attempt.request.delivery_info["queue"], []).append(attempt)
+        if attempt.claim.waits_for is resource:
+            by_queue.setdefault(attempt.queue, []).append(attempt)
     for queue, waiting in by_queue.items():
         try:
             async with connection.channel(confirms=False) as channel:
@@ -159,7 +168,6 @@ async def _give_back(
             log.info("could not count the consumers of queue %s: %s", queue, error)
             continue
         if declared.consumer_count > 1 and (limit is None or not declared.message_count):
-            for attempt in waiting[:limit]:
-                attempt.withdraw(resource)
-                count += 1
+            mailbox.send(Stalled(waiting[:limit], resource))
+            count += len(waiting[:limit])
     return count

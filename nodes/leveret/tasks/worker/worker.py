@@ -7,7 +7,7 @@ import os
 import re
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -45,21 +45,29 @@ from leveret.tasks.workflows.wakeup_consumer import (
 )
 
 from . import control, permits
+from .actor import Pipeline, WorkerActor
+from .admission import Admission
 from .autoscale import CHECK_INTERVAL_S, Autoscaler, parse_bounds
 from .bootstep_runner import BootstepRunner, run_consumer
 from .crash_journal import CrashJournal, CrashReport
 from .direct_reply import DirectReplySender
+from .duplicates import DuplicateFilter
 from .early_acks import EarlyAckBatcher
 from .events import HEARTBEAT_INTERVAL_S
 from .executor import TaskExecutor
 from .failed_calls import FailedCallKeeper
+from .finalizer import TaskFinalizer
 from .garbage import GarbageCollectorTuner
 from .held_messages import HeldMessages
 from .leases import Leases
+from .mailbox import Delivered, DeliveriesLost, WorkerMailbox
 from .poison_tasks import publish_crash_report
 from .pools import PROCESSES, SOLO, THREADS, ExecutionPools, thread_pool
 from .pools.processes import ProcessPool
+from .reporter import OutcomeReporter
 from .stalls import watch_asyncio_loop, watch_slots
+from .unique_keys import UniqueKeyManager
+from .unknown_tasks import UnknownTasks
 from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -230,9 +238,16 @@ class Worker(WorkerState):
             self.app._open_transport(self.hostname, connect_to) as transport,
             transport.connection.channel() as task_channel,
             trio.open_nursery() as background,
+            AsyncExitStack() as cleanup,
         ):
             self.events.connection = transport.connection
             leases = Leases(transport, self.registry)
+            duplicates = DuplicateFilter(self.app, transport)
+            actor = WorkerActor(self, leases, duplicates, self._journal)
+            self._mailbox = mailbox = actor.ref
+            cleanup.callback(mailbox.close)
+            background.start_soon(actor.run)
+            background.start_soon(_report_interruptions, transport.connection, mailbox)
             direct_replies = DirectReplySender(transport, self, background, self._journal)
             if self._journal is not None:
                 self._journal.urls = self.app.broker_urls(self.app.conf.broker_write_url)
@@ -249,8 +264,8 @@ class Worker(WorkerState):
             await self._check_ordering(transport)
             for work in (
                 partial(self.events.run, heartbeat_s=self._heartbeat_s),
-                partial(control.serve_control_requests, self),
-                partial(control.consume_revocation_stream, self),
+                partial(control.serve_control_requests, self, mailbox),
+                partial(control.consume_revocation_stream, self, mailbox),
                 leases.run,
                 direct_replies.run,
             ):
@@ -265,18 +280,14 @@ class Worker(WorkerState):
                 trio.open_nursery() as task_nursery,
             ):
                 held_messages = HeldMessages(self.prefetch, self._notify_resized)
-                executor = TaskExecutor(
-                    self,
+                actor.pipeline = pipeline = self._build_pipeline(
                     transport,
+                    task_channel,
                     task_nursery,
                     held_messages=held_messages,
-                    failed_calls=FailedCallKeeper(self.app, task_channel, held_messages),
                     leases=leases,
+                    duplicates=duplicates,
                     direct_replies=direct_replies,
-                    early_acks=EarlyAckBatcher(
-                        task_channel, task_nursery, self.pools.count_waiting
-                    ),
-                    journal=self._journal,
                 )
                 conf = self.app.conf
                 limits = conf.task_time_limit, conf.task_soft_time_limit
@@ -285,20 +296,68 @@ class Worker(WorkerState):
                     signals.worker_process_init.send(None)
                 for task in self._crash_report.acknowledged_tasks:
                     task_nursery.start_soon(
-                        executor.report_lost_task, task, self._crash_report.exit_reason
+                        pipeline.reporter.report_lost_task, task, self._crash_report.exit_reason
                     )
                 task_nursery.start_soon(self._serve_workflows, transport)
                 await self._consume_queues(
-                    transport, task_channel, executor, task_nursery, task_status
+                    transport, task_channel, mailbox, pipeline.reporter.unknown_tasks, task_status
                 )
                 held_messages.requeue_all()
-                executor.close()
+                pipeline.executor.close()
                 background.start_soon(
                     self._cancel_if_broker_unreachable,
                     transport.connection,
                     task_nursery.cancel_scope,
                 )
             background.cancel_scope.cancel()
+
+    def _build_pipeline(
+        self,
+        transport: AsyncTransport,
+        task_channel: Channel,
+        nursery: trio.Nursery,
+        *,
+        held_messages: HeldMessages,
+        leases: Leases,
+        duplicates: DuplicateFilter,
+        direct_replies: DirectReplySender,
+    ) -> Pipeline:
+        finalizer = TaskFinalizer(self.app, transport, held_messages, direct_replies)
+        unique_keys = UniqueKeyManager(transport, held_messages, nursery)
+        limiter = permits.ClusterLimiter(
+            transport, held_messages, nursery, self.pools.slot_limiter()
+        )
+        admission = Admission(
+            self,
+            transport,
+            held_messages=held_messages,
+            leases=leases,
+            duplicates=duplicates,
+            cluster_limiter=limiter,
+            journal=self._journal,
+        )
+        reporter = OutcomeReporter(
+            self,
+            transport,
+            finalizer=finalizer,
+            held_messages=held_messages,
+            failed_calls=FailedCallKeeper(self.app, task_channel, held_messages),
+            unique_keys=unique_keys,
+            leases=leases,
+        )
+        executor = TaskExecutor(
+            self,
+            transport,
+            nursery,
+            held_messages=held_messages,
+            finalizer=finalizer,
+            reporter=reporter,
+            unique_keys=unique_keys,
+            cluster_limiter=limiter,
+            early_acks=EarlyAckBatcher(task_channel, nursery, self.pools.count_waiting),
+            journal=self._journal,
+        )
+        return Pipeline(admission, executor, reporter, nursery)
 
     async def _check_ordering(self, transport: AsyncTransport) -> None:
         """Raise ImproperlyConfigured if the broker would ignore an `ordered_by`."""
@@ -392,8 +451,8 @@ class Worker(WorkerState):
         self,
         transport: AsyncTransport,
         channel: Channel,
-        executor: TaskExecutor,
-        task_nursery: trio.Nursery,
+        mailbox: WorkerMailbox,
+        unknown_tasks: UnknownTasks,
         task_status: trio.TaskStatus[None],
     ) -> None:
         """Consume the task queues until `stop` is called."""
@@ -408,7 +467,7 @@ class Worker(WorkerState):
         async with trio.open_nursery() as consuming:
 
             async def consume(queue: Queue, task_status: trio.TaskStatus[None]) -> None:
-                with trio.CancelScope() as scope, executor.unknown_tasks.consuming(queue.name):
+                with trio.CancelScope() as scope, unknown_tasks.consuming(queue.name):
                     while True:
                         restart_at = trio.current_time() + RETRY_DELAY_S
                         try:
@@ -425,9 +484,7 @@ class Worker(WorkerState):
                                     self._consumer_scopes[queue.name] = scope
                                     task_status.started()
                                 await deliveries.hand_to(
-                                    lambda message: task_nursery.start_soon(
-                                        executor.handle, message, queue.name
-                                    )
+                                    lambda message: mailbox.send(Delivered(message, queue.name))
                                 )
                         except ConsumerCancelled:
                             log.warning(
@@ -462,20 +519,22 @@ class Worker(WorkerState):
                 await consuming.start(consume, queue)
 
             self._start_consuming = start_consuming
-            consuming.start_soon(self._adapt_prefetch, channel, executor)
+            consuming.start_soon(self._adapt_prefetch, channel)
             consuming.start_soon(self._update_prefetch_on_resize, channel)
-            consuming.start_soon(self._autoscale)
+            consuming.start_soon(self._autoscale, mailbox)
             connection, lower = transport.connection, partial(self._lower_prefetch, channel)
-            consuming.start_soon(watch_asyncio_loop, self.registry, connection, self.asyncio_loop)
-            consuming.start_soon(watch_slots, self.registry, connection, self.prefetch, lower)
+            consuming.start_soon(
+                watch_asyncio_loop, self.registry, mailbox, connection, self.asyncio_loop
+            )
+            consuming.start_soon(
+                watch_slots, self.registry, mailbox, connection, self.prefetch, lower
+            )
             task_status.started()
             if self._journal is not None:
                 self._journal.mark_ready()
             signals.worker_ready.send(self)
             log.info("%s ready.", self.hostname)  # scripts wait for this exact Celery message
             await self._stop_requested.wait()
-            if not self._runs_prefetched:
-                executor.give_back_all()
             self._start_consuming = None
             consuming.cancel_scope.cancel()
 
@@ -490,11 +549,11 @@ class Worker(WorkerState):
         if self.prefetch.count < self.prefetch_count:
             await self._update_prefetch(channel)
 
-    async def _adapt_prefetch(self, channel: Channel, executor: TaskExecutor) -> None:
+    async def _adapt_prefetch(self, channel: Channel) -> None:
         """Adjust the prefetch count to the speed of recent tasks."""
         while True:
-            await executor.task_ran.wait()
-            executor.task_ran = trio.Event()
+            await self.task_ran.wait()
+            self.task_ran = trio.Event()
             await trio.sleep(PREFETCH_UPDATE_DELAY_S)
             if not 0.8 * self.prefetch_count <= self.prefetch.count <= 1.25 * self.prefetch_count:
                 await self._update_prefetch(channel)
@@ -509,7 +568,7 @@ class Worker(WorkerState):
             self._resized = trio.Event()
             await self._update_prefetch(channel)
 
-    async def _autoscale(self) -> None:
+    async def _autoscale(self, mailbox: WorkerMailbox) -> None:
         """Periodically resize the pool to the load, if autoscaling is on."""
         while True:
             await trio.sleep(CHECK_INTERVAL_S)
@@ -519,12 +578,18 @@ class Worker(WorkerState):
                     now=trio.current_time(), slots=self.concurrency, running=running
                 )
                 if slots != self.concurrency:
-                    self.resize(slots - self.concurrency)
+                    await mailbox.call(partial(self.resize, slots - self.concurrency))
                     log.info(
                         "the worker now runs up to %d tasks at a time",
                         slots,
                         extra={"running": running},
                     )
+
+
+async def _report_interruptions(connection: Connection, mailbox: WorkerMailbox) -> None:
+    while True:
+        await connection.wait_interrupted()
+        mailbox.send(DeliveriesLost())
 
 
 async def _run_with_restarts(

@@ -13,6 +13,7 @@ from leveret.tasks.exceptions import ImproperlyConfigured
 
 from .autoscale import Autoscaler, parse_bounds
 from .events import EventSender
+from .mailbox import ShutDown, WorkerMailbox
 from .prefetch import AdaptivePrefetch
 from .rate_limiter import RateLimiter
 from .request_tracker import RequestTracker
@@ -76,8 +77,11 @@ class WorkerState:
         """A function that starts consuming a queue. It is None while the worker is starting or
         stopping."""
         self._stop_requested = trio.Event()
-        self._runs_prefetched = True
-        """Whether a stopping worker still starts the tasks that it has received."""
+        self.is_giving_back = False
+        """Whether the worker is stopping, and starts none of the tasks that it has received."""
+        self._mailbox: WorkerMailbox | None = None
+        self.task_ran = trio.Event()
+        """Set whenever a task's run time has been recorded."""
         self._resized = trio.Event()
         self.asyncio_loop = LoopProbe()
         multiplier = None
@@ -110,10 +114,12 @@ class WorkerState:
 
         is_cold: the caller is going to cancel `run`.
         """
+        self.is_giving_back = True
+        self._stop_requested.set()
+        if self._mailbox is not None:  # first, because threads go on while the handlers run
+            self._mailbox.send(ShutDown())
         how = "Cold" if is_cold else "Warm"
         signals.worker_shutting_down.send(self, sig=signal_name, how=how, exitcode=int(is_cold))
-        self._runs_prefetched = False
-        self._stop_requested.set()
 
     async def add_queue(self, queue: Queue) -> bool:
         """Start consuming a queue. Return False if the worker already consumes it.

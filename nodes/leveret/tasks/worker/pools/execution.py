@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, Final
 
 import trio
+from outcome import Outcome, capture
 
 from leveret.tasks import states
 from leveret.tasks.exceptions import (
@@ -201,19 +202,23 @@ class ExecutionPools:
         *,
         terminate_signal: Callable[[], int | None],
         on_start: OnStart,
-        on_loop: Callable[[], None],
+        before_call: Callable[[], None],
         requeue_if_lost: bool = False,
         in_child: bool,
     ) -> TaskOutcome:
         """Run a task that already holds a slot, and return its outcome.
 
         terminate_signal: returns the signal for the process of a task that is terminated.
-        on_loop: called when an event loop is about to start an `async def` task.
+        on_start: awaited first. If the task runs in a child, that child is ready by then.
+        before_call: called after the last wait, in any thread. If either raises, the task doesn't
+            run, and the error propagates.
         requeue_if_lost: if its process dies, requeue the task instead of failing it.
         in_child: run it in a child process, if the worker has any.
         """
         if self._processes is not None and in_child:
-            outcome = await self._processes.run(request, limits, terminate_signal, on_start)
+            outcome = await self._processes.run(
+                request, limits, terminate_signal, on_start, before_call
+            )
             if requeue_if_lost and isinstance(outcome, WorkerLostError):
                 return TaskOutcome(states.REJECTED, Reject(outcome, requeue=True))
             return (
@@ -223,34 +228,41 @@ class ExecutionPools:
             )
         await on_start(os.getpid())
         if task.is_async:
-            return await run_with_time_limits(task, request, limits, on_loop)
-        if self._run_function is None:
-            return await self._run_in_thread(task, request, limits)
-        with trio.move_on_after(limits[0] or float("inf")):
-            return await self._run_function(partial(run_task, task, request))
+            return await run_with_time_limits(task, request, limits, before_call)
+
+        def call() -> TaskOutcome:
+            before_call()
+            return run_task(task, request)
+
+        if self._run_function is not None:
+            with trio.move_on_after(limits[0] or float("inf")):
+                return await self._run_function(call)
+        elif in_time := await self._run_in_thread(call, limits):
+            return in_time
         return await fail_abandoned_task(task, request, TimeLimitExceeded(limits[0]))
 
     async def _run_in_thread(
-        self, task: Task[..., Any, Any], request: Request, limits: TimeLimits
-    ) -> TaskOutcome:
+        self, call: Callable[[], TaskOutcome], limits: TimeLimits
+    ) -> TaskOutcome | None:
+        """Return what `call` returns, or None at the hard time limit."""
         hard, soft = limits
         if hard is None and soft is None:
             return await thread_pool.run_sync_in_thread(
-                run_task, task, request, limiter=self._thread_limiter, abandon_on_cancel=True
+                call, limiter=self._thread_limiter, abandon_on_cancel=True
             )
         interrupter = _SoftLimitInterrupter()
-        outcome: TaskOutcome | None = None
+        outcome: Outcome[TaskOutcome] | None = None  # the nursery would wrap an error in a group
         with trio.move_on_after(float("inf") if hard is None else hard):
             async with trio.open_nursery() as nursery:
                 if soft is not None:
                     nursery.start_soon(_interrupt_after, interrupter, soft)
                 outcome = await thread_pool.run_sync_in_thread(
-                    partial(interrupter.run, task, request),
+                    partial(capture, interrupter.run, call),
                     limiter=self._thread_limiter,
                     abandon_on_cancel=True,
                 )
                 nursery.cancel_scope.cancel()
-        return outcome or await fail_abandoned_task(task, request, TimeLimitExceeded(hard))
+        return None if outcome is None else outcome.unwrap()
 
 
 async def fail_abandoned_task(
@@ -270,10 +282,10 @@ class _SoftLimitInterrupter:
         self._lock = threading.Lock()
         self._thread_id: int | None = None
 
-    def run(self, task: Task[..., Any, Any], request: Request) -> TaskOutcome:
+    def run(self, call: Callable[[], TaskOutcome]) -> TaskOutcome:
         self._thread_id = threading.get_ident()
         try:
-            return run_task(task, request)
+            return call()
         finally:
             with self._lock:
                 self._thread_id = None

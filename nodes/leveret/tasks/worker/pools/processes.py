@@ -200,6 +200,7 @@ class ProcessPool:
         limits: TimeLimits,
         terminate_signal: Callable[[], int | None],
         on_start: OnStart,
+        before_call: Callable[[], None],
     ) -> TaskOutcome | Exception:
         """Run a task in a child. Return its outcome, or an error if the child died or was killed.
 
@@ -213,9 +214,11 @@ class ProcessPool:
                 child = self._idle_children.popleft() if was_idle else await self._start_child()
             except WorkerLostError as error:
                 return error
-            outcome, has_started = None, False
+            outcome, has_started, is_untouched = None, False, True
             try:
                 await on_start(child.process.pid or 0)
+                before_call()
+                is_untouched = False
                 message = request.to_values(), limits[1], time.monotonic()
                 await child.pipe.send_async(pickle.dumps(message))
                 has_started = True
@@ -229,7 +232,7 @@ class ProcessPool:
                     await child.terminate(signum)
                 raise
             finally:
-                self._release(child, is_usable=outcome is not None)
+                self._release(child, is_usable=is_untouched or outcome is not None)
             return outcome or TimeLimitExceeded(limits[0])
 
     def _release(self, child: _ChildProcess, *, is_usable: bool) -> None:

@@ -100,6 +100,7 @@ class ThreadPool:
         self._job_queue: deque[_Job] = deque()
         self.queued_jobs: Sized = self._job_queue
         self._finished_jobs: deque[_Job] = deque()
+        self.finished_jobs: Sized = self._finished_jobs
         self._is_loop_notified = False
         """Whether a call of `_collect_finished` is already scheduled."""
         self._may_defer_finished = False

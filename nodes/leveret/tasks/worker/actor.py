@@ -1,0 +1,196 @@
+"""The worker's actor, which owns the table of attempts and decides what happens to each delivery.
+
+Whatever has to wait runs in a trio task of the worker's nursery, and answers through the mailbox.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, assert_never
+
+import trio
+from outcome import capture
+
+from leveret.actors import Actor
+
+from .admission import Admission, InvalidMessage, UnknownTask
+from .attempt import task_label
+from .decisions import Action
+from .mailbox import (
+    Command,
+    Delivered,
+    DeliveriesLost,
+    Ended,
+    FactsGathered,
+    ShutDown,
+    Stalled,
+    WorkerMailbox,
+    WorkerMessage,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from leveret.client import Message
+    from leveret.tasks.execution.runner import TaskOutcome
+
+    from .attempt import Attempt
+    from .crash_journal import CrashJournal
+    from .duplicates import DuplicateFilter
+    from .executor import TaskExecutor
+    from .leases import Leases
+    from .reporter import OutcomeReporter
+    from .worker_state import WorkerState
+
+log = logging.getLogger("leveret.tasks.worker")
+
+_ACCEPTING_ACTIONS: Final = (Action.RUN, Action.ISOLATE, Action.REVOKE, Action.FAIL)
+
+
+@dataclass(frozen=True, slots=True)
+class Pipeline:
+    """The stages that a delivery passes through, and the nursery in which they wait."""
+
+    admission: Admission
+    executor: TaskExecutor
+    reporter: OutcomeReporter
+    nursery: trio.Nursery
+
+
+class WorkerActor(Actor[WorkerMessage]):
+    """Receives a worker's deliveries, outcomes, lost ownership and commands, one at a time."""
+
+    ref: WorkerMailbox
+    pipeline: Pipeline
+    """Set before the first delivery. Commands arrive earlier, during the app's start-up hooks."""
+
+    def __init__(
+        self,
+        worker: WorkerState,
+        leases: Leases,
+        duplicates: DuplicateFilter,
+        journal: CrashJournal | None,
+    ) -> None:
+        self.ref = WorkerMailbox(worker.hostname)
+        self._worker, self._attempts = worker, worker.registry
+        self._leases = leases
+        self._duplicates = duplicates
+        self._journal = journal
+
+    async def run(self) -> None:
+        """Receive messages until the mailbox is closed. A crash ends the worker."""
+        self.ref.start_soon(lambda: self)
+        try:
+            with trio.CancelScope(shield=True):  # cancelled attempts still report their end
+                await self.ref.serve()
+        finally:
+            self.ref.shut_down()
+
+    def receive(self, message: WorkerMessage) -> None:
+        """Handle one message."""
+        match message:
+            case Delivered():
+                self._on_delivered(message.delivery, message.queue)
+            case Ended():
+                self._on_ended(message.attempt, message.outcome)
+            case FactsGathered():
+                self._decide(message.attempt)
+            case Command():
+                message.set_outcome(capture(message.function))
+            case DeliveriesLost():
+                for attempt in self._attempts:
+                    if attempt.delivery.is_stale:
+                        attempt.withdraw()
+                self._leases.acquire_running()
+            case Stalled():
+                for attempt in message.attempts:
+                    if attempt.claim.waits_for is message.resource:
+                        attempt.withdraw()
+            case ShutDown():
+                for attempt in self._attempts:
+                    attempt.withdraw()
+            case _:
+                assert_never(message)
+
+    def _on_delivered(self, delivery: Message, queue: str) -> None:
+        reporter = self.pipeline.reporter
+        try:
+            attempt = self.pipeline.admission.decode(delivery, queue)
+        except InvalidMessage as invalid:
+            self._spawn(delivery, queue, reporter.refuse_invalid, delivery, queue, invalid.reason)
+        except UnknownTask as unknown:
+            self._spawn(delivery, queue, reporter.handle_unknown_task, unknown.request, delivery)
+        except Exception as error:  # noqa: BLE001 - one message must not stop the worker
+            self._spawn(delivery, queue, _raise, error)
+        else:
+            self._decide(attempt)
+
+    def _decide(self, attempt: Attempt) -> None:
+        delivery, queue = attempt.delivery, attempt.queue
+        try:
+            action = self.pipeline.admission.decide(attempt)
+        except Exception as error:  # noqa: BLE001 - one message must not stop the worker
+            self._spawn(delivery, queue, _raise, error)
+            return
+        if action in _ACCEPTING_ACTIONS:
+            self._attempts.add(attempt)
+            self._duplicates.on_start(attempt.request)
+            self._spawn(delivery, queue, self._run_attempt, attempt, action)
+        elif action is Action.SKIP:
+            log.info(
+                "task %s has already ended, so the worker skips this duplicate delivery",
+                task_label(attempt.request),
+            )
+            self._spawn(delivery, queue, delivery.ack)
+        else:
+            self._spawn(delivery, queue, self._gather_facts, attempt, action)
+
+    def _on_ended(self, attempt: Attempt, outcome: TaskOutcome | None) -> None:
+        request = attempt.request
+        if self._journal is not None:
+            self._journal.task_finished(request)
+        self._leases.release(request)
+        self._duplicates.on_stop(request, has_finished=attempt.has_finished)
+        self._attempts.remove(attempt)
+        if outcome is not None and outcome.runtime_s:
+            self._worker.prefetch.record_runtime(outcome.runtime_s)
+            self._worker.task_ran.set()
+
+    def _spawn(
+        self, delivery: Message, queue: str, work: Callable[..., Awaitable[object]], *args: object
+    ) -> None:
+        try:
+            self.pipeline.nursery.start_soon(self._guard, delivery, queue, work, args, name=queue)
+        except RuntimeError:
+            log.debug("the worker has stopped, so the broker takes back a message of %s", queue)
+
+    # In the nursery
+
+    async def _guard(
+        self,
+        delivery: Message,
+        queue: str,
+        work: Callable[..., Awaitable[object]],
+        args: tuple[object, ...],
+    ) -> None:
+        try:
+            await work(*args)
+        except Exception as error:  # noqa: BLE001 - it must not affect other tasks
+            await self.pipeline.reporter.settle_after_error(delivery, queue, error)
+
+    async def _gather_facts(self, attempt: Attempt, action: Action) -> None:
+        if await self.pipeline.admission.gather_facts(attempt, action):
+            self.ref.send(FactsGathered(attempt))
+
+    async def _run_attempt(self, attempt: Attempt, action: Action) -> None:
+        outcome = None
+        try:
+            outcome = await self.pipeline.executor.execute(attempt, action)
+            await self.pipeline.reporter.report_and_settle(attempt, outcome)
+        finally:
+            self.ref.send(Ended(attempt, outcome))
+
+
+async def _raise(error: Exception) -> None:
+    raise error

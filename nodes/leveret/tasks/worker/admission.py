@@ -1,0 +1,182 @@
+"""Decodes a delivery, and gathers the facts that decide whether its task runs here."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from leveret.client import Message
+from leveret.task_protocol import clock
+from leveret.tasks.protocol import message, serialization
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.utils.functional import LRUCache
+
+from .attempt import Attempt
+from .claim import StartClaim
+from .decisions import (
+    Action,
+    DeliveryFacts,
+    decide_action,
+)
+from .delays import overflow_delay_s, postpone
+from .duplicates import REMEMBERED_TASKS_MAX, DuplicateFilter, attempt_key, is_generated_id
+from .held_messages import HeldMessages, RequeueMessage
+from .permits import WAITING_TASKS_MAX, ClusterLimiter
+
+if TYPE_CHECKING:
+    from leveret.tasks.endpoint.async_transport import AsyncTransport
+    from leveret.tasks.task import Task
+
+    from .crash_journal import CrashJournal
+    from .leases import Leases
+    from .worker_state import WorkerState
+
+
+class InvalidMessage(Exception):
+    """A message isn't a valid task."""
+
+    def __init__(self, reason: Exception) -> None:
+        self.reason = reason
+
+
+class UnknownTask(Exception):
+    """A message calls a task that isn't registered in this worker."""
+
+    def __init__(self, request: Request) -> None:
+        self.request = request
+
+
+class Admission:
+    """Turns deliveries into attempts, and tells the worker's actor what to do with them."""
+
+    def __init__(
+        self,
+        worker: WorkerState,
+        transport: AsyncTransport,
+        *,
+        held_messages: HeldMessages,
+        leases: Leases,
+        duplicates: DuplicateFilter,
+        cluster_limiter: ClusterLimiter,
+        journal: CrashJournal | None,
+    ) -> None:
+        self._worker, self._app, self._pools = worker, worker.app, worker.pools
+        self._transport = transport
+        self._held_messages = held_messages
+        self._leases = leases
+        self._duplicates = duplicates
+        self._cluster_limiter = cluster_limiter
+        self._journal = journal
+        self._is_acks_late_set = worker.app.conf.is_set("task_acks_late")
+        self._can_isolate = worker.pools.has_processes
+        self._accept = serialization.content_types(worker.app.conf.accept_content)
+        self._held_redeliveries = LRUCache(REMEMBERED_TASKS_MAX)
+        """For each attempt key, how often the worker had reconnected when it began to wait."""
+
+    def decode(self, delivery: Message, queue: str) -> Attempt:
+        """Return the attempt that a delivery asks for.
+
+        Raises:
+            InvalidMessage, UnknownTask: this worker can't run it.
+        """
+        try:
+            request = message.decode(delivery.properties, delivery.body, self._accept)
+        except Exception as error:  # messages are untrusted
+            raise InvalidMessage(error) from error
+        request.hostname = self._worker.hostname
+        is_resent = message.RESENT_HEADER in delivery.headers
+        request.delivery_info = {
+            "exchange": delivery.exchange,
+            "routing_key": delivery.routing_key,
+            "queue": queue,
+            "priority": request.priority,
+            "redelivered": delivery.redelivered or is_resent,
+        }
+        task = self._app.tasks.find(request.task)
+        if task is None:
+            raise UnknownTask(request)
+        acks_late = self._app.conf.task_acks_late if task.acks_late is None else task.acks_late
+        # With `ordered_by`, the acknowledgement lets the next call start.
+        acks_late = bool(acks_late or task.ordered_by)
+        facts = DeliveryFacts(
+            acks_late=acks_late,
+            # An early acknowledgement that is only Celery's default is no promise.
+            starts_after_confirm=not acks_late
+            and (task.acks_late is not None or self._is_acks_late_set),
+            is_redelivered=delivery.redelivered,
+            is_resent=is_resent,
+            can_isolate=self._can_isolate,
+        )
+        claim = StartClaim(request, delivery, self._journal)
+        return Attempt(task, request, delivery, queue=queue, facts=facts, claim=claim)
+
+    def decide(self, attempt: Attempt) -> Action:
+        """Return what to do next, by the facts that are known now.
+
+        Raises:
+            RequeueMessage: the worker is shutting down.
+        """
+        request, facts, registry = attempt.request, attempt.facts, self._worker.registry
+        if facts.is_redelivered:
+            facts.has_generated_id = is_generated_id(request.id)
+            facts.unfinished_runs = registry.crash_counts.unfinished_runs(attempt_key(request))
+        if self._can_isolate:
+            facts.is_name_isolated = registry.crash_counts.is_isolated(request.task)
+        facts.is_revoked = registry.is_revoked(request)
+        facts.is_expired = request.expires is not None and request.expires <= clock.now()
+        may_wait = request.eta is not None or self._cluster_limiter.waiting_count
+        facts.delay_s = (
+            self._delay_s(attempt.task, request, attempt.delivery)
+            if may_wait and attempt.can_postpone
+            else 0
+        )
+        action = decide_action(facts)
+        if self._worker.is_giving_back and action not in {Action.LOOK_UP, Action.SKIP}:
+            raise RequeueMessage
+        return action
+
+    async def gather_facts(self, attempt: Attempt, action: Action) -> bool:
+        """Wait, look up or postpone. Return whether the attempt is still in this worker.
+
+        Raises:
+            RequeueMessage: the worker is shutting down.
+        """
+        request, delivery, facts = attempt.request, attempt.delivery, attempt.facts
+        if action is Action.WAIT:
+            await self._wait_for_previous_worker(request)
+            facts.has_waited = True
+        elif action is Action.LOOK_UP:
+            facts.has_finished = await self._leases.has_finished_elsewhere(
+                request, self._held_messages
+            ) or await self._duplicates.is_duplicate(request)
+            if not delivery.is_stale:
+                self._held_redeliveries.pop(attempt_key(request), None)
+        elif await postpone(self._transport, request, delivery, facts.delay_s):
+            return False
+        else:
+            attempt.can_postpone = False
+        return True
+
+    async def _wait_for_previous_worker(self, request: Request) -> None:
+        """Hold a redelivered task, unless this worker was holding it when its connection broke."""
+        recoveries = self._transport.connection.recoveries
+        if self._held_redeliveries.setdefault(attempt_key(request), recoveries) == recoveries:
+            wait = partial(self._leases.wait_for_previous_worker, trio.current_time())
+            try:
+                # Holding it lets the next message in, which only helps if that one can start.
+                is_busy = self._pools.count_waiting() > self._worker.prefetch.extra_count
+                await (wait() if is_busy else self._held_messages.hold_until(wait))
+            except RequeueMessage:
+                if self._worker.is_giving_back:
+                    raise
+                await wait()  # Run it like the other prefetched tasks, or it would be held again.
+
+    def _delay_s(self, task: Task[..., Any, Any], request: Request, delivery: Message) -> float:
+        """Return how long a task must wait: for its ETA, or because too many wait for permits."""
+        remaining_s = 0.0 if request.eta is None else (request.eta - clock.now()).total_seconds()
+        is_limited = (task.at_most or task.cluster_rate_limit) and not task.ordered_by
+        if is_limited and self._cluster_limiter.waiting_count >= WAITING_TASKS_MAX:
+            return max(remaining_s, overflow_delay_s(delivery))
+        return remaining_s

@@ -1,0 +1,93 @@
+"""The only state that a worker's event loop and the thread of a task both change.
+
+A trip through the loop costs more than a short task. So the thread itself decides whether the task
+starts, and whether its result goes straight to the caller. A lock orders both decisions against the
+loop, which may withdraw or terminate the task at the same moment.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from enum import Enum, auto
+from typing import TYPE_CHECKING
+
+from .held_messages import RequeueMessage
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from leveret.client import Message
+    from leveret.tasks.endpoint.batch import OutgoingMessage
+    from leveret.tasks.protocol.message import Request
+
+    from .crash_journal import CrashJournal
+
+
+class Resource(Enum):
+    """What an attempt can wait for while it may still be given back to the broker."""
+
+    ITS_TURN = auto()
+    """Its ETA, its unique key, its rate limit or a permit."""
+    SLOT = auto()
+    POOL = auto()
+    """A thread, a greenlet or a child process."""
+    ASYNCIO_LOOP = auto()
+
+
+class StartClaim:
+    """The right to start one attempt, and to send its result to the caller."""
+
+    def __init__(self, request: Request, delivery: Message, journal: CrashJournal | None) -> None:
+        self._request, self._delivery, self._journal = request, delivery, journal
+        self._lock = threading.Lock()
+        self.waits_for: Resource | None = Resource.ITS_TURN
+        self.is_closed = False
+        self.started_at: float | None = None
+        self.result: OutgoingMessage | None = None
+        """The result that the caller may already have. It is final, even after a termination."""
+        self.has_replied = False
+
+    # In any thread
+
+    def take(self, *, in_child: bool = False, acks_late: bool = True) -> None:
+        """End the wait. The first call records the start, also in the crash journal.
+
+        Raises:
+            RequeueMessage: the claim is closed, or the broker has taken the message back.
+        """
+        with self._lock:
+            if self.is_closed or self._delivery.is_stale:
+                raise RequeueMessage
+            self.waits_for = None
+            if self.started_at is None:
+                self.started_at = time.time()
+                if self._journal is not None:
+                    self._journal.task_started(
+                        self._request, in_worker_process=not in_child, is_acknowledged=not acks_late
+                    )
+
+    def reply(self, result: OutgoingMessage, send: Callable[[], bool]) -> None:
+        """Make `result` final and try to send it, unless the claim is closed."""
+        with self._lock:
+            if self.is_closed:
+                return
+            self.result = result
+            if self._journal is not None:
+                self._journal.task_replied(self._request, result)
+        self.has_replied = send()
+
+    # In the event loop
+
+    def wait_for(self, resource: Resource) -> None:
+        """Record what the attempt waits for next. No thread may have the attempt yet."""
+        if not self.is_closed:
+            self.waits_for = resource
+
+    def close(self, *, only_if_waiting: bool = False) -> bool:
+        """Refuse any later start or reply. Return False if `only_if_waiting` prevents that."""
+        with self._lock:
+            if only_if_waiting and self.waits_for is None:
+                return False
+            self.waits_for, self.is_closed = None, True
+        return True

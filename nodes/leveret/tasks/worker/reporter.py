@@ -1,0 +1,319 @@
+"""Reports how a task has ended, and settles its message.
+
+The message is settled only after the broker has confirmed the result and any tasks that follow,
+such as callbacks. If the worker dies earlier, the broker redelivers the message.
+"""
+
+from __future__ import annotations
+
+import logging
+import pickle
+import signal
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from leveret.client import AlreadySettled, ClientError, ConnectionClosed, Message
+from leveret.task_protocol import clock
+from leveret.tasks import signals, states
+from leveret.tasks.app import trace
+from leveret.tasks.endpoint.unique_keys import KEY_HEADER
+from leveret.tasks.exceptions import (
+    NotRegistered,
+    Reject,
+    WorkerLostError,
+)
+from leveret.tasks.execution.runner import TaskOutcome
+from leveret.tasks.protocol import message
+from leveret.tasks.protocol.message import Request
+
+from .attempt import Attempt, revoked_outcome, task_label
+from .claim import StartClaim
+from .decisions import (
+    Settlement,
+    SettlementFacts,
+    decide_settlement,
+)
+from .events import REASON_EXPIRED, REASON_TERMINATED
+from .failed_calls import NOT_A_TASK, FailedCallKeeper
+from .finalizer import TaskFinalizer
+from .held_messages import HeldMessages, RequeueMessage
+from .pools import fail_abandoned_task
+from .unique_keys import UniqueKeyManager
+from .unknown_tasks import UnknownTasks
+
+if TYPE_CHECKING:
+    from leveret.tasks.endpoint.async_transport import AsyncTransport
+    from leveret.tasks.task import Task
+
+    from .leases import Leases
+    from .worker_state import WorkerState
+
+log = logging.getLogger("leveret.tasks.worker")
+
+REQUEUE_DELAY_S: Final = 5.0
+"""The delay before requeuing a task whose result the broker didn't accept."""
+
+
+class OutcomeReporter:
+    """Reports outcomes to the log, signals, monitors, callers and the broker."""
+
+    def __init__(
+        self,
+        worker: WorkerState,
+        transport: AsyncTransport,
+        *,
+        finalizer: TaskFinalizer,
+        held_messages: HeldMessages,
+        failed_calls: FailedCallKeeper,
+        unique_keys: UniqueKeyManager,
+        leases: Leases,
+    ) -> None:
+        self._app, self._registry, self._events = worker.app, worker.registry, worker.events
+        self._finalizer = finalizer
+        self._held_messages = held_messages
+        self._failed_calls = failed_calls
+        self._unique_keys = unique_keys
+        self._leases = leases
+        self.unknown_tasks = UnknownTasks(transport, held_messages)
+
+    # Messages that don't run
+
+    async def settle_after_error(self, delivery: Message, queue: str, error: Exception) -> None:
+        """Settle a message whose processing has raised `error`."""
+        if isinstance(error, RequeueMessage):
+            with suppress(AlreadySettled):
+                await delivery.release()
+            return
+        # The message is malformed, or Leveret has a bug. The second time, it fails for good.
+        log.error("an unexpected error prevented the worker from processing a task", exc_info=error)
+        headers = delivery.headers
+        details = {"task_id": headers.get("id"), "request": delivery, "exception": error}
+        signals.task_internal_error.send(headers.get("task"), **details)
+        with suppress(AlreadySettled):
+            await (
+                self._refuse(delivery, queue, error) if delivery.redelivered else delivery.nack()
+            )
+
+    async def refuse_invalid(self, delivery: Message, queue: str, error: Exception) -> None:
+        """Fail a message that isn't a valid task."""
+        log.warning(
+            "rejected a message, because it is not a valid task: %s",
+            error,
+            extra={"queue": delivery.routing_key},
+        )
+        signals.task_rejected.send(self, message=delivery, exc=error)
+        await self._refuse(delivery, queue, error)
+
+    async def _refuse(self, delivery: Message, queue: str, error: Exception) -> None:
+        """Fail a message that this worker can't process. Keep it, because another one may."""
+        headers = delivery.headers
+        unread = Request(str(headers.get("task") or NOT_A_TASK), str(headers.get("id") or ""))
+        unread.reply_to = delivery.properties.reply_to
+        route = {"exchange": delivery.exchange, "routing_key": delivery.routing_key}
+        unread.delivery_info = {"queue": queue, **route}
+        outcome = TaskOutcome(states.FAILURE, error)
+        try:
+            is_kept = await self._failed_calls.keep(unread, outcome, delivery)
+        except ClientError as reason:
+            log.warning("could not keep a failed call, so it returns to its queue: %s", reason)
+            with suppress(RequeueMessage):
+                await self._held_messages.hold_for(REQUEUE_DELAY_S)
+            await delivery.release()
+            return
+        try:
+            await self._unique_keys.release(headers, headers.get("id"))
+            await self._finalizer.report_unreadable(delivery.properties, error)
+        except (ClientError, TypeError, ValueError) as reason:  # its headers are untrusted
+            log.warning("could not tell a caller that its task has failed: %s", reason)
+        await self._failed_calls.remove_original(queue, delivery, is_kept=is_kept)
+
+    async def handle_unknown_task(self, request: Request, delivery: Message) -> None:
+        """Pass on the call of a task that isn't registered here, or fail it.
+
+        Raises:
+            RequeueMessage: neither is possible now.
+        """
+        try:
+            await self._pass_on_or_fail(request, delivery)
+        except ClientError as error:
+            log.warning("could not report the end of task %s: %s", task_label(request), error)
+            if not isinstance(error, ConnectionClosed):
+                await self._held_messages.hold_for(REQUEUE_DELAY_S)
+            raise RequeueMessage from error
+
+    async def _pass_on_or_fail(self, request: Request, delivery: Message) -> None:
+        is_expired = request.expires is not None and request.expires <= clock.now()
+        if is_expired or self._registry.is_revoked(request):
+            revoked = revoked_outcome(REASON_EXPIRED if is_expired else "revoked")
+            await self._report_outcome(None, request, revoked)
+            await self._settle(request, delivery, Settlement.ACK)
+            return
+        failed = TaskOutcome(states.FAILURE, NotRegistered(request.task))
+        timeout_s = self._app.conf.task_unknown_timeout
+        if message.UNKNOWN_SINCE_HEADER not in delivery.headers:
+            details = {"name": request.task, "id": request.id, "message": delivery}
+            signals.task_unknown.send(self, **details, exc=failed.value)
+            if timeout_s:
+                log.warning(
+                    "task %s is not registered in this worker, so it waits up to %g s for another "
+                    "worker. To run it here, add its module to the app's include=[…]",
+                    task_label(request),
+                    timeout_s,
+                )
+        if await self.unknown_tasks.pass_on(request, delivery, timeout_s):
+            return
+        log.error(
+            "task %s is not registered in this worker: add its module to the app's include=[…]",
+            task_label(request),
+        )
+        is_kept = await self._failed_calls.keep(request, failed, delivery)
+        await self._unique_keys.release(request.headers, request.id)
+        await self._finalizer.finalize(request, None, failed, is_rejected=True)
+        queue = request.delivery_info["queue"]
+        await self._failed_calls.remove_original(queue, delivery, is_kept=is_kept)
+
+    # Attempts
+
+    async def report_and_settle(self, attempt: Attempt, outcome: TaskOutcome) -> None:
+        """Report an attempt's outcome, and then settle its message."""
+        task, request, delivery = attempt.task, attempt.request, attempt.delivery
+        settlement = Settlement.ACK
+        if outcome.state != states.SUCCESS:  # spares the common case from reading the options
+            facts = SettlementFacts(
+                is_acknowledged=delivery.is_settled,
+                acks_on_failure=self._should_ack(task, "acks_on_failure"),
+                acks_on_timeout=self._should_ack(task, "acks_on_timeout"),
+            )
+            settlement = decide_settlement(outcome, facts)
+            if settlement is Settlement.REQUEUE and outcome.is_failure:  # it isn't the task's end
+                outcome = TaskOutcome(states.REJECTED, Reject(outcome.value, requeue=True))
+        try:
+            await self._report_outcome(
+                task,
+                request,
+                outcome,
+                delivery,
+                is_rejected=settlement is Settlement.REJECT,
+                signum=attempt.terminate_signal,
+                claim=attempt.claim,
+            )
+        except ClientError as error:
+            log.warning(
+                "could not report that task %s has ended, so the task may run again. Reason: %s",
+                task_label(request),
+                error,
+            )
+            if not isinstance(error, ConnectionClosed):
+                with suppress(RequeueMessage):
+                    await self._held_messages.hold_for(REQUEUE_DELAY_S)
+            settlement = Settlement.REQUEUE
+        except RequeueMessage:  # It has run, so the next worker must see a redelivery.
+            settlement = Settlement.REQUEUE
+        finally:
+            if attempt.early_ack is not None:
+                await self.finish_early_ack(attempt)
+        if not delivery.is_settled:
+            await self._settle(request, delivery, settlement)
+        attempt.has_finished = settlement is Settlement.ACK and outcome.state != states.REJECTED
+
+    async def finish_early_ack(self, attempt: Attempt) -> None:
+        """Wait for the acknowledgement of a task that has run without waiting for it."""
+        early_ack, attempt.early_ack = attempt.early_ack, None
+        if early_ack is not None and not await early_ack():
+            self._leases.acquire(attempt.request)
+            await self._leases.announce_finished(attempt.request)
+
+    async def _settle(self, request: Request, delivery: Message, settlement: Settlement) -> None:
+        with suppress(AlreadySettled):
+            if settlement is not Settlement.ACK:
+                # If a reject is lost, the task runs and fails again, and is then dead-lettered.
+                await delivery.reject(requeue=settlement is Settlement.REQUEUE)
+            elif not await delivery.ack():
+                await self._leases.announce_finished(request)
+
+    async def _report_outcome(
+        self,
+        task: Task[..., Any, Any] | None,
+        request: Request,
+        outcome: TaskOutcome,
+        delivery: Message | None = None,
+        *,
+        is_rejected: bool = False,
+        signum: int | None = None,
+        claim: StartClaim | None = None,
+    ) -> None:
+        """Log a task's outcome, send its signals and events, and publish its result.
+
+        Raises:
+            ClientError: the broker didn't accept the messages.
+            RequeueMessage: the worker began to shut down first.
+        """
+        trace.log_outcome(request, task, outcome)
+        if outcome.state == states.FAILURE:  # before the result, which ends all redeliveries
+            await self._failed_calls.keep(
+                request, outcome, delivery, has_run=True, is_rejected=is_rejected
+            )
+        if KEY_HEADER in request.headers:  # release the key first, so the caller can call again
+            await self._unique_keys.on_outcome(request, outcome)
+        if outcome.state == states.REVOKED:
+            is_expired = outcome.value.args == (REASON_EXPIRED,)
+            is_terminated = outcome.value.args == (REASON_TERMINATED,)
+            named = (one for one in signal.Signals if one == signum)  # handlers read its name
+            signum = next(named, signum) if is_terminated else None
+            details = {"terminated": is_terminated, "signum": signum, "expired": is_expired}
+            signals.task_revoked.send(task, request=request, **details)
+        self._events.task_finished(request, outcome)
+        try:
+            reported = await self._finalizer.finalize(
+                request, task, outcome, is_rejected=is_rejected, claim=claim
+            )
+        except (ClientError, RequeueMessage):
+            raise
+        except Exception as error:
+            log.exception(
+                "the worker could not prepare the follow-ups of task %s (callbacks, chain or "
+                "chord), so they will not run",
+                task_label(request),
+            )
+            request.callbacks = request.errbacks = request.chain = request.chord = None
+            failed = outcome if outcome.is_failure else TaskOutcome(states.FAILURE, error)
+            reported = await self._finalizer.finalize(
+                request, task, failed, is_rejected=is_rejected
+            )
+        if reported is not outcome and not outcome.is_failure:
+            await self._failed_calls.keep(
+                request, reported, delivery, has_run=task is not None, is_rejected=is_rejected
+            )
+        if reported is not outcome and KEY_HEADER in request.headers:
+            await self._unique_keys.on_outcome(request, reported)
+
+    async def report_lost_task(self, pickled_request: bytes, exit_reason: str) -> None:
+        """Report the failure of an early-acknowledged task whose worker process died.
+
+        pickled_request: the request, as the crash journal stored it.
+        """
+        try:
+            request = Request.from_values(pickle.loads(pickled_request))  # noqa: S301 - our own
+            task = self._app.tasks[request.task]
+            outcome = await fail_abandoned_task(
+                task, request, WorkerLostError(f"Worker exited prematurely: {exit_reason}")
+            )
+            await self._report_outcome(task, request, outcome)
+        except Exception:
+            log.exception(
+                "a process died while it was running a task. The worker could not report the "
+                "failure to the task's caller"
+            )
+
+    def _should_ack(self, task: Task[..., Any, Any], option: str) -> bool:
+        """Return whether to acknowledge a failed task's message.
+
+        option: "acks_on_timeout" or "acks_on_failure". If it is unset, `acks_on_failure_or_timeout`
+            decides.
+        """
+        conf = self._app.conf
+        for name in (option, "acks_on_failure_or_timeout"):
+            for value in (getattr(task, name), conf[f"task_{name}"]):
+                if value is not None:
+                    return bool(value)
+        return True
