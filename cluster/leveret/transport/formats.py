@@ -78,6 +78,7 @@ class Format:
     FORK_TERMS: Final = 9  # entries without a timestamp are compared by their terms
     PENDING_CHANGES: Final = 9  # the answer to a quorum read names them
     CLOCK_STEPS: Final = 9
+    OWNERS: Final = 9
     LINK_HEALTH: Final = 9
     COUNT_SUBMITTED: Final = 9
     PROVISIONAL_DEADLINES: Final = 9

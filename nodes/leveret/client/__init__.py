@@ -20,6 +20,7 @@ from .base_publisher import ProducerStatistics
 from .channel import Channel
 from .connection import Connection, connect
 from .consumer import Consumer
+from .core.owners import Claim, Ownership
 from .deliveries import Deliveries
 from .errors import (
     AccessRefused,
@@ -36,6 +37,7 @@ from .errors import (
     MessageTooLarge,
     Misuse,
     NotFound,
+    OwnershipLost,
     PreconditionFailed,
     PublishRefused,
     ReplyLost,
@@ -62,6 +64,7 @@ __all__ = [
     "BrokerError",
     "Channel",
     "ChannelClosed",
+    "Claim",
     "ClientError",
     "ConnectFailed",
     "Connection",
@@ -78,6 +81,8 @@ __all__ = [
     "MessageTooLarge",
     "Misuse",
     "NotFound",
+    "Ownership",
+    "OwnershipLost",
     "PreconditionFailed",
     "Producer",
     "ProducerStatistics",

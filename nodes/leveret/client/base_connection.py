@@ -6,6 +6,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
+from leveret.amqp.owners import OWNERS_PROPERTY
+
 from .address import Address, ConnectionTarget
 from .core import stream_keys
 from .core.connection import ConnectionCore, State
@@ -110,6 +112,11 @@ class BaseConnection:
     def supports_stream_keys(self) -> bool:
         """Whether the broker could read streams by key when this connection was opened."""
         return self._core.server_properties.get(stream_keys.SERVER_PROPERTY) is True
+
+    @property
+    def supports_owners(self) -> bool:
+        """Whether the broker knew owners and claims when this connection was opened."""
+        return self._core.server_properties.get(OWNERS_PROPERTY) is True
 
     @property
     def addresses(self) -> list[str]:

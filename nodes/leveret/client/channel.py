@@ -12,8 +12,9 @@ from datetime import datetime
 from functools import partial
 from typing import Self
 
-from leveret.amqp import Properties
+from leveret.amqp import Properties, spec
 from leveret.amqp.fields import Value
+from leveret.amqp.owners import NEVER_MS
 
 from . import tracing
 from .callbacks import check_sync
@@ -22,11 +23,12 @@ from .core import confirmed_acks, stream_keys
 from .core.channel import ChannelCore
 from .core.consumer import DEFAULT_PREFETCH, consume_arguments
 from .core.content import header_template
+from .core.owners import Claim, Ownership, owner_arguments, owner_request
 from .core.requests import REPLY_QUEUE, reply_destination
 from .core.window import PendingPublish
 from .declarations import ChannelDeclarations
 from .deliveries import Deliveries
-from .errors import ClientError, Misuse, ReplyLost, TimedOut, copy_error
+from .errors import ClientError, Misuse, OwnershipLost, ReplyLost, TimedOut, copy_error
 from .message import Message
 from .payloads import Payload, encode_payload
 from .publisher import Publisher
@@ -127,6 +129,7 @@ class Channel(ChannelDeclarations):
         properties: Properties | None = None,
         headers: Mapping[str, Value] | None = None,
         mandatory: bool = False,
+        owner: Ownership | Claim | None = None,
     ) -> None:
         """Publish a message, and wait for its confirm if the channel has confirms.
 
@@ -140,6 +143,7 @@ class Channel(ChannelDeclarations):
         - `properties`: headers, content type and so on. Without them, the message is persistent.
         - `headers`: your own headers, which are added to those in `properties`.
         - `mandatory`: raise `Unroutable` if no queue gets the message.
+        - `owner`: raise `OwnershipLost` instead of publishing, if somebody else has taken over.
 
         The call waits while the broker blocks publishers. If it is cancelled or times out, the
         message may have been published, and isn't sent again.
@@ -164,6 +168,8 @@ class Channel(ChannelDeclarations):
             >>> trio.run(main)
             312
         """
+        if owner is not None:
+            self._check_owners(needs_confirms=True)
         if type(body) is not bytes or headers:
             body, properties = encode_payload(body, properties, headers)
         if tracing.tracer is not None:
@@ -174,7 +180,12 @@ class Channel(ChannelDeclarations):
             await connection._wait_unblocked()
         if self._confirms:
             pending = self._core.publish(
-                exchange, routing_key, template.encode(len(body)), body, mandatory=mandatory
+                exchange,
+                routing_key,
+                template.encode(len(body)),
+                body,
+                mandatory=mandatory,
+                owner=owner,
             )
             await self._connection._limit(
                 self._loop.wait_for(pending, partial(self._abandon, pending))
@@ -242,6 +253,7 @@ class Channel(ChannelDeclarations):
         messages: Iterable[tuple[str, str, Properties, bytes, bool]],
         *,
         declare: Mapping[str, Mapping[str, Value]] | None = None,
+        owner: Ownership | Claim | None = None,
     ) -> list[ClientError | None]:
         """Publish several messages in order, and wait for all their confirms.
 
@@ -251,6 +263,7 @@ class Channel(ChannelDeclarations):
         - `declare`: the arguments of durable queues, by name. Such a queue is declared right before
           a message with that routing key, which saves a round trip. The message can then also fail
           with the errors of `declare_queue`.
+        - `owner`: as in `publish`.
 
         Raises:
             Misuse: the channel has no confirms.
@@ -273,6 +286,8 @@ class Channel(ChannelDeclarations):
                 "publish_all needs a channel with confirms. Open one with "
                 "connection.channel(confirms=True)"
             )
+        if owner is not None:
+            self._check_owners()
         if self._connection._core.blocked is not None:
             await self._connection._wait_unblocked()
         sent = [
@@ -283,6 +298,7 @@ class Channel(ChannelDeclarations):
                 body,
                 mandatory=mandatory,
                 declare=declare.get(routing_key) if declare else None,
+                owner=owner,
             )
             for exchange, routing_key, properties, body, mandatory in messages
         ]
@@ -373,6 +389,8 @@ class Channel(ChannelDeclarations):
         arguments: Mapping[str, Value] | None = None,
         tag: str = "",
         timeout_s: float = float("inf"),
+        owner: str = "",
+        grace_s: float = 3.0,
     ) -> Deliveries:
         """Return the messages of a queue, for `async for`. The consumer starts with the loop.
 
@@ -387,10 +405,15 @@ class Channel(ChannelDeclarations):
           such as "1h". After a reconnect, the consumer continues after the last message that you
           took.
         - `timeout_s`: end the loop after this many seconds without a message.
+        - `owner`: consume exclusively, and own the queue under this unique name. See
+          `Deliveries.ownership`. After a reconnect, the consumer keeps its number or fails.
+        - `grace_s`: how long an absent owner may still come back, from the first attempt to
+          replace it.
 
         Raises:
             NotFound: the queue doesn't exist. The loop raises this error and the following ones.
-            AccessRefused: the queue has an exclusive consumer.
+            AccessRefused: the queue has an exclusive consumer, or an owner that may come back.
+            OwnershipLost: another owner has taken over.
             ConsumerCancelled: the queue was deleted.
             ChannelClosed: the channel is closed.
             ConnectionClosed: the connection is closed.
@@ -407,6 +430,9 @@ class Channel(ChannelDeclarations):
             >>> trio.run(main)
             b'Hello, hare!'
         """
+        if owner:
+            self._check_owners()
+            exclusive, arguments = True, {**(arguments or {}), **owner_arguments(owner, grace_s)}
         return Deliveries(
             self,
             declared_name(queue),
@@ -479,6 +505,59 @@ class Channel(ChannelDeclarations):
                     )
                     results.update(zip(unsettled, outcomes, strict=True))
         return [results.pop(id(message), False) for message in messages]
+
+    # Owners
+
+    async def claim(self, claim: Claim, *, grace_s: float | None = None) -> float:
+        """Claim a piece of work. Return 0 if it is yours, or else the seconds until it may be.
+
+        With `grace_s`, a later call takes the work over, unless its owner has claimed it again or
+        published in that time.
+
+        Raises:
+            OwnershipLost: somebody else has the work, and there is no `grace_s`.
+
+        Examples:
+            >>> from leveret.client import Claim
+            >>> async def main() -> None:
+            ...     async with connect(url) as connection, connection.channel() as channel:
+            ...         queue = await channel.declare_queue(exclusive=True)
+            ...         if connection.supports_owners:
+            ...             await channel.claim(Claim(queue.name, "order-7", "worker-1"))
+            >>> trio.run(main)
+        """
+        self._check_owners()
+        request = owner_request(claim, grace_s)
+        reply = await self._run_call(partial(self._core.call, request, spec.QueueDeclareOk))
+        assert isinstance(reply, spec.QueueDeclareOk)
+        if reply.message_count == NEVER_MS:
+            raise OwnershipLost(f"{claim.key!r} in queue {claim.queue!r} has another owner")
+        return reply.message_count / 1000
+
+    def release_ownership(self, ownership: Ownership) -> None:
+        """Give up a queue, so that the next owner needs no grace period. This doesn't wait.
+
+        Examples:
+            >>> async def main() -> None:
+            ...     async with connect(url) as connection, connection.channel() as channel:
+            ...         await channel.declare_queue("ledger")
+            ...         if connection.supports_owners:
+            ...             async with channel.consume("ledger", owner="worker-1") as entries:
+            ...                 await channel.publish(b"+5", "ledger", owner=entries.ownership)
+            ...                 channel.release_ownership(entries.ownership)
+            >>> trio.run(main)
+        """
+        if self._core.error is None:
+            self._core.call(owner_request(ownership), spec.QueueDeclareOk)
+
+    def _check_owners(self, *, needs_confirms: bool = False) -> None:
+        if needs_confirms and not self._confirms:
+            raise Misuse("owner= needs a channel with confirms, which report a refusal")
+        if not self._connection.supports_owners:
+            raise Misuse(
+                "this broker has no owners: it is RabbitMQ, or not all nodes are upgraded. Check "
+                "connection.supports_owners first"
+            )
 
     # Keys of streams
 

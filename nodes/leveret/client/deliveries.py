@@ -11,6 +11,7 @@ from leveret.amqp.fields import Table
 
 from .callbacks import USE_DEF_ADVICE, check_handler_result, check_sync, is_unawaited
 from .core.consumer import NO_ACK_BUFFER_MAX, ConsumerCore
+from .core.owners import Ownership
 from .declarations import ChannelRequests
 from .errors import ClientError, Misuse, copy_error
 from .message import Message
@@ -67,6 +68,11 @@ class Deliveries:
     def buffered(self) -> int:
         """The number of messages that have arrived, but that the program hasn't taken yet."""
         return 0 if self._consumer is None else len(self._consumer.ready)
+
+    @property
+    def ownership(self) -> Ownership | None:
+        """What a consumer with an `owner` has been granted, once it has started."""
+        return None if self._consumer is None else self._consumer.ownership
 
     async def __aenter__(self) -> Self:
         await self._start_consumer()

@@ -182,6 +182,13 @@ class PublishRefused(ClientError):
     """The broker refused a message, because a queue is full or unavailable. Try again later."""
 
 
+class OwnershipLost(ClientError):
+    """You no longer own the queue or the piece of work. Stop working on it.
+
+    A refused message may have been stored before a reconnect, while you were still the owner.
+    """
+
+
 class ConsumerCancelled(ClientError):
     """The broker cancelled the consumer, because its queue was deleted or is unavailable.
 

@@ -20,17 +20,20 @@ class Confirm(msgspec.Struct, frozen=True):
     refused: bool
     returned: bytes | None = None
     """The message to return to the publisher, if it was mandatory and unroutable."""
+    is_from_former_owner: bool = False
 
 
-PublishOutcome: TypeAlias = tuple[int, int, bool, tuple[bytes, ...]]
-"""The first and last confirm tag of some messages, whether they were refused, and the messages if
-they are returned."""
+PublishOutcome: TypeAlias = tuple[int, int, bool, tuple[bytes, ...], bool]
+"""The first and last confirm tag of some messages, whether they were refused, the messages if
+they are returned, and whether they came from a former owner."""
 
 
 def _separate_confirms(outcome: PublishOutcome) -> list[Confirm]:
-    first, last, refused, returned = outcome
+    first, last, refused, returned, is_former = outcome
     return [
-        Confirm(tag, multiple=False, refused=refused, returned=message)
+        Confirm(
+            tag, multiple=False, refused=refused, returned=message, is_from_former_owner=is_former
+        )
         for tag, message in enumerate(returned or (None,) * (last - first + 1), first)
     ]
 
@@ -66,13 +69,22 @@ class ConfirmTracker:
         """The confirm tag of the slow message that later confirms may overtake."""
 
     def record_outcome(
-        self, first: int, count: int, *, refused: bool, returned: tuple[bytes, ...] = ()
+        self,
+        first: int,
+        count: int,
+        *,
+        refused: bool,
+        returned: tuple[bytes, ...] = (),
+        is_from_former_owner: bool = False,
     ) -> None:
         """Record the outcome of `count` messages, starting at number `first`.
 
         returned: the messages, if they were mandatory and unroutable.
         """
-        heappush(self.unsent_outcomes, (first, first + count - 1, refused, returned))
+        heappush(
+            self.unsent_outcomes,
+            (first, first + count - 1, refused, returned, is_from_former_owner),
+        )
 
     def skip_oldest(self) -> None:
         """Let later confirms overtake the oldest message that has no outcome yet."""
@@ -84,7 +96,7 @@ class ConfirmTracker:
         last_sent, acknowledged = self.next_unconfirmed - 1, 0
         while True:
             if self.unsent_outcomes and self.unsent_outcomes[0][0] == self.next_unconfirmed:
-                _, last, refused, returned = done = heappop(self.unsent_outcomes)
+                _, last, refused, returned, _ = done = heappop(self.unsent_outcomes)
                 self.next_unconfirmed = last + 1
                 if not refused and not returned:
                     acknowledged = last

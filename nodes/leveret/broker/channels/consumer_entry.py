@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 if TYPE_CHECKING:
+    from leveret.amqp.owners import Grant
     from leveret.broker.queues.messages import Deliver, LocalConsumer
 
     from .interfaces import DeliveryEncoder
@@ -31,6 +32,8 @@ class ConsumerEntry(msgspec.Struct, eq=False):
     does, so that it can still requeue messages that it hasn't written yet."""
     position_header: PositionHeader | None = None
     """The header in which the consumer wants each message's position, if it does."""
+    grant: Grant | None = None
+    """Set if the consumer has become its queue's owner."""
     is_ready: bool = False
     """Whether consume-ok has been written."""
     buffered: list[Deliver] = msgspec.field(default_factory=list)

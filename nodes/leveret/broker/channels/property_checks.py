@@ -10,6 +10,7 @@ from leveret.amqp.codec import summarize_records
 from leveret.amqp.delivery import Record
 from leveret.amqp.editing import HeaderEditor
 from leveret.amqp.fields import encode_shortstr
+from leveret.amqp.owners import OWNER, Fence, KeyClaim
 from leveret.amqp.properties import (
     EXPIRATION,
     HEADERS,
@@ -29,17 +30,21 @@ from leveret.broker.queues.replicated.message_attributes import (
 )
 from leveret.broker.wire_types import wire_type
 
+from .owner_checks import parse_owner
+
 NO_CC_KEYS: Final[tuple[str, ...]] = ()
 
 _REPLY_QUEUE: Final = encode_shortstr(REPLY_QUEUE)
 _CC_NAME: Final = encode_shortstr("CC")
 _BCC_NAME: Final = encode_shortstr("BCC")
+_OWNER_NAME: Final = encode_shortstr(OWNER)
 
 CHECKED_PROPERTIES: Final = EXPIRATION | USER_ID
 CHECKED_MARKERS: Final = (
     _REPLY_QUEUE,
     _CC_NAME,
     _BCC_NAME,
+    _OWNER_NAME,
     DELAY_HEADER_ENCODED,
     GROUP_HEADER_ENCODED,
 )
@@ -56,6 +61,7 @@ class CheckedProperties(NamedTuple):
     """Whether the message has an expiration or may have a delay."""
     cc_keys: tuple[str, ...]
     """Additional routing keys from the CC and BCC headers."""
+    owner: Fence | KeyClaim | None
 
 
 def check_properties(
@@ -91,10 +97,13 @@ def check_properties(
         expiration = properties.expiration
     if present & HEADERS and (_CC_NAME in header or _BCC_NAME in header):
         header, cc_keys = _extract_cc_keys(header)
+    owner = None
+    if present & HEADERS and _OWNER_NAME in header:
+        header, owner = _extract_owner(header)
     has_attributes = expiration is not None or may_have_attributes(header)
     if has_attributes:
         _check_expiration_and_delay(header, expiration)
-    return CheckedProperties(header, has_attributes, cc_keys)
+    return CheckedProperties(header, has_attributes, cc_keys, owner)
 
 
 def any_has_attributes(records: list[bytes]) -> bool:
@@ -129,6 +138,16 @@ def _extract_cc_keys(header: bytes) -> tuple[bytes, tuple[str, ...]]:
         edited.discard("BCC")
         header = edited.encode()
     return header, tuple(keys)
+
+
+def _extract_owner(header: bytes) -> tuple[bytes, Fence | KeyClaim | None]:
+    """Remove the owner from a content header, and return both. Raise 406 if it is invalid."""
+    edited = HeaderEditor(header)
+    if OWNER not in edited:
+        return header, None
+    owner = parse_owner(edited.get(OWNER))
+    edited.discard(OWNER)
+    return edited.encode(), owner
 
 
 def _check_expiration_and_delay(header: bytes, expiration: str | None) -> None:

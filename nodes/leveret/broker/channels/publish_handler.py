@@ -12,12 +12,14 @@ from leveret.amqp import errors
 from leveret.amqp.codec import summarize_records
 from leveret.amqp.delivery import Record
 from leveret.amqp.events import split_route
+from leveret.amqp.owners import OWNER, Fence, KeyClaim
 from leveret.broker.publishing.batch import ALL_MESSAGES, ChannelIdentity, PublishBatch
 from leveret.broker.publishing.deferral import NO_DEFERRAL, Deferral
 from leveret.broker.queues.dead_letters import adopt_death_history
 from leveret.broker.tracing.fingerprints import TASK_OUTCOMES_ROUTING_KEY
 
 from .notifications import firehose_origin
+from .owner_checks import OwnerChecks
 from .property_checks import (
     CHECKED_MARKERS,
     CHECKED_PROPERTIES,
@@ -94,6 +96,7 @@ class PublishHandler:
         "_markers",
         "_oldest_at_timer_start",
         "_open_route",
+        "_owner_checks",
         "_pending_response_count",
         "_permissions",
         "_publisher_sequence",
@@ -163,6 +166,7 @@ class PublishHandler:
         self._open_route: _AuthorizedRoute | None = None
         """The destination of the open batch."""
         self._last_batch: PublishBatch | None = None
+        self._owner_checks: OwnerChecks | None = None
         self._markers = CHECKED_MARKERS + self._recorder.always_traced_header_bytes
         self._route_cache: dict[bytes, _AuthorizedRoute] = {}
         self._route_cache_version = 0
@@ -212,7 +216,7 @@ class PublishHandler:
     def _check_and_add(
         self, route: _AuthorizedRoute, records: list[bytes], *, mandatory: bool, is_traced: bool
     ) -> None:
-        """Add messages whose properties the broker interprets. Only CC and BCC end the batch."""
+        """Add messages whose properties the broker interprets."""
         add = partial(self._add, route, mandatory=mandatory, is_traced=is_traced)
         checked: list[bytes] = []
         some_have_attributes, published_count = False, 0
@@ -220,24 +224,27 @@ class PublishHandler:
             for record in records:
                 message = Record(record)
                 sent_header = message.header
-                header, has_attributes, cc_keys = check_properties(
+                header, has_attributes, cc_keys, owner = check_properties(
                     sent_header,
                     user=self._connection.session.user,
                     may_impersonate=self._permissions.may_impersonate,
                     reply_consumer=self._delivery_handler.reply_consumer,
                 )
                 stored = record if header is sent_header else message.with_other(header)
-                if cc_keys:
+                if owner is not None:
+                    self._authorize_owner(owner)
+                if cc_keys or owner:
                     check_cc_keys(cc_keys)
                     earlier, checked = checked, []
                     if earlier:
                         add(earlier, has_attributes=some_have_attributes)
-                    self.flush_batch()
+                    if cc_keys:
+                        self.flush_batch()
                     for key in cc_keys:
                         # As in RabbitMQ 4.0 and later, each CC key needs the same permission as a
                         # publish.
                         self._permissions.authorize_publish(route.exchange, key)
-                    add([stored], has_attributes=has_attributes, cc_keys=cc_keys)
+                    add([stored], has_attributes=has_attributes, cc_keys=cc_keys, owner=owner)
                 else:
                     checked.append(stored)
                     some_have_attributes |= has_attributes
@@ -248,6 +255,12 @@ class PublishHandler:
             if checked:
                 add(checked, has_attributes=some_have_attributes)
 
+    def _authorize_owner(self, owner: Fence | KeyClaim) -> None:
+        if self.confirms is None:
+            raise errors.precondition_failed(f"the header '{OWNER}' needs publisher confirms")
+        self._permissions.check_resource("queue", owner.queue, "read")
+        self._owner_checks = self._owner_checks or OwnerChecks(self._services, self._vhost)
+
     def _add(
         self,
         route: _AuthorizedRoute,
@@ -257,9 +270,15 @@ class PublishHandler:
         is_traced: bool,
         has_attributes: bool = False,
         cc_keys: tuple[str, ...] = NO_CC_KEYS,
+        owner: Fence | KeyClaim | None = None,
     ) -> None:
         batch, confirms = self.open_batch, self.confirms
-        if batch is None or route is not self._open_route or mandatory != batch.mandatory:
+        if (
+            batch is None
+            or route is not self._open_route
+            or mandatory != batch.mandatory
+            or owner != batch.claim
+        ):
             if batch is not None:
                 self.flush_batch()
             if self._transaction.is_selected:
@@ -275,6 +294,7 @@ class PublishHandler:
                 first_confirm=0 if confirms is None else confirms.last_issued_tag + 1,
                 publisher_sequence=None if confirms is None else self._publisher_sequence,
             )
+            batch.claim = owner
             if self._services.firehose.traced_vhosts:
                 batch.firehose_origin = firehose_origin(self._connection, self._channel)
         if confirms is not None:
@@ -348,6 +368,12 @@ class PublishHandler:
             counters.publishers += 1
         if self.confirms is not None:
             counters.published_to_confirm += count
+        if (checks := self._owner_checks) is not None and (batch.claim or checks.waiting):
+            checks.add(batch, partial(self._route, batch, actor))
+        else:
+            self._route(batch, actor)
+
+    def _route(self, batch: PublishBatch, actor: Ref[PublishBatch]) -> None:
         previous_batch, self._last_batch = self._last_batch, batch
         exchange = self._services.directory.routing_states.get((self._vhost, batch.exchange))
         if previous_batch is not None and not previous_batch.is_routed:
@@ -358,7 +384,7 @@ class PublishHandler:
                 batch.reject()
         elif batch.mandatory and batch.deferral and batch.queue_count:  # It won't be returned.
             batch.needs_response = False
-            self._pending_response_count -= count
+            self._pending_response_count -= len(batch.records)
 
     def on_batch_complete(self, batch: PublishBatch) -> None:
         """Handle a batch that every destination queue has stored or refused."""
@@ -369,6 +395,8 @@ class PublishHandler:
         if batch in self._batches_to_return:
             del self._batches_to_return[batch]
             returned = tuple(batch.records)
+        if batch.is_dropped and batch.fence is not None:  # Its queue was deleted.
+            batch.accepted_count, batch.is_from_former_owner = 0, True
         if batch.is_dropped:
             self._recorder.on_unroutable(self._vhost, batch)
             if batch.mandatory:
@@ -391,7 +419,9 @@ class PublishHandler:
             for start, taken, is_refused in batch.outcomes() if is_mixed else ((0, count, False),):
                 first = batch.first_confirm_tag + start
                 if is_refused:
-                    self.confirms.record_outcome(first, taken, refused=True)
+                    self.confirms.record_outcome(
+                        first, taken, refused=True, is_from_former_owner=batch.is_from_former_owner
+                    )
                     continue
                 self.confirms.record_outcome(first, taken, refused=False, returned=returned)
                 self._counters.confirmed += taken
@@ -405,6 +435,8 @@ class PublishHandler:
     async def wait_routed(self, within_s: float) -> bool:
         """Wait until all earlier publishes of this channel are routed. False means a timeout."""
         last = self._last_batch
+        if self._owner_checks is not None:
+            last = next(reversed(self._owner_checks.waiting), last)
         if last is not None and not last.is_routed:
             last.on_routed = (routed := Latch()).open
             if not await routed.wait(within_s):

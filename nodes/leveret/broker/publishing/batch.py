@@ -6,6 +6,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.actors import tell
+from leveret.amqp.owners import Fence, KeyClaim
 from leveret.consensus import Durability
 
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ class PublishBatch:
         "cc_keys",
         "channel",
         "charge_copies",
+        "claim",
         "connection",
         "deferral",
         "durability",
@@ -76,6 +78,7 @@ class PublishBatch:
         "is_awaited",
         "is_dropped",
         "is_forwarded",
+        "is_from_former_owner",
         "is_routed",
         "is_sent",
         "lag",
@@ -136,6 +139,9 @@ class PublishBatch:
             publisher_sequence is not None and publisher_sequence.publisher[:5] == LINK_PREFIX
         )
         """Whether refused messages stay in another queue (see `queues/forwarding.py`)."""
+        self.claim: Fence | KeyClaim | None = None
+        """What the publisher must own for the messages to be stored."""
+        self.is_from_former_owner = False
         self.records: list[bytes] = []
         """The messages in their stored form."""
         self.size_bytes = 0
@@ -184,6 +190,14 @@ class PublishBatch:
     def cost_bytes(self) -> int:
         """The size that flow control charges for one copy of this batch."""
         return self.size_bytes + MESSAGE_OVERHEAD_BYTES * len(self.records)
+
+    @property
+    def fence(self) -> Fence | None:
+        """The owner, if the batch is addressed to the queue that it owns."""
+        owner = self.claim
+        if isinstance(owner, Fence) and not self.exchange and self.routing_key == owner.queue:
+            return owner
+        return None
 
     def charge_fan_out(self, queue_count: int) -> None:
         """Charge flow control for sending a copy to each of `queue_count` queues."""
@@ -318,7 +332,15 @@ class PublishBatch:
 
     def on_queue_deleted(self) -> None:
         """Record that a destination queue was deleted and so needn't store the batch."""
-        self.on_queue_done()
+        if self.fence is None:
+            self.on_queue_done()
+        else:
+            self.on_owner_refused()
+
+    def on_owner_refused(self) -> None:
+        """Record that a queue has refused the batch, because the publisher doesn't own it."""
+        self.is_from_former_owner = True
+        self.on_queue_done(accepted=0)
 
     def on_queue_refused(self, positions: Sequence[int]) -> None:
         """Record that a queue has stored all messages except those at these ascending positions."""

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable
 
     from leveret.actors import Ref
+    from leveret.amqp.owners import Fence
     from leveret.broker.publishing.batch import PublishBatch
     from leveret.broker.publishing.lag import ConsumerLag
 
@@ -114,6 +115,13 @@ class EnqueueBatcher:
         for batch in incoming:
             if batch.has_attributes:
                 self._prepare_groups(batch.records)
+            fence = batch.fence if batch.claim else None
+            if fence is not None and fence.queue == features.name:
+                if batches:
+                    self._submit_batches(batches)
+                    batches, size = [], 0
+                self._submit_as_owner(batch, fence)
+                continue
             if batch.is_queue_move or (
                 (
                     self.features.publish_limit
@@ -142,6 +150,7 @@ class EnqueueBatcher:
             and self._log.is_durable
             and not self.features.bound
             and not any(batch.has_attributes for batch in batches)  # They need the same deadline.
+            and not any(batch.claim for batch in batches)
             and self._context.cluster_format() >= Format.PROVISIONAL_DEADLINES
         )
         return ttl_ms if is_allowed else 0
@@ -286,6 +295,25 @@ class EnqueueBatcher:
         else:
             self._log.submit(command, stored, durability)
 
+    def _submit_as_owner(self, batch: PublishBatch, fence: Fence) -> None:
+        context, features = self._context, self.features
+        if fence.queue_id != self._uid or context.cluster_format() < Format.OWNERS:
+            batch.on_owner_refused()
+            return
+        if batch.is_always_traced or self._uid not in context.recorder.untraced_queues:
+            context.recorder.on_published(self._uid, [batch])
+        limit = features.publish_limit or _UNLESS_BLOCKED
+        command = machine.enqueue_as_owner(
+            self._uid,
+            batch.records,
+            publisher_ranges([batch]),
+            read_attributes(batch.records, features, context.clock_corrections.margin_ms),
+            limit,
+            number=fence.number,
+            is_bound=bool(features.bound),
+        )
+        self._log.submit(command, partial(self._on_stored, [batch], limit=limit))
+
     def _transient_durability(
         self, batches: list[PublishBatch], records: list[bytes]
     ) -> Durability | None:
@@ -424,6 +452,9 @@ class EnqueueBatcher:
                 refused = set(cast("list[int]", positions))
             case ("full", int(taken)):
                 refused = everything[taken:]
+            case machine.STALE:
+                batches[0].is_from_former_owner = True
+                refused, is_full = everything, False
             # A lost reply may have been a refusal, and a duplicate is better than a loss.
             case UnknownReply.REPLY if limit or features.is_delay_queue:
                 refused, is_full = everything, False

@@ -32,6 +32,7 @@ from leveret.client.errors import (
 from .consumer import ChannelConsumers, ConsumerCore
 from .message import BaseMessage
 from .outcome import Outcome
+from .owners import Claim, Ownership, needs_check
 from .pending_calls import MethodCall, PendingCalls, ReplyTypes
 from .requests import PendingRequests
 from .settlements import Settlements
@@ -345,6 +346,7 @@ class ChannelCore:
         *,
         mandatory: bool,
         declare: Mapping[str, Value] | None = None,
+        owner: Ownership | Claim | None = None,
     ) -> PendingPublish:
         """Publish a message. Without confirms, the outcome is complete at once.
 
@@ -367,6 +369,10 @@ class ChannelCore:
         kind = PendingPublish if declare is None else DeclaringPublish
         pending = kind(exchange, routing_key, header, body, mandatory)
         self.confirm_window.check_encodable(pending)
+        if owner is not None:
+            pending.owner = owner
+            if needs_check(owner, routing_key):
+                pending.name_owner()
         if declare is not None:
             assert isinstance(pending, DeclaringPublish)
             pending.declaration = spec.QueueDeclare(
@@ -521,7 +527,7 @@ class ChannelCore:
         elif isinstance(event, ContentReceived):
             self._on_content(event)
         elif isinstance(event, spec.BasicNack):
-            self.confirm_window.confirm(event.delivery_tag, multiple=event.multiple, refused=True)
+            self.confirm_window.on_nack(event)
         elif isinstance(event, spec.ChannelCloseOk):
             closing = self._pending_calls.pop_close()
             if closing is not None:

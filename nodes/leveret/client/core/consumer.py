@@ -8,12 +8,22 @@ from datetime import datetime
 from typing import Final
 
 from leveret.amqp import Delivery, spec
+from leveret.amqp.errors import IN_EXCLUSIVE_USE
 from leveret.amqp.failover import STREAM_ID_ARGUMENT, split_stream_start
 from leveret.amqp.fields import Table, Value
-from leveret.client.errors import ClientError, ConsumerCancelled, NotFound, is_transient
+from leveret.amqp.owners import HAS_ANOTHER_OWNER, OWNER, RESUME_ARGUMENT, split_grant
+from leveret.client.errors import (
+    ChannelClosed,
+    ClientError,
+    ConsumerCancelled,
+    NotFound,
+    OwnershipLost,
+    is_transient,
+)
 
 from .message import STREAM_OFFSET, BaseMessage
 from .outcome import Outcome
+from .owners import Ownership, to_wire
 from .pending_calls import MethodCall
 from .settlements import DeliveryEpoch, Settlements
 from .topology import DECLARATION_REPLIES, Topology
@@ -70,6 +80,7 @@ class ConsumerCore:
         self._next_offset: int | None = None
         """The offset at which a stream consumer resumes."""
         self._stream_id: int | None = None
+        self.ownership: Ownership | None = None
         self.notify: Callable[[], None] | None = None
         self.is_resumable = True
         """Whether the consumer restarts after it was interrupted. If not, it ends with an error."""
@@ -93,6 +104,8 @@ class ConsumerCore:
             arguments[STREAM_OFFSET] = self._next_offset
         if self._stream_id is not None:
             arguments[STREAM_ID_ARGUMENT] = self._stream_id
+        if self.ownership is not None:
+            arguments[RESUME_ARGUMENT] = to_wire(self.ownership)
         return arguments
 
     def track_offsets(self) -> None:
@@ -101,13 +114,25 @@ class ConsumerCore:
         self.on_message = self._buffer_stream_message
 
     def on_started(self, reply: object) -> None:
-        """Handle basic.consume-ok, in which Leveret says where a stream consumer starts."""
+        """Handle basic.consume-ok, to which Leveret adds a stream's start or an owner's number."""
         assert isinstance(reply, spec.BasicConsumeOk)
         self._stream_id = None
         if reply.consumer_tag != self.tag and (start := split_stream_start(reply.consumer_tag)[1]):
             self._stream_id, self._next_offset = start
             self.track_offsets()
+        elif OWNER in self.arguments:
+            if (grant := split_grant(reply.consumer_tag)[1]) is None:
+                self.finish(OwnershipLost(f"the broker didn't grant the queue {self.queue!r}"))
+                return
+            self.ownership = Ownership(self.queue, *grant)
         self.started.succeed(None)
+
+    def on_refused(self, error: ClientError) -> None:
+        """End the consumer, because the broker has refused to start or resume it."""
+        text = error.reply_text if isinstance(error, ChannelClosed) else ""
+        if self.ownership is not None and text.endswith((HAS_ANOTHER_OWNER, IN_EXCLUSIVE_USE)):
+            error = OwnershipLost(f"another consumer has taken over the queue {self.queue!r}")
+        self.finish(error)
 
     def on_cancelled_by_broker(self) -> None:
         """Forget an offset that may belong to a deleted stream, unless the broker can tell."""
@@ -258,7 +283,7 @@ class ChannelConsumers:
                     # make it wait.
                     self.active[consumer.encoded_tag] = consumer
                 else:
-                    consumer.finish(call.error)
+                    consumer.on_refused(call.error)
 
         self._send_call(MethodCall(method, spec.BasicConsumeOk, is_internal=True, on_done=on_done))
 

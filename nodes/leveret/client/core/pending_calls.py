@@ -13,6 +13,7 @@ from typing import TypeAlias
 
 from leveret.amqp import Method, spec
 from leveret.amqp.failover import split_stream_start
+from leveret.amqp.owners import split_grant
 
 from .outcome import Outcome
 
@@ -97,7 +98,8 @@ class PendingCalls:
     def pop_for_reply(self, reply: Method) -> MethodCall | None:
         """Remove and return the call that `reply` answers, or None if there is none."""
         if isinstance(reply, spec.BasicConsumeOk | spec.BasicCancelOk):
-            tags = reply.consumer_tag, split_stream_start(reply.consumer_tag)[0]
+            tag = reply.consumer_tag
+            tags = tag, split_stream_start(tag)[0], split_grant(tag)[0]
             for call in self._consumer_calls:
                 method = call.method
                 assert isinstance(method, spec.BasicConsume | spec.BasicCancel)

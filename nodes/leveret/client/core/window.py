@@ -16,18 +16,21 @@ from typing import Final
 from leveret.amqp import Properties, spec
 from leveret.amqp.fields import encode_table
 from leveret.amqp.frames import append_body, encode_method
+from leveret.amqp.owners import OWNER
 from leveret.amqp.properties import with_table_entry
 from leveret.client.errors import (
     ChannelClosed,
     ClientError,
     MessageTooLarge,
     Misuse,
+    OwnershipLost,
     PublishRefused,
     Unroutable,
     copy_error,
 )
 
 from .outcome import Outcome
+from .owners import Claim, Ownership, to_wire
 from .wire import Wire
 
 _pack_header_frame_start: Final = Struct(">BHI").pack
@@ -53,6 +56,8 @@ class PendingPublish(Outcome[None]):
         "header",
         "is_abandoned",
         "is_mandatory",
+        "names_owner",
+        "owner",
         "return_error",
         "routing_key",
     )
@@ -78,6 +83,14 @@ class PendingPublish(Outcome[None]):
         self.is_abandoned = False
         """Whether the caller has stopped waiting, so that the message isn't resent."""
         self.return_error: Unroutable | None = None
+        self.owner: Ownership | Claim | None = None
+        self.names_owner = False
+
+    def name_owner(self) -> None:
+        """Have the broker check the message's owner, if it has one."""
+        if self.owner is not None and not self.names_owner:
+            entry = encode_table({OWNER: to_wire(self.owner)})[4:]
+            self.header, self.names_owner = with_table_entry(self.header, entry), True
 
     @property
     def destination_text(self) -> str:
@@ -228,6 +241,7 @@ class ConfirmWindow:
         for publish in self._unconfirmed:
             if isinstance(publish, DeclaringPublish):
                 self._wire.write(self._channel_number, publish.declaration)
+            publish.name_owner()
             self.write(publish)
 
     def first_declaring_publish(self) -> list[DeclaringPublish]:
@@ -267,6 +281,20 @@ class ConfirmWindow:
         while unconfirmed and unconfirmed[0].is_done:
             unconfirmed.popleft()
             self._first_sequence += 1
+
+    def on_nack(self, nack: spec.BasicNack) -> None:
+        """Handle a refusal. Leveret clears `requeue` for the message of a former owner."""
+        index = nack.delivery_tag + self._sequence_offset - self._first_sequence
+        if not nack.requeue and 0 <= index < len(self._unconfirmed):
+            publish = self._unconfirmed[index]
+            if publish.owner is not None:
+                publish.fail(
+                    OwnershipLost(
+                        f"the broker refused the message for {publish.destination_text}, because "
+                        f"its sender no longer owns the work in queue {publish.owner.queue!r}"
+                    )
+                )
+        self.confirm(nack.delivery_tag, multiple=nack.multiple, refused=True)
 
     def _settle(self, publish: PendingPublish, *, refused: bool) -> None:
         if publish.is_done:

@@ -12,11 +12,13 @@ from leveret.amqp import errors, failover, spec
 from leveret.amqp.delivery import encode_get_ok
 from leveret.amqp.events import Ack, Publish
 from leveret.amqp.method import Method
+from leveret.amqp.owners import OWNER, OWNER_QUEUE, KeyClaim, add_grant
 from leveret.broker.channels.channel import Channel, ReplyWriter
 from leveret.broker.channels.confirms import ConfirmTracker
 from leveret.broker.channels.interfaces import Connection
-from leveret.broker.channels.operations import bindings, consumers, exchanges, queues
+from leveret.broker.channels.operations import bindings, consumers, exchanges, owners, queues
 from leveret.broker.channels.operations.names import no_queue_error
+from leveret.broker.channels.owner_checks import parse_owner
 from leveret.broker.channels.state import Pipeline
 from leveret.broker.channels.transaction import AckOutcome
 from leveret.broker.channels.unacked import REVOKED_UID
@@ -262,6 +264,8 @@ class Amqp091Channel(Channel):
         if method.queue == DEAD_LETTER_QUERY:
             fate, flags = self._describe_delivery(method)
             return spec.QueueDeclareOk(queue=method.queue, message_count=fate, consumer_count=flags)
+        if method.queue == OWNER_QUEUE:
+            return await self._claim_or_release(method)
         if method.queue.startswith(REPLY_QUEUE):
             return await direct_reply_to.declare(self, method)
         for _ in range(DECLARE_ATTEMPTS_MAX):
@@ -299,6 +303,15 @@ class Amqp091Channel(Channel):
                 flags &= ~COPY_IS_SAFE
         return 1 if services.route(features.vhost, exchange, key) else 2, flags
 
+    async def _claim_or_release(self, method: spec.QueueDeclare) -> Method:
+        owner, wait_ms = parse_owner(method.arguments.get(OWNER)), 0
+        if isinstance(owner, KeyClaim):
+            wait_ms = await owners.claim_key(self, owner, owners.parse_grace(method.arguments))
+        else:
+            await owners.release_queue(self, owner)
+            self.reply_after_catalog()
+        return spec.QueueDeclareOk(queue=method.queue, message_count=wait_ms, consumer_count=0)
+
     async def _delete_queue(self, method: spec.QueueDelete) -> Method:
         count = await queues.handle_queue_delete(
             self, method.queue, if_unused=method.if_unused, if_empty=method.if_empty
@@ -325,7 +338,9 @@ class Amqp091Channel(Channel):
         )
         if method.nowait:
             self.delivery_handler.start_deliveries(tag)
-        if tag in self.consumers and self.consumers[tag].consumer.stream is None:
+        entry = self.consumers.get(tag)
+        # An owner's number must be on disk, or the next owner could get it too.
+        if entry is not None and entry.consumer.stream is None and entry.grant is None:
             self.reply_after_catalog()
         return partial(self._write_consume_ok, tag)
 
@@ -335,6 +350,8 @@ class Amqp091Channel(Channel):
             start := self.delivery_handler.stream_start(tag)
         ):
             reply_tag = failover.add_stream_start(tag, failover.StreamStart(*start))
+        elif tag in self.consumers and (grant := self.consumers[tag].grant):
+            reply_tag = add_grant(tag, grant)
         self._write(spec.BasicConsumeOk(consumer_tag=reply_tag))
         self.delivery_handler.start_deliveries(tag)
 

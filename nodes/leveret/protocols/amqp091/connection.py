@@ -210,7 +210,12 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
         if confirm.returned is not None:
             self.on_return(channel, confirm.returned)
         if confirm.refused:
-            self.write(channel, spec.BasicNack(delivery_tag=confirm.tag, multiple=confirm.multiple))
+            nack = spec.BasicNack(
+                delivery_tag=confirm.tag,
+                multiple=confirm.multiple,
+                requeue=not confirm.is_from_former_owner,
+            )
+            self.write(channel, nack)
         else:
             self._output.channels.add(channel)
             self.out.append(encode_ack(channel, confirm.tag, confirm.multiple))

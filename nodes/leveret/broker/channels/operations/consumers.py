@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 from weakref import WeakMethod
 
@@ -10,6 +11,7 @@ import trio
 
 from leveret.actors import require_task
 from leveret.amqp import errors
+from leveret.amqp.owners import OWNER
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.channels.consumer_entry import ConsumerEntry
 from leveret.broker.channels.positions import POSITION_ARGUMENT, POSITION_NAME_MAX, PositionHeader
@@ -47,6 +49,7 @@ from .names import (
     no_queue_error,
     resolve_queue_name,
 )
+from .owners import attach_as_owner, evict_owner, parse_queue_claim
 from .requests import (
     NO_LEADER_TIMEOUT_S,
     REQUEST_TIMEOUT_S,
@@ -141,6 +144,7 @@ async def consume(
     consumer.timeout_ms = _parse_consumer_timeout(arguments, where=where)
     if queue.uid not in channel.services.system_queues:  # Holding may mean owning.
         consumer.default_timeout_ms = channel.services.consumer_timeout_ms
+    claim = parse_queue_claim(channel, queue, consumer, arguments) if OWNER in arguments else None
     entry = ConsumerEntry(
         queue.uid,
         consumer,
@@ -152,11 +156,17 @@ async def consume(
     channel.consumers[tag] = entry
     if channel.ack_handler.shared_prefetch is not None:
         channel.ack_handler.shared_prefetch.add_consumer(entry)
+    if arguments.get(RECONNECT_ARGUMENT) is True:
+        attach = partial(_reattach_exclusive_consumer, channel, queue, consumer)
+    else:
+        attach = partial(_attach_consumer, channel, queue, consumer, is_reconnecting=False)
     try:
-        if arguments.get(RECONNECT_ARGUMENT) is True:
-            await _reattach_exclusive_consumer(channel, queue, consumer)
+        if claim is not None:
+            entry.grant = await attach_as_owner(channel, queue, claim, attach)
         else:
-            await _attach_consumer(channel, queue, consumer, is_reconnecting=False)
+            await attach()
+            if exclusive:
+                evict_owner(channel, queue)
     except ExclusiveUseConflict:
         channel.delivery_handler.remove_consumer(tag)
         raise errors.access_refused(

@@ -129,6 +129,7 @@ class Shard:
         self.now_ms, self.submit = group.now_ms, group.submit
         self.dates = group.dates
         self.next_batch, self.last_applied_batch = group.next_batch, group.last_applied_batch
+        self.send_deferred = group.send_deferred
         self.deferrer = PublishDeferrer(group.send_deferred)
         self._machine = shard_machine
         self._on_effects = on_applied

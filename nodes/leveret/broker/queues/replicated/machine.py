@@ -70,6 +70,14 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
 - ``(FINALIZE_DEADLINES, uid, ids, ttl)``: make these deadlines final. Postpone those from a shorter
   TTL, or clear them if `ttl` is None. Needs format 9.
 
+These commands are for `owners`, and need format 9. They reply STALE to anybody but the owner:
+
+- ``(CLAIM, uid, key, name, grace)``: reply ("owner", number, takeovers, takeovers since a write),
+  or ("wait", ms) during the grace period. Without a name, only check that the key has no owner.
+- ``(RENEW_OWNER, uid, number)``: reply like a granted CLAIM.
+- ``(RELEASE_OWNER, uid, number)``, ``(EVICT_OWNER, uid)``: leave the queue without an owner.
+- ``(ENQUEUE_AS_OWNER, uid, sizes, number, …)``: with the further fields of ENQUEUE_ATTRIBUTES.
+
 From format 8 on, each head that removes messages ends with their outcome (see `balance`).
 
 The commands of the stream protocol are in `stream_commands`.
@@ -106,6 +114,7 @@ from .incoming import IncomingMessages, PublisherRange, move_messages
 from .labels import add_span, span_index
 from .live_parts import LivePart, live_parts
 from .message_attributes import MessageAttributes
+from .owners import Owner, Owners
 from .ranges import to_ranges
 from .snapshot import SnapshotWriter
 from .speculation import Speculation
@@ -121,7 +130,7 @@ SNAPSHOT_VERSION: Final = 11
 """The newest snapshot version. Version 2 added publishers, 3 message attributes, 4 pauses and
 fences, 5 streams, 6 the stream protocol and notes, 7 key indexes, 8 message groups, 9
 labels, the consumers' credit, purge counts and the watermark of delayed messages, 10
-balances, and 11 the state for transient messages and provisional deadlines."""
+balances, and 11 the state for transient messages, provisional deadlines and owners."""
 
 ENQUEUE: Final = 1
 SETTLE: Final = 2
@@ -155,8 +164,14 @@ SET_INTAKE: Final = 58
 ENQUEUE_TRANSIENT: Final = 59
 FINALIZE_DEADLINES: Final = 60
 
+CLAIM: Final = 70
+RENEW_OWNER: Final = 71
+RELEASE_OWNER: Final = 72
+EVICT_OWNER: Final = 73
+ENQUEUE_AS_OWNER: Final = 74
+
 _ENQUEUES: Final = frozenset(
-    {ENQUEUE, ENQUEUE_DEDUPLICATED, ENQUEUE_ATTRIBUTES, ENQUEUE_STREAM, ADMIT}
+    {ENQUEUE, ENQUEUE_DEDUPLICATED, ENQUEUE_ATTRIBUTES, ENQUEUE_STREAM, ADMIT, ENQUEUE_AS_OWNER}
 )
 _INDEPENDENT: Final = frozenset(
     {
@@ -166,6 +181,7 @@ _INDEPENDENT: Final = frozenset(
         EXEMPT,
         REPORT_ROOM,
         SET_VHOST,
+        CLAIM,
         ENQUEUE_TRANSIENT,
         FINALIZE_DEADLINES,
     }
@@ -181,7 +197,7 @@ INVALID: Final = "invalid"
 DESTINATION_GONE: Final = "absent"
 """The reply to a move whose destination queue has been deleted."""
 STALE: Final = "stale"
-"""The reply to a command that was ignored because its fencing token is out of date."""
+"""The reply to a command that was ignored because its fencing token or owner is out of date."""
 
 TIME_MAX_MS: Final = 2**64 - 1
 """The largest time that can be stored. Later due times are clamped to it."""
@@ -344,6 +360,24 @@ def enqueue_transient(
     return _encode_enqueue(ENQUEUE_TRANSIENT, uid, records, term, *fields)
 
 
+def enqueue_as_owner(
+    uid: int,
+    records: Sequence[bytes],
+    publisher_ranges: Iterable[PublisherRange],
+    attributes: MessageAttributes,
+    limit: LengthLimit | None,
+    *,
+    number: int,
+    is_bound: bool,
+) -> Command:
+    """Return the command that appends `records` if `number` is that of the queue's owner.
+
+    is_bound: all stored messages count toward the limit, as in `enqueue_bounded`.
+    """
+    fields = *_pack_publisher_ranges(publisher_ranges), attributes.to_wire(), limit
+    return _encode_enqueue(ENQUEUE_AS_OWNER, uid, records, number, *fields, None, 0, is_bound)
+
+
 def _encode_enqueue(operation: int, uid: int, records: Sequence[bytes], *fields: object) -> Command:
     sizes = array("I", map(len, records))
     size = sum(sizes)
@@ -492,6 +526,26 @@ def move_fenced(
     )
 
 
+def claim(uid: int, key: str, name: str, grace_ms: int | None) -> bytes:
+    """Return the command that makes `name` an owner. It takes over only after a grace period."""
+    return _encode_command((CLAIM, uid, key, name, grace_ms))
+
+
+def renew_owner(uid: int, number: int) -> bytes:
+    """Return the command that checks the number of a queue's owner, and ends any contest."""
+    return _encode_command((RENEW_OWNER, uid, number))
+
+
+def release_owner(uid: int, number: int) -> bytes:
+    """Return the command with which an owner gives up its queue."""
+    return _encode_command((RELEASE_OWNER, uid, number))
+
+
+def evict_owner(uid: int) -> bytes:
+    """Return the command that takes a queue from whoever owns it."""
+    return _encode_command((EVICT_OWNER, uid))
+
+
 def advance_watermark(uid: int, sequence: int, cleared: Sequence[int] = ()) -> bytes:
     """Return the command that permits deliveries below `sequence`, and of those in `cleared`."""
     if cleared:
@@ -550,6 +604,15 @@ _Origin = tuple[int, int, int]
 
 def _pairs(bounds: Sequence[int]) -> list[Range]:
     return list(zip(bounds[::2], bounds[1::2], strict=True))
+
+
+def _renewed_owner(queue: QueueState, number: int) -> Owner | None:
+    """Return the queue's owner, if it has this number."""
+    return queue.owners.of_queue if queue.owners and queue.owners.of_queue.renew(number) else None
+
+
+def _owner_reply(owner: Owner) -> object:
+    return "owner", owner.number, owner.takeovers, owner.takeovers_since_write
 
 
 class ShardMachine:
@@ -940,6 +1003,47 @@ class ShardMachine:
             self._effects.append(Enqueued(destination, first, target.next_sequence - first))
         return "done", sum(high - low + 1 for low, high in self._remove(queue, moved, outcome))
 
+    # Owners
+
+    def _claim(
+        self, queue: QueueState, origin: _Origin, key: str, name: str, grace_ms: int | None
+    ) -> object:
+        if not name:
+            return STALE if queue.owners and key in queue.owners.of_keys else _owner_reply(Owner())
+        queue.owners = queue.owners or Owners()
+        owner = queue.owners.get_or_create(key)
+        if (wait_ms := owner.claim(name, grace_ms, origin[2])) is None:
+            return STALE
+        return ("wait", wait_ms) if wait_ms else _owner_reply(owner)
+
+    def _renew_owner(self, queue: QueueState, _: _Origin, number: int) -> object:
+        owner = _renewed_owner(queue, number)
+        return STALE if owner is None else _owner_reply(owner)
+
+    def _release_owner(self, queue: QueueState, _: _Origin, number: int) -> object:
+        if (owner := _renewed_owner(queue, number)) is None:
+            return STALE
+        owner.release(queue.next_sequence)
+        return OK
+
+    def _evict_owner(self, queue: QueueState, _: _Origin) -> object:
+        if queue.owners is not None:
+            queue.owners.of_queue.evict()
+        return OK
+
+    def _enqueue_as_owner(
+        self,
+        queue: QueueState,
+        origin: _Origin,
+        packed_sizes: bytes,
+        number: int,
+        *fields: Any,  # noqa: ANN401
+    ) -> object:
+        if (owner := _renewed_owner(queue, number)) is None:
+            return STALE
+        owner.takeovers_since_write = 0
+        return self._enqueue_checked(queue, origin, packed_sizes, *fields)
+
     # Streams
 
     def _index_keys(
@@ -1007,6 +1111,11 @@ class ShardMachine:
         UNFENCE: (_unfence, True),
         CANCEL: (_cancel, True),
         MOVE: (_move, True),
+        CLAIM: (_claim, True),
+        RENEW_OWNER: (_renew_owner, False),
+        RELEASE_OWNER: (_release_owner, False),
+        EVICT_OWNER: (_evict_owner, False),
+        ENQUEUE_AS_OWNER: (_enqueue_as_owner, False),
         INDEX_KEYS: (_index_keys, True),
         REMOVE_KEYED: (_remove_keyed, True),
     }

@@ -107,7 +107,7 @@ class SnapshotWriter:
 def _required_version(queue: QueueState) -> int:
     """Return the oldest snapshot version that can hold a queue's state."""
     needs = (
-        (11, queue.speculation is not None or queue.provisional),
+        (11, queue.speculation is not None or queue.provisional or queue.owners),
         (10, queue.outcomes or queue.vhost or queue.intake),
         (9, queue.has_format_7_state),
         (8, queue.paused_groups is not None or queue.cleared),

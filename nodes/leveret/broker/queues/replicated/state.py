@@ -29,6 +29,7 @@ from .arrivals import ArrivalTimes
 from .balance import Totals
 from .deduplication import DeduplicationTable
 from .key_index import KeyIndex
+from .owners import Owners
 from .speculation import Speculation
 from .stream_state import StreamState
 
@@ -50,6 +51,7 @@ _PURGE_COUNTS_POSITION: Final = 11
 _BALANCE_POSITION: Final = 12
 _SPECULATION_POSITION: Final = 13
 _PROVISIONAL_POSITION: Final = 14
+_OWNERS_POSITION: Final = 15
 
 _INVERTED_FLAGS: Final = b"\x01".ljust(256, b"\x00")
 
@@ -240,6 +242,7 @@ class QueueState:
         "next_sequence",
         "notes",
         "outcomes",
+        "owners",
         "paused_groups",
         "presumed",
         "previous_watermark",
@@ -336,6 +339,8 @@ class QueueState:
         """The deadlines by which nothing may expire yet, by ID (see `provisional_ttl`)."""
         self.speculation: Speculation | None = None
         """None until the first transient message. Only later ones may skip the commit."""
+        self.owners: Owners | None = None
+        """None until the first claim."""
         # The next five aren't stored, because a snapshot has only entries that are on disk.
         self.synced_entry = 0
         """The last log entry with messages that may be delivered only after their sync."""
@@ -881,6 +886,8 @@ class QueueState:
             wire += [*[None] * (_SPECULATION_POSITION - len(wire)), astuple(self.speculation)]
         if self.provisional:
             wire += [*[None] * (_PROVISIONAL_POSITION - len(wire)), self.provisional.copy()]
+        if self.owners is not None:
+            wire += [*[None] * (_OWNERS_POSITION - len(wire)), self.owners.to_wire()]
         return wire
 
     @classmethod
@@ -893,7 +900,9 @@ class QueueState:
             None,
         )[:7]
         state = cls(cast("int", uid))
-        if len(wire) > _PROVISIONAL_POSITION:
+        if len(wire) > _OWNERS_POSITION and wire[_OWNERS_POSITION] is not None:
+            state.owners = Owners.from_wire(cast("Sequence[Any]", wire[_OWNERS_POSITION]))
+        if len(wire) > _PROVISIONAL_POSITION and wire[_PROVISIONAL_POSITION] is not None:
             stored_by_id = cast("Mapping[bytes, Sequence[int]]", wire[_PROVISIONAL_POSITION])
             state.provisional = {k: ProvisionalDeadline(*v) for k, v in stored_by_id.items()}
         if len(wire) > _SPECULATION_POSITION and wire[_SPECULATION_POSITION] is not None:

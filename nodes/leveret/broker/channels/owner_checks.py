@@ -1,0 +1,106 @@
+"""Holds an owner's publishes to other queues until the log of its own queue has confirmed it.
+
+Spec: docs/decisions/0038-owners-get-their-numbers-from-the-log.md.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from leveret.amqp import errors
+from leveret.amqp.owners import OWNER, Fence, KeyClaim
+from leveret.broker.queues.replicated import machine
+from leveret.transport import Format
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from leveret.broker.clients.services import BrokerServices
+    from leveret.broker.publishing.batch import PublishBatch
+
+NAME_BYTES_MAX: Final = 255
+
+
+def is_valid_name(name: str) -> bool:
+    """Return whether an owner's name or key can be stored."""
+    try:
+        return 0 < len(name.encode()) <= NAME_BYTES_MAX
+    except UnicodeEncodeError:
+        return False
+
+
+def parse_owner(value: object) -> Fence | KeyClaim:
+    """Parse the array that names an owner, or raise the error 406."""
+    match value:
+        case [str(queue), int(queue_id), int(number)] if is_valid_name(queue):
+            return Fence(queue, int(queue_id), int(number))
+        case [str(queue), str(key), str(name)] if all(
+            map(is_valid_name, (queue, key, name or key))
+        ):
+            return KeyClaim(queue, key, name)
+    raise errors.precondition_failed(
+        f"invalid '{OWNER}': expected [queue, queue ID, number] or [queue, key, name], with "
+        f"strings of 1 to {NAME_BYTES_MAX} bytes"
+    )
+
+
+class OwnerChecks:
+    """One channel's batches that wait for a check, and those that must not overtake them."""
+
+    def __init__(self, services: BrokerServices, vhost: str) -> None:
+        self._services = services
+        self._vhost = vhost
+        self.waiting: OrderedDict[PublishBatch, Callable[[], None] | None] = OrderedDict()
+        """What to do with each batch when its turn comes, or None during its check."""
+
+    def add(self, batch: PublishBatch, route: Callable[[], None]) -> None:
+        """Call `route` after all earlier batches, unless the batch is from a former owner."""
+        # The state machine itself checks a message that goes only to the owner's queue.
+        if batch.claim is None or (batch.fence is not None and not batch.cc_keys):
+            self._finish(batch, route)
+        else:
+            self.waiting[batch] = None
+            self._ask_log(batch.claim, partial(self._on_reply, batch, route))
+
+    def _ask_log(
+        self,
+        owner: Fence | KeyClaim,
+        on_reply: Callable[[object], None],
+        *,
+        is_catalog_current: bool = False,
+    ) -> None:
+        services = self._services
+        queue = services.catalog.model.queue(self._vhost, owner.queue)
+        if queue is not None and services.supports_format(Format.OWNERS):
+            submit = services.logs.log_for(queue).submit
+            if isinstance(owner, KeyClaim):
+                submit(machine.claim(queue.uid, owner.key, owner.name, None), on_reply)
+                return
+            if queue.uid == owner.queue_id:
+                submit(machine.renew_owner(queue.uid, owner.number), on_reply)
+                return
+        if is_catalog_current:
+            on_reply(machine.GONE)
+        else:
+            services.catalog.call_when_current(
+                partial(self._ask_log, owner, on_reply, is_catalog_current=True)
+            )
+
+    def _on_reply(self, batch: PublishBatch, route: Callable[[], None], reply: object) -> None:
+        match reply:
+            case ("owner", *_):
+                self._finish(batch, route)
+            case machine.GONE if isinstance(batch.claim, KeyClaim):  # Nobody else can get the work.
+                self._finish(batch, route)
+            case _:
+                batch.is_from_former_owner = reply in (machine.STALE, machine.GONE)
+                self._finish(batch, batch.reject)
+
+    def _finish(self, batch: PublishBatch, action: Callable[[], None]) -> None:
+        waiting = self.waiting
+        waiting[batch] = action
+        while waiting and (due := next(iter(waiting.values()))) is not None:
+            waiting.popitem(last=False)
+            due()

@@ -1,0 +1,96 @@
+"""Who owns a queue, and who owns the pieces of its work that have a key. No I/O.
+
+Spec: docs/decisions/0038-owners-get-their-numbers-from-the-log.md.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from msgspec.structs import astuple
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+WHOLE_QUEUE: Final = ""
+"""The key of the queue itself."""
+KEYS_MAX: Final = 10_000
+"""Beyond this number of keys, a queue forgets the one that was claimed longest ago."""
+
+
+class Owner(msgspec.Struct, gc=False):
+    """The current owner of a queue or a key.
+
+    name: "" if there is none.
+    number: it grows with each new owner.
+    contested_ms: when somebody else first made a claim, since the owner's last sign of life.
+    takeovers: how many owners in a row were replaced without a release.
+    released_sequence: the queue's next sequence number at the last release.
+    """
+
+    name: str = ""
+    number: int = 0
+    contested_ms: int | None = None
+    takeovers: int = 0
+    takeovers_since_write: int = 0
+    released_sequence: int = 0
+
+    def claim(self, name: str, grace_ms: int | None, now_ms: int) -> int | None:
+        """Return 0 if `name` is the owner now, or else the rest of its grace period, if any."""
+        if self.name and self.name != name:
+            if grace_ms is None:
+                return None
+            if self.contested_ms is None or now_ms < self.contested_ms:
+                self.contested_ms = now_ms
+            if now_ms < self.contested_ms + grace_ms:
+                return self.contested_ms + grace_ms - now_ms
+            self.evict()
+        if not self.name:
+            self.name, self.number = name, self.number + 1
+        self.contested_ms = None
+        return 0
+
+    def renew(self, number: int) -> bool:
+        """Return whether `number` is current. If so, a contender has to wait anew."""
+        if not self.name or number != self.number:
+            return False
+        self.contested_ms = None
+        return True
+
+    def release(self, next_sequence: int) -> None:
+        """End the ownership at the owner's request."""
+        self.name, self.takeovers, self.takeovers_since_write = "", 0, 0
+        self.released_sequence = next_sequence
+
+    def evict(self) -> None:
+        """End the ownership, if there is one, because somebody else takes over."""
+        if self.name:
+            self.name = ""
+            self.takeovers += 1
+            self.takeovers_since_write += 1
+
+
+class Owners(msgspec.Struct):
+    """The owner of one queue, and those of its keys."""
+
+    of_queue: Owner = msgspec.field(default_factory=Owner)
+    of_keys: dict[str, Owner] = {}
+
+    def get_or_create(self, key: str) -> Owner:
+        """Return the entry for a key that is being claimed."""
+        if key == WHOLE_QUEUE:
+            return self.of_queue
+        owner = self.of_keys[key] = self.of_keys.pop(key, Owner())
+        if len(self.of_keys) > KEYS_MAX:
+            del self.of_keys[next(iter(self.of_keys))]
+        return owner
+
+    def to_wire(self) -> list[object]:
+        """Return the state as plain values for a snapshot; equal states give equal values."""
+        return [astuple(self.of_queue), [(key, astuple(one)) for key, one in self.of_keys.items()]]
+
+    @classmethod
+    def from_wire(cls, wire: Sequence[Any]) -> Owners:
+        """Rebuild the state from the result of `to_wire`."""
+        return cls(Owner(*wire[0]), {key: Owner(*fields) for key, fields in wire[1]})

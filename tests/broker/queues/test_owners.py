@@ -1,0 +1,43 @@
+"""The state machine's owners."""
+
+import msgpack
+from hypothesis import given
+from hypothesis import strategies as st
+
+from leveret.broker.queues.replicated import machine, owners
+
+NUMBERS = st.integers(0, 3)
+COMMANDS = st.one_of(
+    st.builds(
+        machine.claim,
+        st.just(1),
+        st.sampled_from(["", "k", "l"]),
+        st.sampled_from("ab"),
+        st.none() | NUMBERS,
+    ),
+    st.builds(machine.renew_owner, st.just(1), NUMBERS),
+    st.builds(machine.release_owner, st.just(1), NUMBERS),
+    st.just(machine.evict_owner(1)),
+)
+
+
+@given(st.lists(COMMANDS))
+def test_a_replica_that_restores_snapshots_gives_the_same_replies(commands):
+    running, restored = machine.ShardMachine(), machine.ShardMachine()
+    for index, command in enumerate(commands, 1):
+        assert running.apply(index, index, command, 0) == restored.apply(index, index, command, 0)
+        restored.restore(restored.snapshot())
+
+    assert running.snapshot() == restored.snapshot()
+    assert (11 if running.queues else 1) == msgpack.unpackb(running.snapshot())[0]
+
+
+def test_a_queue_forgets_its_oldest_key_but_never_its_own_owner(monkeypatch):
+    monkeypatch.setattr(owners, "KEYS_MAX", 2)
+    shard = machine.ShardMachine()
+    for key in "", "k", "l", "k", "m":
+        shard.apply(1, 0, machine.claim(1, key, "a", 0), 0)
+    shard.apply(1, 0, machine.claim(1, "only checked", "", None), 0)
+
+    assert ["k", "m"] == list(shard.queues[1].owners.of_keys)
+    assert machine.STALE == shard.apply(1, 0, machine.claim(1, "", "b", None), 0)
