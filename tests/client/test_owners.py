@@ -20,6 +20,7 @@ from leveret.client import (
     connect,
 )
 from leveret.transport import Format
+from tests.support.http_api import managed
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 GRACE_S = 3
@@ -223,6 +224,17 @@ async def test_invalid_owners_are_refused():
                 await anext(a.channel.consume("q", exclusive=True, arguments={OWNER: "a"} | wrong))
         with pytest.raises(PreconditionFailed, match="exclusive"):
             await anext(a.channel.consume("q", arguments={OWNER: "a"}))
+
+
+async def test_a_claim_needs_permission_to_read_the_queue():
+    async with managed() as here:
+        rights = {"configure": ".*", "write": ".*", "read": "^other$"}
+        await here.api.call("PUT", "/api/permissions/%2F/guest", rights)
+        async with connect(here.cluster.url) as connection, connection.channel() as channel:
+            with pytest.raises(AccessRefused):
+                await channel.claim(Claim("q", "k", "a"))
+            with pytest.raises(AccessRefused):
+                await channel.publish(b"", "other", owner=Claim("q", "k", "a"))
 
 
 async def test_an_older_format_has_no_owners(monkeypatch):

@@ -44,7 +44,7 @@ class KeyClaim(NamedTuple):
 
 
 class Grant(NamedTuple):
-    """What basic.consume-ok tells an owner. `client.Ownership` describes the fields."""
+    """An owner's part of basic.consume-ok. `client.Ownership` describes the fields."""
 
     queue_id: int
     number: int

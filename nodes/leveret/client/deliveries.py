@@ -71,7 +71,7 @@ class Deliveries:
 
     @property
     def ownership(self) -> Ownership | None:
-        """What a consumer with an `owner` has been granted, once it has started."""
+        """The ownership of a consumer that names an `owner`, once it has started."""
         return None if self._consumer is None else self._consumer.ownership
 
     async def __aenter__(self) -> Self:

@@ -53,7 +53,7 @@ class OwnerChecks:
         self._services = services
         self._vhost = vhost
         self.waiting: OrderedDict[PublishBatch, Callable[[], None] | None] = OrderedDict()
-        """What to do with each batch when its turn comes, or None during its check."""
+        """The function that routes or refuses each batch, or None during its check."""
 
     def add(self, batch: PublishBatch, route: Callable[[], None]) -> None:
         """Call `route` after all earlier batches, unless the batch is from a former owner."""

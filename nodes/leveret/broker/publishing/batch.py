@@ -140,7 +140,7 @@ class PublishBatch:
         )
         """Whether refused messages stay in another queue (see `queues/forwarding.py`)."""
         self.claim: Fence | KeyClaim | None = None
-        """What the publisher must own for the messages to be stored."""
+        """The messages are stored only if the publisher still owns this queue or key."""
         self.is_from_former_owner = False
         self.records: list[bytes] = []
         """The messages in their stored form."""

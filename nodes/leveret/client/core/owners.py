@@ -1,4 +1,4 @@
-"""What an owner of a queue, or of a piece of its work, shows to the broker. No I/O."""
+"""The ownership of a queue, the claim to a piece of its work, and their requests. No I/O."""
 
 from __future__ import annotations
 

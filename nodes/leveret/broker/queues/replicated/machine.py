@@ -1012,7 +1012,7 @@ class ShardMachine:
             return STALE if queue.owners and key in queue.owners.of_keys else _owner_reply(Owner())
         queue.owners = queue.owners or Owners()
         owner = queue.owners.get_or_create(key)
-        if (wait_ms := owner.claim(name, grace_ms, origin[2])) is None:
+        if (wait_ms := owner.claim(name, grace_ms, origin[2], queue.next_sequence)) is None:
             return STALE
         return ("wait", wait_ms) if wait_ms else _owner_reply(owner)
 
@@ -1023,7 +1023,7 @@ class ShardMachine:
     def _release_owner(self, queue: QueueState, _: _Origin, number: int) -> object:
         if (owner := _renewed_owner(queue, number)) is None:
             return STALE
-        owner.release(queue.next_sequence)
+        owner.release()
         return OK
 
     def _evict_owner(self, queue: QueueState, _: _Origin) -> object:

@@ -1,4 +1,4 @@
-"""Who owns a queue, and who owns the pieces of its work that have a key. No I/O.
+"""The owners of a queue, and of the pieces of its work that have a key. No I/O.
 
 Spec: docs/decisions/0038-owners-get-their-numbers-from-the-log.md.
 """
@@ -26,7 +26,7 @@ class Owner(msgspec.Struct, gc=False):
     number: it grows with each new owner.
     contested_ms: when somebody else first made a claim, since the owner's last sign of life.
     takeovers: how many owners in a row were replaced without a release.
-    released_sequence: the queue's next sequence number at the last release.
+    claimed_sequence: the queue's next sequence number when `number` was issued.
     """
 
     name: str = ""
@@ -34,9 +34,9 @@ class Owner(msgspec.Struct, gc=False):
     contested_ms: int | None = None
     takeovers: int = 0
     takeovers_since_write: int = 0
-    released_sequence: int = 0
+    claimed_sequence: int = 0
 
-    def claim(self, name: str, grace_ms: int | None, now_ms: int) -> int | None:
+    def claim(self, name: str, grace_ms: int | None, now_ms: int, sequence: int) -> int | None:
         """Return 0 if `name` is the owner now, or else the rest of its grace period, if any."""
         if self.name and self.name != name:
             if grace_ms is None:
@@ -47,21 +47,20 @@ class Owner(msgspec.Struct, gc=False):
                 return self.contested_ms + grace_ms - now_ms
             self.evict()
         if not self.name:
-            self.name, self.number = name, self.number + 1
+            self.name, self.number, self.claimed_sequence = name, self.number + 1, sequence
         self.contested_ms = None
         return 0
 
     def renew(self, number: int) -> bool:
-        """Return whether `number` is current. If so, a contender has to wait anew."""
+        """Return whether `number` is current. If so, end any contest."""
         if not self.name or number != self.number:
             return False
         self.contested_ms = None
         return True
 
-    def release(self, next_sequence: int) -> None:
+    def release(self) -> None:
         """End the ownership at the owner's request."""
         self.name, self.takeovers, self.takeovers_since_write = "", 0, 0
-        self.released_sequence = next_sequence
 
     def evict(self) -> None:
         """End the ownership, if there is one, because somebody else takes over."""
