@@ -95,13 +95,14 @@ class Run(ABC):
                 count += 1
                 world.trace(f"step {count}: {step}")
                 await self._take_step(step)
+                require(not world.failures, "a node has failed")
                 await self._check()
             await self._drain()
         except Undecidable:
-            return Outcome("", count, is_complete=False)
+            return Outcome("".join(world.failures[:1]), count, is_complete=False)
         except (Violation, OperationError) as violation:
-            if world.logged_exceptions:
-                return Outcome(world.logged_exceptions[0], count, is_complete=False)
+            if causes := world.logged_exceptions + world.failures:
+                return Outcome(causes[0], count, is_complete=False)
             if self._term and self._term != self._current_term():
                 return Outcome("", count, is_complete=False)  # The cluster moved the leader itself.
             return Outcome(str(violation), count, is_complete=False)

@@ -12,6 +12,7 @@ from chaos.model.run_race import RaceRun
 from chaos.model.run_stream import StreamRun
 from chaos.model.steps import SMALL_STEP, Script
 from chaos.simulation.constants import with_constants
+from chaos.simulation.leader_invariants import leader_invariants_checked
 from chaos.simulation.load import IDLE, Load
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster
 from leveret.transport import TransportConfig
@@ -20,6 +21,7 @@ SMALL_STEPS: Final = {
     "enqueue_batcher.STEP_MESSAGES_MAX": SMALL_STEP,
     "groups.STEP_MESSAGES_MAX": SMALL_STEP,
     "incremental.STEP_MESSAGES_MAX": SMALL_STEP,
+    "overflow.STEP_MESSAGES_MAX": SMALL_STEP,
     "tracker.STEP_MESSAGES_MAX": SMALL_STEP,
     "dead_letterer.IN_FLIGHT_MAX": 5,
     "dispatch.STEP_BYTES_MAX": 12_000,
@@ -39,7 +41,8 @@ def run_script(script: Script, print_trace: Callable[[str], None] | None = None)
 
     async def main(world: SimulatedCluster) -> Outcome:
         kind = StreamRun if script.is_stream else RaceRun if script.is_race else QueueRun
-        return await kind(script, world).run()
+        with leader_invariants_checked(world.failures):
+            return await kind(script, world).run()
 
     with with_constants(SMALL_STEPS if script.has_small_steps else {}):
         return run_simulated_cluster(

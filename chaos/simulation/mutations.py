@@ -573,8 +573,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a new leader takes everything for never delivered",
         SourceEdit(
             _READY_MESSAGES_TARGET + "__init__",
-            "self.maybe_delivered_below = min(state.delivery_watermark, state.next_sequence)",
-            "self.maybe_delivered_below = 0",
+            "self._maybe_delivered_below = min(state.delivery_watermark, state.next_sequence)",
+            "self._maybe_delivered_below = 0",
         ),
         kinds=("kill-leader", "pause-leader", "stop"),
     ),
@@ -586,7 +586,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "yield Delivery(sequence, location, redelivered=False)\ncontinue",
         ),
         SourceEdit(
-            _ARRIVAL_ORDER_TARGET + "take_fresh_batch",
+            _READY_MESSAGES_TARGET + "take_fresh_batch",
             "state.next_sequence, state.delivery_watermark)",
             "state.next_sequence)",
         ),
@@ -596,8 +596,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a message that comes back is not marked",
         SourceEdit(
             _READY_MESSAGES_TARGET + "add_to_returned",
-            "self.returned[sequence] = delivered or is_in_doubt",
-            "self.returned[sequence] = False",
+            "self._returned[sequence] = delivered or is_in_doubt",
+            "self._returned[sequence] = False",
         ),
         kinds=("no-clients", "kill"),
     ),
@@ -752,6 +752,56 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ),
         simulator="model",
         needs="release",
+    ),
+    "held-after-ack": Mutation(
+        "an acknowledged message keeps its prefetch slot",
+        SourceEdit(
+            _QUEUES_PACKAGE + "leader.tracker:MessageTracker.mark_acked",
+            "self._free_slots(acked)",
+            "pass",
+        ),
+        simulator="model",
+        needs="ack",
+    ),
+    "withdrawn-without-state": Mutation(
+        "a rejected message is in no state until its removal",
+        SourceEdit(
+            _QUEUES_PACKAGE + "leader.tracker:MessageTracker.withdraw_held",
+            "self._withdrawn.update(taken)",
+            "pass",
+        ),
+        simulator="model",
+        needs="reject dead-letter-exchange",
+    ),
+    "requeued-bytes-uncounted": Mutation(
+        "a requeued message doesn't count toward the byte limit",
+        SourceEdit(
+            _QUEUES_PACKAGE + "leader.tracker:MessageTracker._make_ready",
+            "self._unready_sizes.remove(sequences)",
+            "pass",
+        ),
+        simulator="model",
+        needs="requeue max-length-bytes",
+    ),
+    "requeued-occupies-group": Mutation(
+        "a requeued message keeps its place in its group's limit",
+        SourceEdit(
+            _QUEUES_PACKAGE + "leader.groups:GroupScheduler.on_ready",
+            "self._vacate(group, sequence)",
+            "pass",
+        ),
+        simulator="model",
+        needs="requeue group-limit",
+    ),
+    "due-without-expiry": Mutation(
+        "a delayed message gets no expiry timer when it is due",
+        SourceEdit(
+            _QUEUES_PACKAGE + "leader.tracker:MessageTracker._end_delay",
+            "self._start_expiry_timer(sequence, is_new=now_ms - due_ms < NEW_MESSAGE_GRACE_MS)",
+            "pass",
+        ),
+        simulator="model",
+        needs="message-ttl",
     ),
     "tombstones-hidden": Mutation(
         "the watchers of a key get no tombstones",

@@ -28,6 +28,7 @@ from chaos.simulation.amqp10 import Amqp10Clients
 from chaos.simulation.copies import draw_copy, run_copy
 from chaos.simulation.delays import DelayRun, DelayScenario, generate_delay_scenario
 from chaos.simulation.faults import FAULT_KINDS, Nemesis, ScheduledFault, generate_faults
+from chaos.simulation.leader_invariants import leader_invariants_checked
 from chaos.simulation.load import generate_load
 from chaos.simulation.message_groups import GroupClients, uses_message_groups
 from chaos.simulation.network import NetworkConditions
@@ -302,7 +303,7 @@ def simulate(
     results: list[tuple[float, list[str], Counter[str]]] = []
 
     async def main(world: SimulatedCluster) -> None:
-        with StorageInvariants(world).checked():
+        with StorageInvariants(world).checked(), leader_invariants_checked(world.failures):
             problems = await _run_until_broken(world, plan, history)
         problems += world.failures + world.apply_recorder.problems + world.logged_exceptions
         results.append(

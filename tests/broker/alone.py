@@ -64,9 +64,6 @@ class Alone:
     def now_ms(self) -> int:
         return self.clock_ms
 
-    def queued_messages(self) -> list[object]:
-        return []
-
     def peers(self) -> set[int]:
         return set()
 

@@ -22,6 +22,7 @@ from leveret.broker.queues import protocol
 from leveret.broker.queues.dead_letters import DeadLetterReason
 from leveret.broker.queues.features import DEFAULT_FEATURES, QueueFeatures
 from leveret.broker.queues.interfaces import QueueActorState, TimerHandle
+from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.messages import (
     Attach,
     Cancel,
@@ -230,6 +231,8 @@ class Node:
         for _ in range(min(count, len(self.mailbox.queue))):
             self.actor.receive(cast("QueueMessage", self.mailbox.queue.popleft()))
         self.actor.flush()
+        if isinstance(leader := self.actor._current_leader(), QueueLeader):
+            leader.check_invariants()
 
     def crash(self) -> None:
         """Restart the actor, as its supervisor does."""

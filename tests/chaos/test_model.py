@@ -30,7 +30,7 @@ from chaos.model.steps import (
     Step,
     Wait,
 )
-from chaos.simulation.mutations import SourceEdit, source_edits_applied
+from chaos.simulation.mutations import SourceEdit, mutated, source_edits_applied
 from leveret.broker.arguments import QUEUE_ARGUMENT_TYPES
 
 QUICK_SEEDS = 80
@@ -101,6 +101,25 @@ def keyed(*keys: str, first: int = 1, via: str = "amqp") -> Publish:
         for number, key in enumerate(keys, first)
     )
     return Publish(tuple(messages), via)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "invariant"),
+    [
+        ("held-after-ack", "the prefetch slots aren't those of the held messages"),
+        ("withdrawn-without-state", "have no state"),
+        ("requeued-bytes-uncounted", "ready bytes count as unready"),
+        ("requeued-occupies-group", "a ready message occupies a place"),
+        ("due-without-expiry", "have a deadline, but no timer"),
+    ],
+)
+def test_an_invariant_finds_a_mistake_in_the_bookkeeping(mistake: str, invariant: str) -> None:
+    arguments = {"max-length-bytes": 999, "group-limit": 5, "message-ttl": 60_000, **DEAD_LETTERS}
+    answers = (step for one in ("ack", "reject", "requeue") for step in (Get(), Settle("get", one)))
+    steps = burst(3, group="a", delay_ms=770), Wait(1000), *answers
+
+    with mutated(mistake):
+        assert invariant in run_script(script(arguments, *steps)).problem
 
 
 RED_CONSUMER = Consume("c", via="amqp10", colour="red")

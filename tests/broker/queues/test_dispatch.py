@@ -19,6 +19,7 @@ from leveret.broker.queues.leader.dispatch import (
     Dispatcher,
 )
 from leveret.broker.queues.leader.order import WATERMARK_STEP
+from leveret.broker.queues.leader.overflow import Overflow
 from leveret.broker.queues.leader.tracker import MessageTracker
 from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
 from leveret.broker.queues.replicated.state import QueueState
@@ -137,17 +138,17 @@ def test_messages_that_expire_earlier_are_not_gone_through_for_a_delayed_one(mon
     assert len(steps) < 10
 
 
-def test_what_was_too_much_does_not_count_while_the_news_of_its_end_is_under_way() -> None:
+def test_dropped_messages_do_not_count_before_the_effect_of_their_removal() -> None:
     state = queue_with(3)
     dispatcher = new_dispatcher(state)
     dispatcher.messages.set_features(QueueFeatures(max_length=1))
-    assert [1, 2] == dispatcher.messages.withdraw_excess(dispatcher.messages.ready_count)
+    assert [1, 2] == Overflow(dispatcher.messages).withdraw_excess()
 
     state.settle([(1, 2)], ACKNOWLEDGED)
     state.append(2, 0, array("I", [10] * 2))
 
     assert 3 == dispatcher.messages.ready_count
-    assert [3, 4] == dispatcher.messages.withdraw_excess(dispatcher.messages.ready_count)
+    assert [3, 4] == Overflow(dispatcher.messages).withdraw_excess()
     assert {5} == ready(dispatcher)
 
 

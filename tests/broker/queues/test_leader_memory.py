@@ -89,7 +89,7 @@ def test_messages_that_have_left_leave_nothing_behind(
 def test_a_step_of_a_cancellation_does_not_pay_for_the_earlier_steps() -> None:
     lab = GroupLab()
     lab.put("a" * 500, delay=DAY_MS)
-    withdraw, timers = lab.lead.messages.withdraw_delayed, lab.lead.messages.timers
+    withdraw, timers = lab.lead.messages.withdraw, lab.lead.messages.timers
     costs = [calls_of(lambda: withdraw(timers.next_delayed(10))) for _ in range(20)]
 
     assert costs[-1] < 2 * costs[0]

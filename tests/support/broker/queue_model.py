@@ -33,6 +33,11 @@ class Lab(Alone):
 
     format = Format.MESSAGE_GROUPS
 
+    @property
+    def checks_invariants(self) -> bool:
+        """A check visits all messages, which would spoil the costs of long queues."""
+        return self.lead.state.next_sequence < 100
+
     def __init__(self, features: QueueFeatures) -> None:
         super().__init__(clock_ms=1_000_000)
         self.features = features
@@ -125,6 +130,8 @@ class Lab(Alone):
         """Let the lead and the log work until nothing is left to do."""
         while True:
             self.lead.flush()
+            if self.checks_invariants:
+                self.lead.check_invariants()
             letters, self.letters = self.letters, []
             for letter in letters:
                 self.ended.append((int(Record(letter.records[0]).body), letter.reason))

@@ -516,7 +516,7 @@ class EnqueueBatcher:
             self.start_counting()
 
         # No client waits for this. If it is lost with this node, the messages are redelivered.
-        has_limit = self.features.limit or self.features.publish_limit
+        has_limit = self.features.publish_limit is not None
         on_removed = leader.track_removal(sequences) if leader and has_limit else lambda _: None
         command = machine.settle(
             self._uid, to_ranges(sequences), "", outcome if self.is_counting else 0

@@ -53,7 +53,7 @@ def observe(leader: QueueLeader) -> QueueObservation:
         arrived=state.received_count,
         left=state.received_count - state.live_count,
         is_paused=state.is_paused,
-        ready=leader.ready_count,
+        ready=messages.ready_count,
         delayed=len(messages.timers.delayed),
         held=leader.unacked,
         consumers=dispatcher.subscribed_count,

@@ -120,14 +120,13 @@ def select_ready_or_delayed(leader: QueueLeader, sequences: Iterable[int]) -> li
     ]
 
 
-def withdraw_messages(leader: QueueLeader, sequences: Iterable[int]) -> set[int]:
+def withdraw_messages(leader: QueueLeader, sequences: Sequence[int]) -> set[int]:
     """Exclude messages from delivery because they are about to be removed.
 
     Return the messages that were delayed.
     """
     delayed = set(filter(leader.messages.is_delayed, sequences))
-    leader.messages.withdraw_delayed(delayed)
-    leader.messages.withdraw(sequence for sequence in sequences if sequence not in delayed)
+    leader.messages.withdraw(sequences)
     return delayed
 
 
@@ -139,7 +138,7 @@ def _remove_messages(leader: QueueLeader, chosen: Sequence[int], action: LeaderA
     if not leader.dead_letterer.try_withdraw(chosen):
         action.fail(NotLeader())  # The caller tries again.
         return
-    withdraw_messages(leader, others)
+    leader.messages.withdraw(others)
     removal_trace = leader.settler.prepare_removal_trace(chosen)
     if chosen:
         leader.settler.report_drop(outcome_of("cancelled"), chosen[0], len(chosen))

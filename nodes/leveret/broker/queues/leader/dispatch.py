@@ -130,7 +130,7 @@ class Dispatcher:
     @property
     def wants_messages(self) -> bool:
         """Whether no message is ready, although a consumer of priority 0 or more has room."""
-        return not self.messages.ready.count and any(
+        return not self.messages.ready_count and any(
             one.priority >= 0 and one.available_credit() and not one.read_ahead_count
             for one in self._subscribed
         )
@@ -187,7 +187,7 @@ class Dispatcher:
             consumer_count, wanted = len(consumers), ready_max
             if not is_in_order:
                 is_countable = consumer_count >= PARKING_CONSUMERS_MIN and not messages.selections
-                wanted = ready.count if is_countable else consumer_count
+                wanted = messages.ready_count if is_countable else consumer_count
             for consumer in consumers:
                 # The first check is inlined, because many consumers may be busy.
                 if 0 < consumer.prefetch <= len(
@@ -216,8 +216,8 @@ class Dispatcher:
                 self._rotate_past(last)
             if credits_left or not has_more or self._left_bytes <= 0:
                 break  # nothing is left for lower priorities
-        self.has_more_to_dispatch = self._left_bytes <= 0 or ready.is_skipping
-        ready.is_skipping = False
+        self.has_more_to_dispatch = self._left_bytes <= 0 or messages.order.is_skipping
+        messages.order.is_skipping = False
         if messages.selections:
             self.has_more_to_dispatch |= any(
                 one.is_searching for one in messages.selections.values()
@@ -313,3 +313,11 @@ class Dispatcher:
         round_robin = self._round_robins[last.priority]
         for consumer in (*takewhile(partial(is_not, last), round_robin), last):
             round_robin.move_to_end(consumer)
+
+    def check_invariants(self) -> None:
+        """Raise `AssertionError` if a consumer would miss its turn."""
+        for one in self._subscribed:
+            has_turn = one in self._round_robins.get(one.priority, ())
+            assert has_turn != one.is_parked, f"consumer {one.key} must be parked or take turns"
+            if one.is_parked and one not in self.messages.unparked and not one.read_ahead_limit:
+                assert not one.available_credit(), f"consumer {one.key} is parked, but has credit"

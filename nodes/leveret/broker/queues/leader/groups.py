@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from heapq import heappop, heappush
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, Protocol
@@ -509,6 +509,19 @@ class GroupScheduler:
         if sequence in self._occupying:
             self._occupying.remove(sequence)
             group.occupied -= 1
+
+    def check_invariants(self, ready: set[int], delivered: set[int]) -> None:
+        """Raise `AssertionError` if the groups disagree with the states of their messages."""
+        group_of, occupying = self._group_of, self._occupying
+        assert delivered & group_of.keys() <= occupying, "a delivered message occupies no place"
+        assert ready.isdisjoint(occupying), "a ready message occupies a place in its group"
+        counts, occupied = Counter(group_of.values()), Counter(map(group_of.get, occupying))
+        waiting = ready & group_of.keys()
+        for name, group in self.by_name.items():
+            assert group.count == counts[group], f"group {name!r} miscounts its messages"
+            assert group.occupied == occupied[group], f"group {name!r} miscounts its places"
+            waiting -= {key & SEQUENCE_MASK for key in group.heap}
+        assert not waiting, f"the ready messages {waiting} aren't in their group's heap"
 
     # Rates
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from leveret.actors.pacing import STEP_MESSAGES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
 RANK_SHIFT: Final = 56
 SEQUENCE_MASK: Final = (1 << RANK_SHIFT) - 1
@@ -51,7 +51,7 @@ def prune(heap: list[int], needed_max: int, is_needed: Callable[[int], bool]) ->
                 break
 
 
-def in_order(heap: list[int]) -> Iterator[int]:
+def in_order(heap: Sequence[int]) -> Iterator[int]:
     """Yield a heap's distinct entries in ascending order. The heap must not change meanwhile."""
     ahead, last = [(heap[0], 0)] if heap else [], None
     while ahead:

@@ -9,7 +9,7 @@ measures whatever is still unknown.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, KeysView, Sequence
 from functools import partial
 from operator import sub
 from typing import Final, NamedTuple
@@ -33,6 +33,11 @@ class BodySizes:
         self._state = state
         self._sizes: dict[int, int] = {}
         self._total_bytes = 0
+
+    @property
+    def sequences(self) -> KeysView[int]:
+        """The messages in the set."""
+        return self._sizes.keys()
 
     def add(self, sequences: Iterable[int]) -> None:
         """Add those of the messages that aren't in the set yet."""
@@ -114,14 +119,19 @@ class LimitExemption:
         self._removed_since_update = 0
         """The number of messages whose removal was submitted after the pending update."""
 
-    def track_removal(self, sequences: Sequence[int]) -> Callable[[object], None]:
+    def track_removal(
+        self, sequences: Sequence[int], done: Callable[[object], None]
+    ) -> Callable[[object], None]:
         """Note that the next command removes these messages. Return the callback for its reply."""
         self.being_removed.update(sequences)
         self._removed_since_update += len(sequences)
-        return partial(self._on_removed, sequences)
+        return partial(self._on_removed, sequences, done)
 
-    def _on_removed(self, sequences: Sequence[int], _: object) -> None:
+    def _on_removed(
+        self, sequences: Sequence[int], done: Callable[[object], None], reply: object
+    ) -> None:
         self.being_removed.difference_update(sequences)
+        done(reply)
 
     def update(self, state: QueueState, count: int, body_bytes: int, credit: int | None) -> None:
         """Replicate the exempt messages and the consumers' credit, if they have changed.

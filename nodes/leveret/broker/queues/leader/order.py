@@ -8,7 +8,7 @@ Spec: docs/decisions/0007-redelivered-is-a-replicated-watermark.md.
 
 from __future__ import annotations
 
-from itertools import chain, islice, repeat
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
 
 from leveret.actors.pacing import STEP_MESSAGES_MAX
@@ -41,7 +41,7 @@ It is small, because workers pause before each redelivery, and a limited group's
 class ArrivalOrder:
     """Delivers the oldest ready message first."""
 
-    __slots__ = ("_ready", "awaited", "watermark_scale")
+    __slots__ = ("_ready", "awaited", "is_skipping", "watermark_scale")
 
     def __init__(self, ready: ReadyMessages) -> None:
         self._ready = ready
@@ -49,6 +49,9 @@ class ArrivalOrder:
         """The factor for the watermark's step and margin; see `windows`."""
         self.awaited = 0
         """The message among `ReadyMessages.uncleared` that a consumer waits for, or 0."""
+        self.is_skipping = False
+        """Whether the search for the next message has paused among very many taken ones. Whoever
+        searched resets it, and searches again in a later turn."""
 
     def iter_deliverable(self) -> Iterator[Delivery]:
         """Yield the next messages. Each stays ready until the tracker has assigned it."""
@@ -64,7 +67,7 @@ class ArrivalOrder:
                 if (skipped_count := skipped_count + 1) <= STEP_MESSAGES_MAX:
                     continue
                 ready.advance_cursor(sequence + 1)
-                ready.is_skipping = True
+                self.is_skipping = True
                 return
             if sequence >= state.delivery_watermark:
                 # All earlier messages were delivered or removed, perhaps by another leader. Move
@@ -95,22 +98,7 @@ class ArrivalOrder:
         The caller must pass them all to `assign_fresh_batch`. If the result is empty, the next
         message has to come from `iter_deliverable`. The last message may exceed `bytes_max`.
         """
-        ready = self._ready
-        first, state = ready.cursor, ready.state
-        if (
-            ready.returned_heap
-            or ready.taken_after_cursor
-            or ready.redelivered_after_cursor
-            or ready.returned_undelivered
-            or first < ready.maybe_delivered_below
-        ):
-            return []
-        stop = min(first + count_max, state.next_sequence, state.delivery_watermark)
-        if ready.uncleared:
-            stop = min(ready.uncleared.intersection(range(first, stop)), default=stop)
-        locations = state.consecutive_locations(first, stop, bytes_max)
-        ready.cursor += len(locations)
-        return list(map(new_delivery, zip(range(first, stop), locations, repeat(False))))
+        return self._ready.take_fresh_batch(count_max, bytes_max)
 
     def _out_of_order_delivery(self, sequence: int | None) -> Delivery | None:
         """Return the delivery of a ready message, or None if it must wait for the watermark."""
@@ -118,7 +106,7 @@ class ArrivalOrder:
         if sequence is None or (location := ready.state.locate(sequence)) is None:
             return None
         if sequence >= ready.taken_until:
-            ready.taken_until = sequence + 1
+            ready.note_out_of_order(sequence)
         if not self.may_deliver(sequence):
             return None
         return Delivery(sequence, location, ready.is_redelivered(sequence))
@@ -164,8 +152,7 @@ class ArrivalOrder:
     def on_watermark_applied(self) -> None:
         """Note that more messages may be delivered now."""
         self.awaited = 0
-        if self._ready.uncleared:
-            self._ready.uncleared -= self._ready.state.cleared
+        self._ready.forget_cleared()
 
 
 class PriorityOrder(ArrivalOrder):
@@ -257,25 +244,18 @@ class GroupOrder(PriorityOrder):
         """Take the groups' next messages, as long as they were never delivered."""
         ready, groups = self._ready, self._groups
         batch: list[Delivery] = []
-        first_fresh = max(ready.cursor, ready.maybe_delivered_below)
-        for _ in range(0 if ready.returned_undelivered else count_max):
+        for _ in range(count_max):
             sequence = groups.next_sequence()
-            if (
-                sequence is None
-                or sequence < first_fresh
-                or sequence in ready.redelivered_after_cursor
-                or not self.may_deliver(sequence)
-            ):
+            if not (sequence and self.may_deliver(sequence) and ready.take_if_fresh(sequence)):
                 break
             location = ready.state.locate(sequence)
             assert location is not None, "the scheduler chooses live messages"
-            ready.taken_after_cursor.add(sequence)
             groups.on_assigned(sequence)
             batch.append(new_delivery((sequence, location, False)))
             if (bytes_max := bytes_max - location.size) <= 0:
                 break
         if batch:
-            ready.taken_until = max(ready.taken_until, max(batch).sequence + 1)
+            ready.note_out_of_order(max(batch).sequence)
         return batch
 
     def should_advance_watermark(self, *, soon: bool = False) -> bool:

@@ -3,7 +3,7 @@
 It handles the requests of all nodes, follows the log, and wakes up at the earliest deadline of its
 parts. They do the rest:
 
-tracker     knows which messages are ready, held, delayed or settling
+tracker     knows the state of each message
 order       chooses the next message: by arrival, by priority, or by group
 groups      lets message groups take turns, within their limits
 dispatch    chooses the consumer for each ready message
@@ -22,7 +22,7 @@ from leveret.actors import tell
 from leveret.broker.publishing.lag import BACKLOG_MAX, ConsumerLag
 from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
-from leveret.broker.queues.messages import CommandsApplied, ResumeWork
+from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.provisional_ttl import orphaned_at_ms
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED
@@ -39,6 +39,7 @@ from .deliverer import Deliverer
 from .dispatch import Dispatcher
 from .incremental import IncrementalWork, StepPacer
 from .limits import BURST_MAX, BodySizeMeasurer
+from .overflow import Overflow
 from .read_ahead import ReadAhead
 from .requeue_sample import RequeueSample
 from .settler import Settler
@@ -84,6 +85,7 @@ class QueueLeader(Leader):
         "_lapses",
         "_may_read_ahead",
         "_move_labels",
+        "_overflow",
         "_pending_revocations",
         "_read_ahead",
         "_requeue_waiters",
@@ -115,6 +117,7 @@ class QueueLeader(Leader):
         self._state = QueueState(uid) if state is None else state
         self.messages = MessageTracker(self._state, features, log, context.cluster_format)
         self.dispatcher = Dispatcher(self.messages)
+        self._overflow = Overflow(self.messages)
         self.messages.scan_new_messages(log.now_ms())
         self.lag = ConsumerLag()
         self.requeue_sample = RequeueSample()
@@ -190,6 +193,7 @@ class QueueLeader(Leader):
     def stop(self, actor_state: QueueActorState) -> list[protocol.ToLeader]:
         """Stop leading. Report what was never delivered, and where the consumers are."""
         actor_state.orphaned_dead_letters += self.dead_letterer.in_flight
+        self._state.unseen_removals = None
         return [
             *super().stop(actor_state),
             protocol.UndeliveredFrom(self.term, self.messages.ready.first_undelivered),
@@ -251,24 +255,6 @@ class QueueLeader(Leader):
         return self.is_drained or not (may_remove or self.dispatcher.subscribed_count)
 
     @property
-    def ready_count(self) -> int:
-        """The exact number of ready messages.
-
-        The tracker subtracts a message twice while the effect of its removal is in the mailbox.
-        """
-        ready = self.messages.ready
-        if not ready.taken_after_cursor:
-            return ready.count
-        removed: set[int] = set()
-        for message in self._ref.queued_messages():
-            for effect in message.effects if isinstance(message, CommandsApplied) else ():
-                for low, high in effect.ranges if isinstance(effect, machine.Settled) else ():
-                    removed |= ready.taken_after_cursor.intersection(range(low, high + 1))
-        taken_count = len(ready.taken_after_cursor) - len(removed)
-        count = self._state.live_count_from(ready.cursor) - taken_count
-        return max(count, 0) + len(ready.returned)
-
-    @property
     def unacked(self) -> int:
         """The number of unacknowledged messages, excluding those in a read-ahead buffer."""
         ahead = self._read_ahead.buffered_count if self._may_read_ahead else 0
@@ -281,8 +267,16 @@ class QueueLeader(Leader):
             "delayed": len(self.messages.timers.delayed),
             "dead_letters": self.dead_letterer.waiting_count,
         }
-        unready = self._state.live_count - self.ready_count - self._read_ahead.buffered_count
+        unready = (
+            self._state.live_count - self.messages.ready_count - self._read_ahead.buffered_count
+        )
         return counts | {"settling": max(unready - sum(counts.values()), 0)}
+
+    def check_invariants(self) -> None:
+        """Raise `AssertionError` if the bookkeeping is wrong. Simulators call it between steps."""
+        consumers = self.dispatcher.consumers.values()
+        self.messages.check_invariants(consumers, has_all=not self.incremental_work.pending_jobs)
+        self.dispatcher.check_invariants()
 
     def on_applied(self, effects: Iterable[machine.Effect]) -> None:
         """Handle the effects of commands that the log has applied."""
@@ -386,11 +380,8 @@ class QueueLeader(Leader):
         self._is_finalizing = self._is_expiry_unknown = False
         self.schedule_flush()
 
-    def _enforce_limits(self, now_ms: int, *, is_exact: bool = False) -> None:
-        """Apply TTLs and length limits to the messages that the consumers haven't taken.
-
-        is_exact: use the slower `ready_count`, so that no excess is left for the next flush.
-        """
+    def _enforce_limits(self, now_ms: int) -> None:
+        """Apply TTLs and length limits to the messages that the consumers haven't taken."""
         features, messages, settler = self._features, self.messages, self.settler
         is_behind = self._is_behind_consumers()
         if messages.has_attributes:
@@ -409,13 +400,13 @@ class QueueLeader(Leader):
             is_behind |= self._is_head_unknown
             if features.single_active_consumer and self.subscribed_count:
                 is_behind |= self.dispatcher.single_active.is_waiting(now_ms)
-        if is_behind and messages.ready.count <= (features.max_length or 0) + BURST_MAX:
+        if is_behind and messages.ready_count <= (features.max_length or 0) + BURST_MAX:
             return
         if not features.drops_head:
             settler.update_limit_exemption(self.dispatcher.idle_credit())
-        elif excess := messages.withdraw_excess((self if is_exact else messages).ready_count):
+        elif excess := self._overflow.withdraw_excess():
             settler.dead_letter_or_drop(excess, "maxlen")
-            if messages.has_more_excess:
+            if self._overflow.has_more_excess:
                 self.schedule_flush()
 
     @property
@@ -425,7 +416,9 @@ class QueueLeader(Leader):
 
     @property
     def _is_count_too_high(self) -> bool:
-        has_excess = self._features.drops_head and self._is_head_unknown
+        has_excess = self._features.drops_head and (
+            self._is_head_unknown or self._overflow.has_more_excess
+        )
         return has_excess or self._is_expiry_unknown or self.messages.is_count_too_high
 
     def _is_behind_consumers(self) -> bool:
@@ -470,6 +463,7 @@ class QueueLeader(Leader):
         self._features = features
         self.auto_deleter.set_features(features)
         self.messages.set_features(features)
+        self._overflow.restart()
         if features.groups or self._state.paused_groups is not None:
             self.scan_new_messages()  # Requests that arrive before the flush must obey the groups.
         self._timeouts.set_queue_timeout(features.consumer_timeout_ms, self._log.now_ms())
@@ -487,7 +481,7 @@ class QueueLeader(Leader):
         if retry is not None and not retry.applies_to(failed=failed):
             retry = None
         if delivered and (self._features.tracks_delivery_count or retry is not None):
-            taken = self.messages.withdraw_held(consumer, sequences, is_requeue=True)
+            taken = self.messages.start_settling(consumer, sequences)
             if taken:
                 self._requeue_waiters = []
                 self._log.submit(
@@ -580,7 +574,7 @@ class QueueLeader(Leader):
         if self.dispatcher.subscribed_count and not self.is_busy:
             self._deliverer.dispatch()
         if has_attributes or self._features.drops_head:
-            self._enforce_limits(now_ms, is_exact=True)
+            self._enforce_limits(now_ms)
 
     def before_publishes(self) -> None:
         """Advance the delivery watermark a little early, along with a batch of publishes.
@@ -654,7 +648,7 @@ class QueueLeader(Leader):
                 self.polled_ms = self.auto_deleter.last_used_ms = self._log.now_ms()
                 holder = consumer or self._add_get_consumer(node, message)
                 get = partial(self._handle_get, holder, message.request)
-                if self._submitted and not self.ready_count and self._with_submitted(0):
+                if self._submitted and not self.messages.ready_count and self._with_submitted(0):
                     self._call_after_submitted(partial(self._call_when_returned, get))
                 else:
                     self._call_when_returned(get)
@@ -819,7 +813,7 @@ class QueueLeader(Leader):
     def _count_after_requeues(self, node: int, message: protocol.GetCounts) -> None:
         if self._requeue_waiters is None:
             self._handle_count(node, message)
-        else:  # The log replies before it sends its effects, which `ready_count` needs.
+        else:
             count = partial(self._handle_count, node, message)
             self._requeue_waiters.append(partial(self.defer_while_busy, count))
 
@@ -841,7 +835,8 @@ class QueueLeader(Leader):
         if is_in_doubt or self._is_count_too_high:
             self._deliverer.deferred_requests.append(partial(self._handle_count, node, message))
             return
-        ready = self.ready_count + (self._read_ahead.buffered_count if self._may_read_ahead else 0)
+        ready = self.messages.ready_count
+        ready += self._read_ahead.buffered_count if self._may_read_ahead else 0
         if type(message) is not protocol.PeekCounts:  # Monitoring must agree with the balance.
             ready = self._with_submitted(ready)
         if isinstance(message, protocol.CountWaiting):
@@ -856,7 +851,7 @@ class QueueLeader(Leader):
                         partial(self._handle_count, node, message)
                     )
                     return
-                ready = sum(map(self.messages.is_ready, consumer.selection.matches))
+                ready = len(self.messages.ready.among(consumer.selection.matches))
         counts = protocol.QueueCounts(ready, self.unacked, self.dispatcher.subscribed_count)
         self._sender.send_reply(node, message.request, counts)
 
@@ -886,11 +881,12 @@ class QueueLeader(Leader):
             # Drop the message only after reading it, because a log may discard it at once.
             if no_ack:
                 self.settler.drop((delivery.sequence,), AUTO_ACKNOWLEDGED)
-            ready = self._with_submitted(self.ready_count) if self._submitted else self.ready_count
+            ready = self.messages.ready_count
+            ready = self._with_submitted(ready) if self._submitted else ready
             got = protocol.GetOk(delivery.sequence, is_redelivered, record, ready)
             self._sender.send_reply(key[0], request, got)
-        elif self.messages.ready.is_skipping and not self._state.is_paused:
-            self.messages.ready.is_skipping = False
+        elif self.messages.order.is_skipping and not self._state.is_paused:
+            self.messages.order.is_skipping = False
             self._deliverer.deferred_requests.append(partial(self._handle_get, holder, request))
             self.schedule_flush()
         elif self._waits_for_watermark():
@@ -907,13 +903,13 @@ class QueueLeader(Leader):
         if self._state.is_paused:
             return False
         if (groups := self.messages.groups) is None:
-            return self.ready_count > 0
+            return self.messages.ready_count > 0
         return groups.has_skipped or groups.next_sequence() is not None
 
     def _resume_gets(self) -> None:
         waiting, self._gets_awaiting_acks = self._gets_awaiting_acks, []
         for acked, get in waiting:
-            if any(map(self.messages.is_settling, acked)):
+            if any(map(self.messages.is_acked, acked)):
                 self._gets_awaiting_acks.append((acked, get))
             else:
                 self._deliverer.deferred_requests.append(get)

@@ -13,15 +13,18 @@ that they skip stay fresh.
 from __future__ import annotations
 
 from heapq import heappop, heappush
-from typing import TYPE_CHECKING
+from itertools import repeat
+from typing import TYPE_CHECKING, Final
 
 from leveret.broker.queues.replicated.ranges import to_ranges
 
+from .consumer import Delivery, new_delivery
 from .heaps import RANK_SHIFT, SEQUENCE_MASK, in_order, prune
 from .selection import SelectorRegistry
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Set as AbstractSet
 
     from leveret.broker.queues.replicated.state import QueueState, Range
 
@@ -30,13 +33,17 @@ class ReadyMessages:
     """The set of messages that may be delivered, by priority and then by arrival."""
 
     __slots__ = (
+        "_maybe_delivered_below",
+        "_never_delivered",
+        "_redelivered_after_cursor",
+        "_returned",
+        "_returned_heap",
+        "_returned_undelivered",
+        "_taken_after_cursor",
         "_taken_in_heap",
+        "_uncleared",
         "cursor",
         "has_priorities",
-        "is_skipping",
-        "maybe_delivered_below",
-        "never_delivered",
-        "redelivered_after_cursor",
         "returned",
         "returned_heap",
         "returned_undelivered",
@@ -55,61 +62,64 @@ class ReadyMessages:
         """The sequence number from which messages haven't been delivered by this leader.
 
         The exceptions are listed in `taken_after_cursor`."""
-        self.taken_after_cursor: set[int] = set()
-        """The messages at or after the cursor that aren't ready, but held, delayed or settling."""
-        self.is_skipping = False
-        """Whether the search for the next message has paused among very many taken ones. Whoever
-        searched resets it, and searches again in a later turn."""
+        self._taken_after_cursor: set[int] = set()
+        """The messages at or after the cursor that aren't ready."""
         self.taken_until = 0
         """No message at or above this sequence number has been delivered out of order."""
         self.unscanned_from: int | None = None
         """The first message that may have an unknown delay, or None if all have been scanned."""
-        self.returned: dict[int, bool] = {}
+        self._returned: dict[int, bool] = {}
         """The ready messages before the cursor, each with its redelivered flag."""
-        self.returned_heap: list[int] = []
+        self._returned_heap: list[int] = []
         """The returned messages, ranked by priority. See `heaps`."""
         self._taken_in_heap: set[int] = set()
         """The taken messages that still have their heap entry, and so need none if they return."""
-        self.returned_undelivered: set[int] = set()
+        self._returned_undelivered: set[int] = set()
         """The requeued messages that were assigned to a consumer but never reached its client."""
-        self.redelivered_after_cursor = set(state.cleared)
+        self._redelivered_after_cursor = set(state.cleared)
         """The messages at or after the cursor that count as redelivered, because they were
         requeued, or cleared by an earlier leader."""
-        self.maybe_delivered_below = min(state.delivery_watermark, state.next_sequence)
+        self._maybe_delivered_below = min(state.delivery_watermark, state.next_sequence)
         """The sequence number below which an earlier leader may have delivered messages.
 
         These are flagged as redelivered. Messages that arrived after that leader's term are
         excluded, even if they are below the watermark."""
-        self.never_delivered: set[int] = set()
+        self._never_delivered: set[int] = set()
         """The messages that an earlier leader's watermark passed while they were delayed."""
-        self.uncleared: set[int] = set()
+        self._uncleared: set[int] = set()
         """The messages that have become due, but must be cleared before their delivery."""
         self.selections = SelectorRegistry()
+        # Read-only views. They aren't properties, because each delivery reads them.
+        self.taken_after_cursor: Final[AbstractSet[int]] = self._taken_after_cursor
+        self.returned: Final[Mapping[int, bool]] = self._returned
+        self.returned_heap: Final[Sequence[int]] = self._returned_heap
+        self.returned_undelivered: Final[AbstractSet[int]] = self._returned_undelivered
+        self.uncleared: Final[AbstractSet[int]] = self._uncleared
 
     @property
     def count(self) -> int:
-        """The number of ready messages."""
-        fresh = self.state.live_count_from(self.cursor) - len(self.taken_after_cursor)
-        return max(fresh, 0) + len(self.returned)
+        """The number of ready messages. `MessageTracker.ready_count` sees all removals first."""
+        fresh = self.state.live_count_from(self.cursor) - len(self._taken_after_cursor)
+        return max(fresh, 0) + len(self._returned)
 
     def is_ready(self, sequence: int) -> bool:
         """Return whether a live message is ready for delivery."""
         if sequence >= self.cursor:
-            return sequence not in self.taken_after_cursor
-        return sequence in self.returned
+            return sequence not in self._taken_after_cursor
+        return sequence in self._returned
 
-    def among(self, sequences: Sequence[int]) -> list[int]:
+    def among(self, sequences: Iterable[int]) -> list[int]:
         """Return which of these messages are ready."""
         is_live = self.state.is_live
         return [s for s in sequences if self.is_ready(s) and is_live(s)]
 
     def first_returned(self) -> int | None:
         """Return the first of the returned messages, or None if there is none."""
-        heap = self.returned_heap
+        heap = self._returned_heap
         while heap:
             sequence = heap[0] & SEQUENCE_MASK
             # A message may be removed while the effect is still in the mailbox.
-            if sequence in self.returned and self.state.is_live(sequence):
+            if sequence in self._returned and self.state.is_live(sequence):
                 return sequence
             heappop(heap)
             self._taken_in_heap.discard(sequence)
@@ -123,33 +133,59 @@ class ReadyMessages:
     def in_order(self) -> Iterator[int]:
         """Yield all ready messages, by priority and then by arrival."""
         if self.first_returned() is not None:
-            for entry in in_order(self.returned_heap):
+            for entry in in_order(self._returned_heap):
                 sequence = entry & SEQUENCE_MASK
-                if sequence in self.returned and self.state.is_live(sequence):
+                if sequence in self._returned and self.state.is_live(sequence):
                     yield sequence
         for sequence, _ in self.state.live_from(self.cursor):
             if self.unscanned_from is not None and sequence >= self.unscanned_from:
                 return
-            if sequence not in self.taken_after_cursor:
+            if sequence not in self._taken_after_cursor:
                 yield sequence
 
     # Redelivery
 
     def is_redelivered(self, sequence: int) -> bool:
         """Return whether a ready message will be delivered with the redelivered flag."""
-        maybe_delivered = sequence in self.redelivered_after_cursor or (
-            sequence < self.maybe_delivered_below and sequence not in self.never_delivered
+        maybe_delivered = sequence in self._redelivered_after_cursor or (
+            sequence < self._maybe_delivered_below and sequence not in self._never_delivered
         )
-        return self.returned.get(sequence, maybe_delivered)
+        return self._returned.get(sequence, maybe_delivered)
 
     @property
     def first_undelivered(self) -> int:
         """The sequence number from which no message has ever been delivered."""
-        return max(self.cursor, self.maybe_delivered_below, self.taken_until)
+        return max(self.cursor, self._maybe_delivered_below, self.taken_until)
 
     def lower_watermark(self, first_undelivered: int) -> None:
         """Record that the previous leader delivered nothing from `first_undelivered` on."""
-        self.maybe_delivered_below = min(self.maybe_delivered_below, first_undelivered)
+        self._maybe_delivered_below = min(self._maybe_delivered_below, first_undelivered)
+
+    def note_out_of_order(self, sequence: int) -> None:
+        """Record that a message is about to be delivered, although the cursor doesn't move."""
+        self.taken_until = max(self.taken_until, sequence + 1)
+
+    def note_never_delivered(self, sequence: int) -> None:
+        """Record that a message was delayed for as long as earlier leaders led."""
+        if sequence < self._maybe_delivered_below:
+            self._never_delivered.add(sequence)
+
+    def note_unseen(self, sequences: Iterable[int]) -> None:
+        """Record that these requeued messages never reached their consumer's client."""
+        self._returned_undelivered.update(sequences)
+
+    def forget_unseen(self, sequences: Iterable[int]) -> None:
+        """Undo `note_unseen`."""
+        self._returned_undelivered.difference_update(sequences)
+
+    def require_clearing(self, sequence: int) -> None:
+        """Keep a message that has become due from delivery, until the log has cleared it."""
+        self._uncleared.add(sequence)
+
+    def forget_cleared(self) -> None:
+        """Permit the delivery of the due messages that the log has cleared."""
+        if self._uncleared:
+            self._uncleared -= self.state.cleared
 
     # Changes
 
@@ -159,42 +195,74 @@ class ReadyMessages:
         moves_cursor: no fresh message comes before it.
         """
         if sequence < self.cursor:
-            if self.returned.pop(sequence, None) is None:
+            if self._returned.pop(sequence, None) is None:
                 return
-            heap = self.returned_heap
+            heap = self._returned_heap
             if heap and heap[0] & SEQUENCE_MASK == sequence:
                 heappop(heap)
             else:
                 self._taken_in_heap.add(sequence)
         elif not moves_cursor:
-            self.taken_after_cursor.add(sequence)
-        elif self.taken_after_cursor:
+            self._taken_after_cursor.add(sequence)
+        elif self._taken_after_cursor:
             self.advance_cursor(sequence + 1)
         else:
             self.cursor = sequence + 1
+
+    def take_fresh_batch(self, count_max: int, bytes_max: int) -> list[Delivery]:
+        """Take the messages at the cursor, as long as they are next and were never delivered."""
+        first, state = self.cursor, self.state
+        if (
+            self._returned_heap
+            or self._taken_after_cursor
+            or self._redelivered_after_cursor
+            or self._returned_undelivered
+            or first < self._maybe_delivered_below
+        ):
+            return []
+        stop = min(first + count_max, state.next_sequence, state.delivery_watermark)
+        if self._uncleared:
+            stop = min(self._uncleared.intersection(range(first, stop)), default=stop)
+        locations = state.consecutive_locations(first, stop, bytes_max)
+        self.cursor += len(locations)
+        return list(map(new_delivery, zip(range(first, stop), locations, repeat(False))))
+
+    def take_if_fresh(self, sequence: int) -> bool:
+        """Take a message out of order, unless it may need the redelivered flag."""
+        if (
+            sequence < self.cursor
+            or sequence < self._maybe_delivered_below
+            or sequence in self._redelivered_after_cursor
+            or self._returned_undelivered
+        ):
+            return False
+        self._taken_after_cursor.add(sequence)
+        return True
 
     def put_back(self, sequence: int, *, delivered: bool) -> None:
         """Make a message ready again, at its original position."""
         if sequence < self.cursor:
             self.add_to_returned(sequence, delivered=delivered)
             return
-        self.taken_after_cursor.discard(sequence)
+        self._taken_after_cursor.discard(sequence)
         if delivered:
-            self.redelivered_after_cursor.add(sequence)
+            self._redelivered_after_cursor.add(sequence)
         for selection in self.selections.values():
             selection.on_ready(sequence, 0)
 
     def add_to_returned(self, sequence: int, *, delivered: bool) -> None:
         """Add a message that is before the cursor, or that the cursor is about to pass."""
         if self.state.cleared:
-            delivered = delivered or sequence in self.redelivered_after_cursor
-        is_in_doubt = sequence < self.maybe_delivered_below and sequence not in self.never_delivered
-        self.returned[sequence] = delivered or is_in_doubt
+            delivered = delivered or sequence in self._redelivered_after_cursor
+        is_in_doubt = (
+            sequence < self._maybe_delivered_below and sequence not in self._never_delivered
+        )
+        self._returned[sequence] = delivered or is_in_doubt
         rank = -self.state.attribute("priority", sequence) if self.has_priorities else 0
         if sequence in self._taken_in_heap:
             self._taken_in_heap.remove(sequence)
         else:
-            heappush(self.returned_heap, rank << RANK_SHIFT | sequence)
+            heappush(self._returned_heap, rank << RANK_SHIFT | sequence)
         if self.selections:
             for selection in self.selections.values():
                 selection.on_ready(sequence, rank)
@@ -205,16 +273,23 @@ class ReadyMessages:
 
     def advance_cursor(self, sequence: int) -> None:
         """Move the cursor to `sequence`. The caller must not skip a message that is still fresh."""
-        if self.taken_after_cursor:
+        if self._taken_after_cursor:
             passed = range(self.cursor, sequence)
-            self.taken_after_cursor -= {
-                s for s in min(passed, self.taken_after_cursor, key=len) if s < sequence
+            self._taken_after_cursor -= {
+                s for s in min(passed, self._taken_after_cursor, key=len) if s < sequence
             }
         self.cursor = sequence
 
+    def advance_cursor_over(self, sequence: int, still_ready: Iterable[int]) -> None:
+        """Like `advance_cursor`, but keep the given fresh messages ready, as returned ones."""
+        for one in still_ready:
+            if self.cursor <= one < sequence:
+                self.add_to_returned(one, delivered=self.is_redelivered(one))
+        self.advance_cursor(sequence)
+
     def purge_candidates(self) -> list[Sequence[int]]:
         """Return a list and a range of sequence numbers that together cover all ready messages."""
-        return [list(self.returned), range(self.cursor, self.state.next_sequence)]
+        return [list(self._returned), range(self.cursor, self.state.next_sequence)]
 
     def take_in_bulk(self, sequences: Sequence[int]) -> list[Range] | None:
         """Take the ready messages among a slice of `purge_candidates` for good.
@@ -222,13 +297,13 @@ class ReadyMessages:
         Return their ranges, or None if each message must be taken separately.
         """
         if not isinstance(sequences, range):
-            ready = self.returned.keys() & sequences
+            ready = self._returned.keys() & sequences
             for sequence in ready:
-                del self.returned[sequence]
+                del self._returned[sequence]
             return [live for bounds in to_ranges(ready) for live in self.state.live_ranges(*bounds)]
         if self.cursor not in sequences:
             return None
-        if not self.taken_after_cursor or self.taken_after_cursor.isdisjoint(sequences):
+        if not self._taken_after_cursor or self._taken_after_cursor.isdisjoint(sequences):
             ranges = self.state.live_ranges(self.cursor, sequences[-1])
         else:
             ranges = to_ranges(self.among(range(self.cursor, sequences.stop)))
@@ -238,31 +313,46 @@ class ReadyMessages:
     def has_redelivered(self, sequences: Sequence[int]) -> bool:
         """Return whether a slice of `purge_candidates` may have a message that was delivered."""
         if not isinstance(sequences, range):
-            return any(map(self.returned.get, sequences))
-        is_in_doubt = self.cursor < self.maybe_delivered_below
-        return is_in_doubt or not self.redelivered_after_cursor.isdisjoint(sequences)
+            return any(map(self._returned.get, sequences))
+        is_in_doubt = self.cursor < self._maybe_delivered_below
+        return is_in_doubt or not self._redelivered_after_cursor.isdisjoint(sequences)
+
+    def stop_counting(self, removed: range) -> None:
+        """Do the quick part of `on_settled` early, so that `count` is exact."""
+        if self._taken_after_cursor:
+            self._taken_after_cursor.difference_update(removed)
+        for sequence in self._returned.keys() & removed if self._returned else ():
+            del self._returned[sequence]
 
     def on_settled(self, removed: range) -> None:
         """Forget messages that the log has removed."""
-        for sequence in self.returned.keys() & removed if self.returned else ():
-            del self.returned[sequence]
-        if not self.returned:
-            self.returned.clear()  # Deleting keys doesn't shrink a dict.
+        for sequence in self._returned.keys() & removed if self._returned else ():
+            del self._returned[sequence]
+        if not self._returned:
+            self._returned.clear()  # Deleting keys doesn't shrink a dict.
         for sequences in (
-            self.taken_after_cursor,
+            self._taken_after_cursor,
             self._taken_in_heap,
-            self.never_delivered,
-            self.uncleared,
-            self.returned_undelivered,
-            self.redelivered_after_cursor,
+            self._never_delivered,
+            self._uncleared,
+            self._returned_undelivered,
+            self._redelivered_after_cursor,
         ):
             if sequences:
                 sequences.difference_update(removed)
-        if self.returned_heap:
-            needed = len(self.returned) + len(self._taken_in_heap)
-            prune(self.returned_heap, needed, self._needs_heap_entry)
+        if self._returned_heap:
+            needed = len(self._returned) + len(self._taken_in_heap)
+            prune(self._returned_heap, needed, self._needs_heap_entry)
         if self.selections:
             self.selections.on_settled(removed)
 
     def _needs_heap_entry(self, sequence: int) -> bool:
-        return sequence in self.returned or sequence in self._taken_in_heap
+        return sequence in self._returned or sequence in self._taken_in_heap
+
+    def check_invariants(self) -> None:
+        """Raise `AssertionError` if the tables disagree."""
+        cursor, in_heap = self.cursor, {entry & SEQUENCE_MASK for entry in self._returned_heap}
+        assert max(self._returned, default=0) < cursor, "a returned message is after the cursor"
+        assert min(self._taken_after_cursor, default=cursor) >= cursor, "the cursor left a message"
+        missing = (self._returned.keys() | self._taken_in_heap) - in_heap
+        assert not any(map(self.state.is_live, missing)), f"{missing} aren't in the heap"

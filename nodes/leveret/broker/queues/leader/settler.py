@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, cast
 
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.replicated import machine
-from leveret.broker.queues.replicated.balance import DROP_OUTCOMES, outcome_of
+from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED, DROP_OUTCOMES, outcome_of
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.storage import DamagedEntry
 from leveret.transport import Format
@@ -130,15 +130,15 @@ class Settler:
         purge_id: str = "",
     ) -> None:
         """Remove messages through the log. The default durability is the queue's."""
-        if self._messages.features.max_length_bytes is not None:
-            self._messages.mark_settling(sequences)
         if outcome in DROP_OUTCOMES:
             self.report_drop(outcome, sequences[0], len(sequences))
         self._is_counting = self._is_counting or self._context.cluster_format() >= Format.BALANCES
-        outcome = outcome if self._is_counting else 0
-        command = machine.settle(self._uid, to_ranges(sequences), purge_id, outcome)
-        durability = durability or self._messages.features.durability
-        self._log.submit(command, self.track_removal(sequences), durability)
+        ranges, features = to_ranges(sequences), self._messages.features
+        command = machine.settle(self._uid, ranges, purge_id, outcome if self._is_counting else 0)
+        done = self._messages.mark_removing(ranges) if outcome == AUTO_ACKNOWLEDGED else _ignore
+        if features.publish_limit is not None:
+            done = self.limit_exemption.track_removal(sequences, done)
+        self._log.submit(command, done, durability or features.durability)
 
     def report_drop(self, outcome: int, first: int, count: int) -> None:
         """Keep an example of the messages that the next command drops."""
@@ -148,32 +148,25 @@ class Settler:
 
     def track_removal(self, sequences: Sequence[int]) -> Callable[[object], None]:
         """Note that the next command removes these messages. Return the callback for its reply."""
-        features = self._messages.features
-        if features.publish_limit is not None:
-            return self.limit_exemption.track_removal(sequences)
-        if features.max_length_bytes is not None:
-            # Until the effect arrives, their bytes would be subtracted twice.
-            return lambda _: self._messages.forget_sizes(sequences)
-        return lambda _: None
+        if self._messages.features.publish_limit is None:
+            return _ignore
+        return self.limit_exemption.track_removal(sequences, _ignore)
 
     def _purge_ranges(self, ranges: list[Range], purge_id: str) -> int:
-        """Remove withdrawn messages without visiting each of them. Return their number."""
+        """Remove taken messages without visiting each of them. Return their number."""
         if count := sum(high - low + 1 for low, high in ranges):
             self.report_drop(outcome_of("purged"), ranges[0][0], count)
             sequences = (one for low, high in ranges for one in range(low, high + 1))
             self.prepare_removal_trace(sequences).report("purged")
             durability = self._messages.features.durability
             outcome = outcome_of("purged", version=self._context.cluster_format())
-            self._log.submit(
-                machine.settle(self._uid, ranges, purge_id, outcome), lambda _: None, durability
-            )
+            command = machine.settle(self._uid, ranges, purge_id, outcome)
+            self._log.submit(command, self._messages.mark_removing(ranges), durability)
         return count
 
     def reject(self, consumer: Consumer, sequences: Iterable[int]) -> None:
         """Dead-letter or drop messages that `consumer` holds and has rejected."""
-        self.dead_letter_or_drop(
-            self._messages.withdraw_held(consumer, sequences, is_requeue=False), "rejected"
-        )
+        self.dead_letter_or_drop(self._messages.withdraw_held(consumer, sequences), "rejected")
 
     def reject_ready(self, sequences: Sequence[int]) -> None:
         """Dead-letter or drop ready messages that were rejected under an earlier leader."""
@@ -190,11 +183,8 @@ class Settler:
             if state.is_live(sequence):
                 is_over_limit = limit is not None and state.requeue_counts.get(sequence, 0) > limit
                 (over_limit if is_over_limit else to_requeue).append(sequence)
-        for sequence in over_limit:  # A dead letter may have to wait for a long time.
-            self._messages.release_credit(sequence)
-        self.dead_letter_or_drop(
-            [s for s in over_limit if self._messages.is_settling(s)], "delivery_limit"
-        )
+        if over_limit:
+            self.dead_letter_or_drop(self._messages.withdraw_settling(over_limit), "delivery_limit")
         now_ms = self._log.now_ms()
         waiting = [s for s in to_requeue if state.attribute("due", s) > now_ms]
         self._messages.restore_to_delayed(waiting)
@@ -243,15 +233,14 @@ class Settler:
             if has_uncommitted:
                 sequences = [one for one in sequences if one < stop]
             elif only is None:
-                ranges = self._messages.withdraw_in_bulk(sequences)
+                ranges = self._messages.take_in_bulk(sequences)
                 if ranges is not None:
                     counts.append(self._purge_ranges(ranges, purge_id))
                     return
             ready = self._messages.ready.among(sequences)
             delayed = list(filter(self._messages.is_delayed, sequences)) if only else []
             if removed := sorted(ready + delayed) if delayed else ready:
-                self._messages.withdraw(ready)
-                self._messages.withdraw_delayed(delayed)
+                self._messages.withdraw(removed)
                 counts.append(len(removed))
                 self.prepare_removal_trace(removed).report("purged")
                 self.drop(removed, outcome_of("purged"), purge_id=purge_id)
@@ -312,3 +301,7 @@ class RemovalTrace:
         records = [one for sequence, one in self._records.items() if sequence not in without]
         if records:
             self._recorder.on_removed(self._uid, kind, records, *details)
+
+
+def _ignore(_: object) -> None:
+    pass

@@ -17,6 +17,7 @@ from .heaps import RANK_SHIFT, SEQUENCE_MASK, in_order, prune
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Set as AbstractSet
 
     from leveret.broker.queues.replicated.state import QueueState
 
@@ -32,6 +33,7 @@ class MessageTimers:
 
     __slots__ = (
         "_cluster_format",
+        "_delayed",
         "_delays",
         "_expiries",
         "_new_expiries",
@@ -39,13 +41,13 @@ class MessageTimers:
         "delayed",
         "is_overdue",
         "state",
-        "without_expiry_timer",
     )
 
     def __init__(self, state: QueueState, cluster_format: Callable[[], int]) -> None:
         self.state = state
         self._cluster_format = cluster_format
-        self.delayed: set[int] = set()
+        self._delayed: set[int] = set()
+        self.delayed: Final[AbstractSet[int]] = self._delayed
         """The delayed messages that aren't due yet."""
         self._delays: list[int] = []
         self._expiries: list[int] = []
@@ -54,8 +56,6 @@ class MessageTimers:
         self._new_since_ms = 0
         self.is_overdue = False
         """Whether `fire` has stopped at its limit."""
-        self.without_expiry_timer: set[int] = set()
-        """The held or settling messages that need an expiry timer if they come back."""
 
     @property
     def deadline_ms(self) -> float:
@@ -65,8 +65,12 @@ class MessageTimers:
 
     def delay(self, sequence: int, due_ms: int) -> None:
         """Let a message wait until `due_ms`."""
-        self.delayed.add(sequence)
+        self._delayed.add(sequence)
         heappush(self._delays, due_ms << RANK_SHIFT | sequence)
+
+    def cancel_delay(self, sequence: int) -> None:
+        """Let a delayed message never become due."""
+        self._delayed.remove(sequence)
 
     def expire(self, deadlines: Iterable[tuple[int, int]], first_new: float) -> None:
         """Start expiry timers, each given by a sequence number and a time.
@@ -106,41 +110,46 @@ class MessageTimers:
                 return
             sequence = heappop(heap) & SEQUENCE_MASK
             if not self.state.is_live(sequence):
-                self.delayed.discard(sequence)
+                self._delayed.discard(sequence)
             elif heap is expiries:
                 # A provisional deadline may have been postponed or cleared since.
                 if (deadline_ms := self.state.attribute("deadline", sequence)) > now_ms:
                     heappush(expiries, deadline_ms << RANK_SHIFT | sequence)
                 elif deadline_ms:
                     yield sequence, True
-            elif sequence in self.delayed and self.state.attribute("due", sequence) <= now_ms:
-                self.delayed.remove(sequence)
+            elif sequence in self._delayed and self.state.attribute("due", sequence) <= now_ms:
+                self._delayed.remove(sequence)
                 yield sequence, False
         self.is_overdue = True
 
     def next_delayed(self, count: int) -> list[int]:
         """Return the `count` delayed messages that will be due first."""
         # Otherwise each step of a cancellation would pass the timers of all earlier steps.
-        while self._delays and self._delays[0] & SEQUENCE_MASK not in self.delayed:
+        while self._delays and self._delays[0] & SEQUENCE_MASK not in self._delayed:
             heappop(self._delays)
         waiting = (
             sequence
             for entry in in_order(self._delays)
-            if (sequence := entry & SEQUENCE_MASK) in self.delayed
+            if (sequence := entry & SEQUENCE_MASK) in self._delayed
             and entry >> RANK_SHIFT == self.state.attribute("due", sequence)
         )
-        return list(dict.fromkeys(islice(waiting, min(count, len(self.delayed)))))
+        return list(dict.fromkeys(islice(waiting, min(count, len(self._delayed)))))
 
     def on_settled(self, removed: range) -> None:
         """Forget messages that the log has removed."""
-        if self.delayed:
-            self.delayed.difference_update(removed)
-        if self.without_expiry_timer:
-            self.without_expiry_timer.difference_update(removed)
+        if self._delayed:
+            self._delayed.difference_update(removed)
         if self._delays:
-            prune(self._delays, len(self.delayed), self.delayed.__contains__)
+            prune(self._delays, len(self._delayed), self._delayed.__contains__)
         if self._expiries:
             prune(self._expiries, self.state.live_count, self.state.is_live)
+
+    def check_invariants(self, expiring: Iterable[int]) -> None:
+        """Raise `AssertionError` if a delayed message, or one of `expiring`, has no timer."""
+        missing = self._delayed - {timer & SEQUENCE_MASK for timer in self._delays}
+        assert not missing, f"the delayed messages {missing} have no timer"
+        missing = {*expiring} - {one & SEQUENCE_MASK for one in self._expiries + self._new_expiries}
+        assert not missing, f"{missing} have a deadline, but no timer"
 
     # The watermark of delayed messages
 
@@ -165,7 +174,7 @@ class MessageTimers:
     def needs_due_watermark(self) -> bool:
         """Whether the watermark of delayed messages has yet to be set."""
         return (
-            bool(self.delayed)
+            bool(self._delayed)
             and not self.state.due_watermark_ms
             and self._cluster_format() >= Format.DUE_WATERMARK
         )

@@ -1,33 +1,47 @@
-"""Tracks the delivery state of each message of a queue, on the queue's leader.
+"""The states of a queue's messages on its leader, and all transitions between them.
 
-This state is only in memory. A new leader rebuilds it from the replicated state.
+The states are only in memory. A new leader starts with all messages ready. Between two steps of the
+queue's actor, each live message is in exactly one `MessageState`, as `check_invariants` verifies.
 
-Every message in the queue is in exactly one state. It is *ready* (see `ready`), *delayed* (see
-`timers`), *held* by a consumer, or *settling*, which means that its removal or requeue has been
-submitted to the log. The tracker moves messages between these states. Which ready message is next
-is up to its `order`.
+| From                  | To         | Method                                        |
+|-----------------------|------------|-----------------------------------------------|
+| ready                 | delayed    | `scan_new_messages`                           |
+| delayed               | ready      | `fire_timers`                                 |
+| ready                 | held       | `assign`, `assign_fresh_batch`, `claim_held`  |
+| ready                 | removing   | `mark_removing`                               |
+| ready, delayed        | withdrawn  | `withdraw`                                    |
+| held                  | ready      | `requeue`                                     |
+| held                  | acked      | `mark_acked`                                  |
+| held                  | settling   | `start_settling`                              |
+| held                  | withdrawn  | `withdraw_held`                               |
+| settling              | withdrawn  | `withdraw_settling`                           |
+| settling, withdrawn   | ready      | `restore_to_ready`                            |
+| settling, withdrawn   | delayed    | `restore_to_delayed`                          |
+| acked                 | ready      | `on_node_lost`                                |
+
+The log can remove a message in any state. Counts see that at once, and `on_settled` cleans up when
+the effect arrives. Which ready message is next is up to the tracker's `order`.
 """
 
 from __future__ import annotations
 
 import math
-from functools import partial
-from heapq import heappop, heappush
-from itertools import islice
-from typing import TYPE_CHECKING, Final
+import weakref
+from enum import Enum, auto
+from itertools import chain
+from typing import TYPE_CHECKING
 
 from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.broker.queues.features import DEFAULT_FEATURES, GroupSettings
 
 from .groups import GroupScheduler
-from .heaps import SEQUENCE_MASK
-from .limits import BURST_MAX, BodySizes
+from .limits import BodySizes
 from .order import ArrivalOrder, GroupOrder, PriorityOrder
 from .ready import ReadyMessages
 from .timers import NEW_MESSAGE_GRACE_MS, MessageTimers
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
     from collections.abc import Set as AbstractSet
 
     from leveret.broker.queues.features import QueueFeatures
@@ -36,12 +50,29 @@ if TYPE_CHECKING:
 
     from .consumer import Consumer, Delivery
 
-SETTLED_BY_LEADER: Final = 0
-"""The placeholder node ID for a message whose removal the leader submits itself."""
+
+class MessageState(Enum):
+    """What a live message is waiting for."""
+
+    READY = auto()
+    """It may be delivered (see `ready`)."""
+    DELAYED = auto()
+    """It waits for its due time (see `timers`)."""
+    HELD = auto()
+    """A consumer has it, in one of its prefetch slots."""
+    ACKED = auto()
+    """Its consumer has settled it, and that consumer's node submits the removal."""
+    SETTLING = auto()
+    """Its consumer has given it back. It keeps its prefetch slot until the outcome is stored."""
+    WITHDRAWN = auto()
+    """The leader is dead-lettering, moving or dropping it, and may yet restore it."""
+    REMOVING = auto()
+    """It was purged in bulk, or delivered without the need for an ack. It can't come back, so only
+    the ranges of its command are recorded."""
 
 
 class MessageTracker:
-    """Knows which messages are ready, held, delayed or settling."""
+    """Knows the `MessageState` of each message."""
 
     def __init__(
         self,
@@ -73,26 +104,24 @@ class MessageTracker:
 
         Both are handled in steps of `STEP_MESSAGES_MAX`."""
         self._first_new = state.next_sequence
-        self._limited_until = state.next_sequence
-        """The messages from this number on have arrived since the length limit was applied."""
-        if state.first_sequence >= state.delivery_watermark and "due" not in state.attribute_names:
-            # No message has returned or become due, so any excess is a burst that had no leader.
-            self._limited_until = max(state.first_sequence, state.next_sequence - BURST_MAX)
-        self.has_more_excess = False
-        """Whether `withdraw_excess` has stopped at the end of a step."""
         self._never_due_from_ms = state.due_watermark_ms or math.inf
         self._holders: dict[int, Consumer] = {}
         self.unparked: dict[Consumer, None] = {}
         """The parked consumers that may have credit again. The dispatcher takes them."""
         self._held_redelivered: set[int] = set()
         """Held messages that were sent with the redelivered flag."""
-        self._settling: dict[int, int] = {}
-        """For each message whose removal is pending, the node that is submitting the removal."""
-        self._pending_requeues: dict[int, Consumer] = {}
-        """For each message whose requeue is pending, the consumer whose prefetch slot it still
-        uses."""
+        self._acked: dict[int, Consumer] = {}
+        self._settling: dict[int, Consumer] = {}
+        self._withdrawn: set[int] = set()
+        self._removing: dict[Range, Sequence[Range]] = {}
+        """The ranges of each pending command, by the first one."""
+        self._without_expiry_timer: set[int] = set()
+        """The messages that need an expiry timer if they come back."""
+        self._unseen_removals: set[Range] = set()
+        """The ranges that the log has removed, and that still count here. The state adds them."""
+        state.unseen_removals = weakref.ref(self._unseen_removals)
         self._unready_sizes = None if features.max_length_bytes is None else BodySizes(state)
-        """The sizes of the held, delayed and settling messages, once a limit has needed them."""
+        """The sizes of the messages that aren't ready, once a limit has needed them."""
         self.now_ms = 0
         """The leader's current time, which is recorded with each delivery."""
 
@@ -106,6 +135,7 @@ class MessageTracker:
     def set_state(self, state: QueueState) -> None:
         """Switch to the replicated state, which the log creates with the queue's first command."""
         self.state = self.ready.state = self.timers.state = state
+        state.unseen_removals = weakref.ref(self._unseen_removals)
         self._scanned_until = 1
         self._unready_sizes = None
 
@@ -115,7 +145,6 @@ class MessageTracker:
             self.groups = None  # the next scan starts over
             for selection in self.selections.values():
                 selection.restart()
-        self._limited_until, self.has_more_excess = self.state.next_sequence, False
         self.features, self.ready.has_priorities = features, features.max_priority > 0
         self.order = self._choose_order()
         self._update_catching_up()
@@ -126,21 +155,41 @@ class MessageTracker:
         """Read these messages' body sizes from the replicated state again."""
         if (sizes := self._unready_sizes) is not None:
             sizes.remove(sequences)
-            for unready in self._holders, self._settling, self.timers.delayed:
-                sizes.add(filter(unready.__contains__, sequences))
+            sizes.add(s for s in sequences if not self.is_ready(s) and self.state.is_live(s))
 
     # Queries
 
+    def _unready_by_state(self) -> dict[MessageState, Collection[int]]:
+        ranges = chain.from_iterable(self._removing.values())
+        return {
+            MessageState.DELAYED: self.timers.delayed,
+            MessageState.HELD: self._holders,
+            MessageState.ACKED: self._acked,
+            MessageState.SETTLING: self._settling,
+            MessageState.WITHDRAWN: self._withdrawn,
+            MessageState.REMOVING: [s for low, high in ranges for s in range(low, high + 1)],
+        }
+
+    def _see_removals(self) -> None:
+        """Stop counting removed messages. The state has subtracted them already."""
+        for low, high in self._unseen_removals:
+            self.ready.stop_counting(removed := range(low, high + 1))
+            if self._unready_sizes is not None:
+                self._unready_sizes.remove(removed)
+        self._unseen_removals.clear()
+
     @property
     def ready_count(self) -> int:
-        """The number of ready messages."""
+        """The exact number of ready messages."""
+        if self._unseen_removals:
+            self._see_removals()
         return self.ready.count
 
     @property
     def is_count_too_high(self) -> bool:
         """Whether the next steps may find ready messages to be delayed, expired or in excess."""
         if not self.is_catching_up:
-            return self.has_more_excess
+            return False
         has_times = not self.state.attribute_names.isdisjoint(("due", "deadline"))
         return has_times or self.features.drops_head
 
@@ -154,13 +203,11 @@ class MessageTracker:
         if self._unready_sizes is None:
             self._unready_sizes = BodySizes(self.state)
             if self.state.body_bytes:
-                self._unready_sizes.add((*self._holders, *self._settling, *self.timers.delayed))
+                unready = chain.from_iterable(self._unready_by_state().values())
+                self._unready_sizes.add(filter(self.state.is_live, unready))
+        if self._unseen_removals:
+            self._see_removals()
         return self._unready_sizes.total_without(without)
-
-    def forget_sizes(self, sequences: Iterable[int]) -> None:
-        """Stop counting the bytes of messages that the log has removed."""
-        if self._unready_sizes is not None:
-            self._unready_sizes.remove(sequences)
 
     @property
     def unacked(self) -> int:
@@ -175,15 +222,15 @@ class MessageTracker:
         """Return the consumer that holds a message, or None."""
         return self._holders.get(sequence)
 
-    def is_settling(self, sequence: int) -> bool:
-        """Return whether a message's removal or requeue is pending in the log."""
-        return sequence in self._settling
+    def is_acked(self, sequence: int) -> bool:
+        """Return whether a message was acknowledged, and its removal is pending."""
+        return sequence in self._acked
 
     def awaited_removals(self, node: int) -> list[int]:
         """Return the messages that were acknowledged on `node`, and still hold up their groups."""
         if (groups := self.groups) is None:
             return []
-        acked = (sequence for sequence, owner in self._settling.items() if owner == node)
+        acked = (sequence for sequence, one in self._acked.items() if one.key[0] == node)
         return [sequence for sequence in acked if groups.awaits_removal((sequence,))]
 
     def ready_retries(self) -> AbstractSet[int]:
@@ -240,25 +287,19 @@ class MessageTracker:
         """Register a message that has a due time. Return False if it is due already."""
         ready, timers = self.ready, self.timers
         is_retry = sequence in self.state.requeue_counts
-        if (
-            due_ms >= self._never_due_from_ms
-            and sequence < ready.maybe_delivered_below
-            and not is_retry
-        ):
-            ready.never_delivered.add(sequence)
+        if sequence < self._first_new and due_ms >= self._never_due_from_ms and not is_retry:
+            ready.note_never_delivered(sequence)
         if due_ms <= now_ms:
             if timers.needs_clearing(sequence, due_ms):
-                ready.uncleared.add(sequence)
+                ready.require_clearing(sequence)
             return False
         if not ready.is_ready(sequence):  # It's a retry, which `restore_to_delayed` handles.
-            timers.without_expiry_timer.add(sequence)
+            self._without_expiry_timer.add(sequence)
             return True
         timers.delay(sequence, due_ms)
         if is_retry:
             self._start_expiry_timer(sequence)
-        ready.take(sequence)
-        if self._unready_sizes is not None:
-            self._unready_sizes.add((sequence,))
+        self._take_ready(sequence, was_delivered=False)
         return True
 
     def _scan_groups(self, now_ms: int) -> None:
@@ -292,14 +333,11 @@ class MessageTracker:
         for sequence, has_expired in fired:
             if not has_expired:
                 self._end_delay(sequence, now_ms)
-            elif self.is_ready(sequence):
+            elif self.is_ready(sequence) or sequence in timers.delayed:  # A retry can expire.
                 self.withdraw((sequence,))
                 expired.append(sequence)
-            elif sequence in timers.delayed:  # a retry
-                self.withdraw_delayed((sequence,))
-                expired.append(sequence)
             else:
-                timers.without_expiry_timer.add(sequence)
+                self._without_expiry_timer.add(sequence)
         self._has_overdue_timers = timers.is_overdue
         if self.groups is not None:
             self.groups.fire_timers()
@@ -313,11 +351,11 @@ class MessageTracker:
             due_ms = self.state.attribute("due", sequence)
             self._start_expiry_timer(sequence, is_new=now_ms - due_ms < NEW_MESSAGE_GRACE_MS)
             if self.timers.needs_clearing(sequence, due_ms):
-                self.ready.uncleared.add(sequence)
-        self._make_ready(sequence, delivered=is_retry)
+                self.ready.require_clearing(sequence)
+        self._make_ready((sequence,), delivered=is_retry)
 
     def _start_expiry_timer(self, sequence: int, *, is_new: bool = False) -> None:
-        self.timers.without_expiry_timer.discard(sequence)
+        self._without_expiry_timer.discard(sequence)
         deadline = self.state.attribute("deadline", sequence)
         if deadline and not self.features.ignores_deadlines:
             self.timers.expire([(sequence, deadline)], sequence if is_new else math.inf)
@@ -336,7 +374,7 @@ class MessageTracker:
             if needs_acks:
                 holders[sequence] = consumer
                 held[sequence] = now_ms
-        if needs_acks and self._unready_sizes is not None:
+        if self._unready_sizes is not None:
             self._unready_sizes.add(delivery.sequence for delivery in deliveries)
         consumer.newest_delivered = newest
         consumer.unwritten_count += len(deliveries)
@@ -350,7 +388,7 @@ class MessageTracker:
         if self.groups is not None:
             self.groups.on_assigned(sequence)
         if sequence in ready.returned_undelivered:
-            ready.returned_undelivered.remove(sequence)
+            ready.forget_unseen((sequence,))
             # Flag the message as redelivered if it would arrive out of order. Priority queues
             # promise no such order.
             is_passed = sequence < consumer.newest_delivered and not self.features.max_priority
@@ -363,6 +401,8 @@ class MessageTracker:
         consumer.unwritten_bytes += delivery.location.size
         if not consumer.no_ack:
             self._hold(consumer, sequence)
+        if self._unready_sizes is not None:
+            self._unready_sizes.add((sequence,))
         return delivery
 
     def claim_held(self, consumer: Consumer, sequences: Iterable[int]) -> None:
@@ -371,62 +411,54 @@ class MessageTracker:
         Each must be ready, or held by the same consumer's previous attachment.
         """
         for sequence in sequences:
-            holder = self._holders.get(sequence)
-            if holder is not None:
-                if holder.key != consumer.key:
-                    continue
-                holder.held_messages.pop(sequence, None)
+            if (holder := self._holders.get(sequence)) is not None:
+                if holder.key == consumer.key:
+                    del holder.held_messages[sequence]
+                    self._hold(consumer, sequence)
             elif self.is_ready(sequence) and self.state.is_live(sequence):
-                self.ready.take(sequence)
-            else:
-                continue
-            self._hold(consumer, sequence)
-            if self.groups is not None:
-                self.groups.on_taken(sequence)
+                self._take_ready(sequence, was_delivered=True)
+                self._hold(consumer, sequence)
 
     def _hold(self, consumer: Consumer, sequence: int) -> None:
         self._holders[sequence] = consumer
         consumer.held_messages[sequence] = self.now_ms
+
+    def _take_ready(self, sequence: int, *, was_delivered: bool) -> None:
+        """Take a ready message out of its turn. If it was delivered, it occupies its group."""
+        self.ready.take(sequence)
         if self._unready_sizes is not None:
             self._unready_sizes.add((sequence,))
+        if (groups := self.groups) is not None:
+            (groups.on_taken if was_delivered else groups.on_withdrawn)(sequence)
 
-    # Settling
+    # Taking ready and delayed messages out of delivery
 
-    def mark_acked(self, sequences: Iterable[int]) -> None:
-        """Mark acknowledged messages as awaiting removal, and free their prefetch slots."""
-        for sequence in sequences:
-            holder = self._holders.pop(sequence, None)
-            if holder is not None:
-                holder.held_messages.pop(sequence, None)
-                if holder.is_parked:
-                    self.unparked[holder] = None
-                self._held_redelivered.discard(sequence)
-                self._settling[sequence] = holder.key[0]
+    def mark_removing(self, ranges: Sequence[Range]) -> Callable[[object], None]:
+        """Record messages from `take_in_bulk`, or that were assigned to a consumer without acks.
 
-    def mark_settling(self, sequences: Iterable[int]) -> None:
-        """Stop counting the bytes of messages that were delivered without an acknowledgement."""
-        live = list(filter(self.state.is_live, sequences))
-        for sequence in live:
-            self._settling.setdefault(sequence, SETTLED_BY_LEADER)
-        if self._unready_sizes is not None:
-            self._unready_sizes.add(live)
+        Return the callback for the reply to the command that removes them.
+        """
+        self._removing[ranges[0]] = ranges
+
+        def on_removed(_: object) -> None:
+            del self._removing[ranges[0]]
+
+        return on_removed
 
     def withdraw(self, sequences: Iterable[int]) -> None:
-        """Take ready messages out of delivery, because they are about to be removed."""
-        groups = self.groups
+        """Take ready or delayed messages out of delivery, because they are about to be removed."""
         for sequence in sequences:
-            was_delivered = groups is not None and self.ready.is_redelivered(sequence)
-            self.ready.take(sequence)
-            self._settling[sequence] = SETTLED_BY_LEADER
-            if self._unready_sizes is not None:
-                self._unready_sizes.add((sequence,))
-            if groups is not None:
-                (groups.on_taken if was_delivered else groups.on_withdrawn)(sequence)
+            if sequence in self.timers.delayed:
+                self.timers.cancel_delay(sequence)
+            else:
+                was_delivered = self.groups is not None and self.ready.is_redelivered(sequence)
+                self._take_ready(sequence, was_delivered=was_delivered)
+            self._withdrawn.add(sequence)
 
-    def withdraw_in_bulk(self, sequences: Sequence[int]) -> list[Range] | None:
+    def take_in_bulk(self, sequences: Sequence[int]) -> list[Range] | None:
         """Take the ready messages among a slice of `purge_candidates` out of delivery.
 
-        Return their ranges, or None if each message must be withdrawn separately.
+        Return their ranges for `mark_removing`, or None if each must be withdrawn separately.
         """
         features = self.features
         if not sequences or features.publish_limit or features.max_length_bytes is not None:
@@ -437,121 +469,39 @@ class MessageTracker:
         # A message that may have been delivered occupies its group until the log has removed it.
         if self.groups is not None and self.ready.has_redelivered(sequences):
             return None
+        self._unready_sizes = None  # No limit needs them now.
         return self.ready.take_in_bulk(sequences)
 
-    def withdraw_delayed(self, sequences: Iterable[int]) -> None:
-        """Take delayed messages out of delivery, because they are about to be removed."""
+    # Taking messages from consumers. Those that the consumer doesn't hold are ignored.
+
+    def mark_acked(self, sequences: Iterable[int]) -> None:
+        """Mark acknowledged messages as awaiting removal, and free their prefetch slots."""
+        holders, acked = self._holders, {}
         for sequence in sequences:
-            self.timers.delayed.discard(sequence)
-            self._settling[sequence] = SETTLED_BY_LEADER
+            if sequence in holders:
+                acked[sequence] = holders[sequence]
+                del holders[sequence]
+        self._acked |= acked
+        self._free_slots(acked)
 
-    def withdraw_excess(self, ready_count: int) -> list[int]:
-        """Take the oldest ready messages over the length limit out of delivery, and return them.
+    def withdraw_held(self, consumer: Consumer, sequences: Iterable[int]) -> list[int]:
+        """Take messages from `consumer` because they are about to be removed, and return them."""
+        taken = self._take_held(consumer, sequences)
+        self._withdrawn.update(taken)
+        self._free_slots(taken)
+        return list(taken)
 
-        At most `STEP_MESSAGES_MAX` are taken per call.
-        """
-        count_max, bytes_max = self.features.max_length, self.features.max_length_bytes
-        retries = self.ready_retries()
-        count = -math.inf if count_max is None else ready_count - len(retries) - count_max
-        size = -math.inf if bytes_max is None else self.ready_bytes - bytes_max
-        size -= sum(self.state.attribute("body", one) for one in retries)
-        arrived = range(self._limited_until, self.state.next_sequence)
-        self._limited_until, self.has_more_excess = arrived.stop, False
-        if count <= 0 and size <= 0:
-            return []
-        excess = list(islice(self._find_excess(count, size, arrived, retries), STEP_MESSAGES_MAX))
-        self.has_more_excess = len(excess) == STEP_MESSAGES_MAX
-        self.withdraw(excess)
-        if excess and excess[-1] >= self.ready.cursor:
-            # Move the cursor past them. Otherwise they would be subtracted from `ready_count`
-            # twice, until the effect of their removal arrives.
-            for sequence in retries:
-                if self.ready.cursor <= sequence < excess[-1]:
-                    self.ready.add_to_returned(
-                        sequence, delivered=self.ready.is_redelivered(sequence)
-                    )
-            self.ready.advance_cursor(excess[-1] + 1)
-        return excess
+    def start_settling(self, consumer: Consumer, sequences: Iterable[int]) -> list[int]:
+        """Take messages from `consumer` while their outcome is stored, and return them."""
+        taken = self._take_held(consumer, sequences)
+        self._settling |= taken
+        return list(taken)
 
-    def _find_excess(
-        self, count: float, size: float, arrived: range, retries: AbstractSet[int]
-    ) -> Iterator[int]:
-        """Yield messages from the head, until `count` messages and `size` bytes are gone.
-
-        With priorities, the head changes during a burst. So its messages join one by one, or a
-        large one would also push out those that came after it.
-        """
-        size_of = partial(self.state.attribute, "body")
-        late: list[int] = []
-        if self.features.max_priority:
-            late = [one for one in self.ready.among(arrived) if one not in retries]
-        count, size = count - len(late), size - sum(map(size_of, late))
-        skipped = {*late, *retries}
-        old = (one for one in self.ready.in_order() if one not in skipped)
-        heads = list(map(self.ready.heap_entry, islice(old, 1)))
-        for newcomer in (*late, None):
-            self._limited_until = newcomer or arrived.stop
-            while heads and (count > 0 or size > 0):
-                yield (sequence := heappop(heads) & SEQUENCE_MASK)
-                count, size = count - 1, size - size_of(sequence)
-                if sequence not in skipped and (following := next(old, None)):
-                    heappush(heads, self.ready.heap_entry(following))
-            if newcomer:
-                heappush(heads, self.ready.heap_entry(newcomer))
-                count, size = count + 1, size + size_of(newcomer)
-
-    def withdraw_held(
-        self, consumer: Consumer, sequences: Iterable[int], *, is_requeue: bool
-    ) -> list[int]:
-        """Take the given messages away from `consumer`, and return those that it really held.
-
-        is_requeue: the messages will normally become ready again. They keep using the consumer's
-            prefetch slots until then.
-        """
-        taken = [s for s in dict.fromkeys(sequences) if self._holders.get(s) is consumer]
-        for sequence in taken:
-            del self._holders[sequence]
-            self._held_redelivered.discard(sequence)
-            self._settling[sequence] = SETTLED_BY_LEADER
-            if is_requeue:
-                self._pending_requeues[sequence] = consumer
-            else:
-                consumer.held_messages.pop(sequence, None)
-                if consumer.is_parked:
-                    self.unparked[consumer] = None
+    def withdraw_settling(self, sequences: Iterable[int]) -> list[int]:
+        """Withdraw the settling messages among these. Return all that are withdrawn now."""
+        taken = self._take_pending(sequences)
+        self._withdrawn.update(taken)
         return taken
-
-    def on_settled(self, ranges: Iterable[Range]) -> None:
-        """Forget messages that the log has removed."""
-        for low, high in ranges:
-            removed = range(low, high + 1)
-            # Use a set intersection instead of a loop, because `mark_acked` has usually handled
-            # them all.
-            if self._holders and (held := self._holders.keys() & removed):
-                self.mark_acked(held)
-            for sequence in self._settling.keys() & removed:
-                del self._settling[sequence]
-            for sequence in (
-                self._pending_requeues.keys() & removed if self._pending_requeues else ()
-            ):
-                self.release_credit(sequence)
-            self.ready.on_settled(removed)
-            if self.state.attribute_names:
-                self.timers.on_settled(removed)
-            if self._unready_sizes is not None:
-                self._unready_sizes.remove(removed)
-            if self.groups is not None:
-                self.groups.on_settled(removed)
-
-    def release_credit(self, sequence: int) -> None:
-        """Free the prefetch slot that a message has kept during its requeue."""
-        consumer = self._pending_requeues.pop(sequence, None)
-        if consumer is not None:
-            consumer.held_messages.pop(sequence, None)
-            if consumer.is_parked:
-                self.unparked[consumer] = None
-
-    # Making messages ready again
 
     def requeue(
         self, consumer: Consumer, sequences: Iterable[int], *, delivered: bool = True
@@ -562,63 +512,135 @@ class MessageTracker:
         unless they go to a consumer that already has a later message. Requeued messages still count
         as unwritten until `Dispatcher.on_written` is called.
         """
-        unseen: list[int] = []
-        for sequence in sequences:
-            if self._holders.get(sequence) is not consumer:
-                continue
-            del self._holders[sequence]
-            consumer.held_messages.pop(sequence, None)
-            if consumer.is_parked:
-                self.unparked[consumer] = None
-            is_redelivered = sequence in self._held_redelivered
-            self._held_redelivered.discard(sequence)
-            self._make_ready(sequence, delivered=delivered or is_redelivered)
-            if not delivered:
-                self.ready.returned_undelivered.add(sequence)
-                if sequence <= consumer.newest_delivered and not is_redelivered:
-                    unseen.append(sequence)
-        if consumer.newest_delivered in unseen:
-            consumer.newest_delivered = min(unseen) - 1
+        taken = self._take_held(consumer, sequences)
+        self._make_ready(taken, delivered=delivered)
+        if not delivered:
+            self.ready.note_unseen(taken)
+            unseen = [one for one in taken if one not in self._held_redelivered]
+            if consumer.newest_delivered in unseen:
+                consumer.newest_delivered = min(unseen) - 1
+        self._free_slots(taken)
 
     def release(self, consumer: Consumer, sequences: Sequence[int], *, marks: bool) -> None:
         """Requeue messages that nobody has started. Only `marks` flags them as redelivered."""
         self.requeue(consumer, sequences, delivered=marks)
-        self.ready.returned_undelivered.difference_update(sequences)
+        self.ready.forget_unseen(sequences)
+
+    def _take_held(self, consumer: Consumer, sequences: Iterable[int]) -> dict[int, Consumer]:
+        holders = self._holders
+        return {one: holders.pop(one) for one in sequences if holders.get(one) is consumer}
+
+    def _free_slots(self, consumers: Mapping[int, Consumer]) -> None:
+        """Free the prefetch slot of each message, given with its consumer."""
+        for sequence in consumers:
+            consumer = consumers[sequence]
+            del consumer.held_messages[sequence]
+            if consumer.is_parked:
+                self.unparked[consumer] = None
+        if self._held_redelivered:
+            self._held_redelivered.difference_update(consumers)
+
+    # Bringing messages back
 
     def restore_to_ready(self, sequences: Iterable[int], *, delivered: bool) -> None:
-        """Make withdrawn messages ready again, after a requeue or an aborted removal."""
-        for sequence in sequences:
-            if self._settling.pop(sequence, None) is not None:
-                self.release_credit(sequence)
-                self._make_ready(sequence, delivered=delivered)
+        """Make messages ready again, after a requeue or an aborted removal."""
+        self._make_ready(self._take_pending(sequences), delivered=delivered)
 
     def restore_to_delayed(self, sequences: Iterable[int]) -> None:
-        """Make withdrawn messages wait until their due time."""
-        for sequence in sequences:
-            if self._settling.pop(sequence, None) is not None:
-                self.release_credit(sequence)
-                self.timers.delay(sequence, self.state.attribute("due", sequence))
-                if sequence in self.timers.without_expiry_timer:
-                    self._start_expiry_timer(sequence)
-                if self.groups is not None:
-                    self.groups.on_delayed(sequence)
+        """Make messages wait until their due time, after a requeue or an aborted removal."""
+        for sequence in self._take_pending(sequences):
+            self.timers.delay(sequence, self.state.attribute("due", sequence))
+            if sequence in self._without_expiry_timer:
+                self._start_expiry_timer(sequence)
+            if self.groups is not None:
+                self.groups.on_delayed(sequence)
 
     def on_node_lost(self, node: int) -> None:
-        """Requeue the messages that `node` was settling, because its commands may be lost.
+        """Requeue the messages that were acknowledged on `node`, because its commands may be lost.
 
         If the commands reach the log after all, `on_settled` removes the messages from wherever
         they are by then.
         """
-        for sequence in [at for at, owner in self._settling.items() if owner == node]:
-            del self._settling[sequence]
-            self._make_ready(sequence, delivered=True)
+        lost = [sequence for sequence, one in self._acked.items() if one.key[0] == node]
+        for sequence in lost:
+            del self._acked[sequence]
+        self._make_ready(lost, delivered=True)
 
-    def _make_ready(self, sequence: int, *, delivered: bool) -> None:
-        """Make a message that nobody holds ready again, at its original position."""
+    def _take_pending(self, sequences: Iterable[int]) -> list[int]:
+        """Take and return the settling and withdrawn messages among these."""
+        settling, withdrawn = self._settling, self._withdrawn
+        taken = [one for one in sequences if one in settling or one in withdrawn]
+        if taken:
+            withdrawn.difference_update(taken)
+            self._free_slots({one: settling.pop(one) for one in taken if one in settling})
+        return taken
+
+    def _make_ready(self, sequences: Collection[int], *, delivered: bool) -> None:
+        """Make messages that have left their state ready, at their original positions."""
         if self._unready_sizes is not None:
-            self._unready_sizes.remove((sequence,))
-        if sequence in self.timers.without_expiry_timer:
-            self._start_expiry_timer(sequence)
-        self.ready.put_back(sequence, delivered=delivered)
+            self._unready_sizes.remove(sequences)
+        for sequence in filter(self.state.is_live, sequences):
+            if sequence in self._without_expiry_timer:
+                self._start_expiry_timer(sequence)
+            self.ready.put_back(sequence, delivered=delivered or sequence in self._held_redelivered)
+            if self.groups is not None:
+                self.groups.on_ready(sequence)
+
+    def on_settled(self, ranges: Sequence[Range]) -> None:
+        """Forget messages that the log has removed."""
+        self._unseen_removals -= {*ranges}
+        for low, high in ranges:
+            removed = range(low, high + 1)
+            # Use a set intersection instead of a loop, because `mark_acked` has usually handled
+            # them all.
+            if self._holders and (held := self._holders.keys() & removed):
+                self.mark_acked(held)
+            for sequence in self._acked.keys() & removed if self._acked else ():
+                del self._acked[sequence]
+            if self._settling and (settling := self._settling.keys() & removed):
+                self._take_pending(settling)
+            if self._withdrawn:
+                self._withdrawn.difference_update(removed)
+            if self._without_expiry_timer:
+                self._without_expiry_timer.difference_update(removed)
+            self.ready.on_settled(removed)
+            if self.state.attribute_names:
+                self.timers.on_settled(removed)
+            if self._unready_sizes is not None:
+                self._unready_sizes.remove(removed)
+            if self.groups is not None:
+                self.groups.on_settled(removed)
+
+    def check_invariants(self, consumers: Collection[Consumer], *, has_all: bool = True) -> None:
+        """Raise `AssertionError` if the bookkeeping is wrong. It changes nothing, and takes O(n).
+
+        has_all: False if removed consumers may still hold messages.
+        """
+        state, states = self.state, dict[int, MessageState]()
+        rows = list(state.times_from(0))
+        live = {sequence for sequence, _, _ in rows}
+        ready = set(filter(self.is_ready, live))
+        for name, sequences in ({MessageState.READY: ready} | self._unready_by_state()).items():
+            for one in live.intersection(sequences):
+                assert one not in states, f"message {one} is {states[one].name} and {name.name}"
+                states[one] = name
+        assert len(states) == len(live), f"the messages {live - states.keys()} have no state"
+
+        slots = self._holders | self._settling
+        owners = {*consumers, *slots.values()}
+        used = {(sequence, one) for one in owners for sequence in one.held_messages}
+        assert used == slots.items(), "the prefetch slots aren't those of the held messages"
+        assert not has_all or {*self._holders.values()} <= {*consumers}, "a holder was removed"
+        assert self._held_redelivered <= slots.keys(), "a flag has outlived its delivery"
+
+        if not self._unseen_removals:
+            assert self.ready.count == len(ready), "the ready count is wrong"
+            if self._unready_sizes is not None:
+                assert self._unready_sizes.sequences <= live - ready, "ready bytes count as unready"
+                sized = (one for one in live - ready if state.attribute("body", one))
+                assert {*sized} <= self._unready_sizes.sequences, "unready bytes count as ready"
+        self.ready.check_invariants()
+        stop = 0 if self.features.ignores_deadlines else self._scanned_until
+        self.timers.check_invariants(s for s, ms, _ in rows if ms and s < stop and s in ready)
         if self.groups is not None:
-            self.groups.on_ready(sequence)
+            self.groups.check_invariants(ready, live & (slots.keys() | self._acked.keys()))

@@ -75,6 +75,7 @@ body: the body size, if the queue has a byte limit."""
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
     from collections.abc import Set as AbstractSet
+    from weakref import ReferenceType
 
     from leveret.actors.pacing import Steps
 
@@ -255,6 +256,7 @@ class QueueState:
         "synced_entry",
         "transient_entry",
         "uid",
+        "unseen_removals",
         "vhost",
         "watermark_entry",
     )
@@ -350,6 +352,8 @@ class QueueState:
         """The log entry that last advanced the delivery watermark, and from where."""
         self.changed_entry = 0
         """The last log entry with any other change that a delivery may reflect."""
+        self.unseen_removals: ReferenceType[set[Range]] | None = None
+        """Where the local leader, if any, finds removals before their effects reach it."""
         self._blocks: list[MessageBlock] = []
         self._block_first_sequences: list[int] = []
 
@@ -520,6 +524,8 @@ class QueueState:
         for low, high in removed:
             count += high - low + 1
         self.live_count -= count
+        if self.unseen_removals and (unseen := self.unseen_removals()) is not None:
+            unseen |= {*removed}
         if outcome in self.outcomes:
             self.outcomes[outcome] += count
         elif outcome and count:
