@@ -108,8 +108,9 @@ class MessageTracker:
         self._holders: dict[int, Consumer] = {}
         self.unparked: dict[Consumer, None] = {}
         """The parked consumers that may have credit again. The dispatcher takes them."""
-        self._held_redelivered: set[int] = set()
-        """Held messages that were sent with the redelivered flag."""
+        self._held_redelivered: dict[int, bool] = {}
+        """The held messages that were sent with the redelivered flag, and whether each keeps it.
+        A flag that only excuses the order belongs to one delivery."""
         self._acked: dict[int, Consumer] = {}
         self._settling: dict[int, Consumer] = {}
         self._withdrawn: set[int] = set()
@@ -383,7 +384,7 @@ class MessageTracker:
 
     def assign(self, consumer: Consumer, delivery: Delivery) -> Delivery:
         """Assign the next message to a consumer. Return the delivery with its final flag."""
-        sequence, ready = delivery.sequence, self.ready
+        sequence, was_delivered, ready = delivery.sequence, delivery.redelivered, self.ready
         ready.take(sequence, moves_cursor=consumer.selection is None and self.groups is None)
         if self.groups is not None:
             self.groups.on_assigned(sequence)
@@ -396,7 +397,7 @@ class MessageTracker:
         if not delivery.redelivered:
             consumer.newest_delivered = max(consumer.newest_delivered, sequence)
         elif not consumer.no_ack:
-            self._held_redelivered.add(sequence)
+            self._held_redelivered[sequence] = was_delivered
         consumer.unwritten_count += 1
         consumer.unwritten_bytes += delivery.location.size
         if not consumer.no_ack:
@@ -537,8 +538,8 @@ class MessageTracker:
             del consumer.held_messages[sequence]
             if consumer.is_parked:
                 self.unparked[consumer] = None
-        if self._held_redelivered:
-            self._held_redelivered.difference_update(consumers)
+            if sequence in self._held_redelivered:
+                del self._held_redelivered[sequence]
 
     # Bringing messages back
 
@@ -582,7 +583,8 @@ class MessageTracker:
         for sequence in filter(self.state.is_live, sequences):
             if sequence in self._without_expiry_timer:
                 self._start_expiry_timer(sequence)
-            self.ready.put_back(sequence, delivered=delivered or sequence in self._held_redelivered)
+            was_delivered = delivered or self._held_redelivered.get(sequence, False)
+            self.ready.put_back(sequence, delivered=was_delivered)
             if self.groups is not None:
                 self.groups.on_ready(sequence)
 
@@ -631,7 +633,7 @@ class MessageTracker:
         used = {(sequence, one) for one in owners for sequence in one.held_messages}
         assert used == slots.items(), "the prefetch slots aren't those of the held messages"
         assert not has_all or {*self._holders.values()} <= {*consumers}, "a holder was removed"
-        assert self._held_redelivered <= slots.keys(), "a flag has outlived its delivery"
+        assert self._held_redelivered.keys() <= slots.keys(), "a flag has outlived its delivery"
 
         if not self._unseen_removals:
             assert self.ready.count == len(ready), "the ready count is wrong"
