@@ -5,6 +5,7 @@ from itertools import pairwise
 import pytest
 import trio
 
+from leveret.client.capabilities import Capabilities
 from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
 from leveret.tasks.worker import Worker, permits
 from leveret.testing import cluster
@@ -222,7 +223,7 @@ def test_a_rate_over_all_workers_needs_a_broker_that_delays_messages():
     farm = Farm("amqp://nobody.test//", cluster_rate_limit=1)
 
     with pytest.raises(ImproperlyConfigured, match="needs a Leveret broker"):
-        permits.check_broker_supports_limits(farm.app().tasks.values(), "at least once")
+        permits.check_broker_supports_limits(farm.app().tasks.values(), Capabilities())
 
 
 async def test_a_task_fails_if_its_key_cannot_be_told(leveret_broker, autojump_clock):

@@ -411,7 +411,7 @@ async def test_where_the_broker_keeps_nothing_what_waits_holds_up_no_others(
     async def note(what):
         ran.append(what)
 
-    monkeypatch.setattr("leveret.client.Connection.guarantee", "at least once")
+    monkeypatch.setattr("leveret.client.capabilities.Capabilities.is_leveret", False)
     async with leveret_worker(app, concurrency=1) as worker:
         for _ in range(3):
             await as_celery_calls(worker, note.s("late"), countdown=3600)

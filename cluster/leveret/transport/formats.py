@@ -74,6 +74,7 @@ class Format:
     SYSTEM_QUEUES: Final = 8
     TRANSIENT_MESSAGES: Final = 9
 
+    OUTCOMES: Final = 9
     CLUSTER_ID: Final = 9
     FORK_TERMS: Final = 9  # entries without a timestamp are compared by their terms
     PENDING_CHANGES: Final = 9  # the answer to a quorum read names them

@@ -9,7 +9,7 @@ from typing import Final
 from leveret.amqp.owners import OWNERS_PROPERTY
 
 from .address import Address, ConnectionTarget
-from .core import stream_keys
+from .capabilities import Capabilities
 from .core.connection import ConnectionCore, State
 from .errors import ConnectionLost
 from .password_file import PasswordFile
@@ -109,9 +109,14 @@ class BaseConnection:
         return dict(self._core.server_properties)
 
     @property
+    def capabilities(self) -> Capabilities:
+        """The extensions that the broker announced at the last login, such as `outcomes`."""
+        return self._core.wire.capabilities
+
+    @property
     def supports_stream_keys(self) -> bool:
         """Whether the broker could read streams by key when this connection was opened."""
-        return self._core.server_properties.get(stream_keys.SERVER_PROPERTY) is True
+        return self.capabilities.stream_keys
 
     @property
     def supports_owners(self) -> bool:

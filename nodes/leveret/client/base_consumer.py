@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import heapq
 import inspect
 import logging
 import traceback
@@ -15,11 +16,21 @@ from random import Random
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from leveret.amqp import Properties
+from leveret.amqp.outcomes import (
+    ATTEMPTS_HEADER,
+    ERROR_HEADER,
+    EXCHANGE_HEADER,
+    ORIGIN_QUEUE_HEADER,
+    ROUTING_KEY_HEADER,
+)
+from leveret.task_protocol import clock
+from leveret.task_protocol.failures import FAILURE_HEADER
 
-from . import outcomes
+from . import fallback, outcomes
+from .any_client import AnyChannel, completed
 from .decoding import Decoder, Undecodable
-from .errors import AccessRefused, ClientError, NotFound
-from .outcomes import AnyChannel, completed
+from .errors import ClientError, NotFound
+from .outcomes import Attempt, attempt_count, is_superseded
 from .serializers import DEFAULT_SERIALIZERS
 from .typed_values import annotations_of
 
@@ -36,22 +47,8 @@ H = TypeVar("H", bound=Callable[..., object])
 
 log = logging.getLogger("leveret.client")
 
-ATTEMPTS_HEADER: Final = "x-leveret-attempts"
-"""The header that counts the failed attempts to handle a message."""
-ERROR_HEADER: Final = "x-leveret-error"
-"""The header that holds the last error of a dead-lettered message."""
-ORIGIN_QUEUE_HEADER: Final = "x-leveret-queue"
-"""The header that names the queue that a dead-lettered message came from."""
-EXCHANGE_HEADER: Final = "x-leveret-exchange"
-ROUTING_KEY_HEADER: Final = outcomes.ROUTING_KEY_HEADER
-"""The header with the original routing key of a failed message."""
-_ERROR_LENGTH_MAX: Final = 1_000
 _UNKEPT_DELAY_MIN_S: Final = 1.0
 _COUNTS_MAX: Final = 10_000
-_WIDENING_MAX: Final = 64
-_PREFETCH_MAX: Final = 65_535
-_HOLD_MAX_S: Final = 60.0
-"""Longer series of retries could reach a consumer timeout that the broker doesn't reveal."""
 
 
 @dataclass(frozen=True)
@@ -128,20 +125,17 @@ def log_failure(queue: str, failures: int, error: Exception) -> None:
     log.warning(text, queue, failures, type(error).__name__, error, extra=fields, exc_info=stack)
 
 
-def failure_count(message: BaseMessage) -> int:
-    """Return the number of earlier failed attempts to handle a message."""
-    failures = message.headers.get(ATTEMPTS_HEADER, 0)
-    return failures if isinstance(failures, int) and 0 <= failures < 1 << 31 else 0
-
-
 def _may_be_from_stream(message: BaseMessage) -> bool:
     """Return whether a message must not be rejected, and may never be delivered again."""
     return message.offset is not None
 
 
-def is_superseded(message: BaseMessage) -> bool:
-    """Return whether the broker has taken a message back, and will deliver it again."""
-    return message.is_stale and not _may_be_from_stream(message)
+def _fingerprint(message: BaseMessage) -> int:
+    """Return a number that is the same for each delivery of a message."""
+    properties = Properties.read(message.header)
+    own = [one for one in (properties.headers or {}).items() if not one[0].startswith("x-")]
+    ids = properties.message_id, properties.correlation_id
+    return hash((bytes(message.body), message.routing_key, ids, repr(own)))
 
 
 def _with_headers(message: BaseMessage, extra_headers: Table) -> Properties:
@@ -174,8 +168,8 @@ class BaseConsumer(Generic[C, H]):
         """Prepare a consumer of `queue`.
 
         - `concurrency`: how many handlers run at a time.
-        - `held_max`: how many failed messages may wait for a retry at a time. If they can't move
-          to the end of their queue, it grows up to 64 times.
+        - `held_max`: how many messages the consumer fetches ahead. With a stream or RabbitMQ,
+          failed messages wait for their retry in this room, which grows if they fill it.
         - `retry`: see `Retry`.
         - `dead_letter`: the queue for messages whose last attempt failed. Without it, they go to
           the queue's dead-letter exchange, or else are kept as failed calls.
@@ -192,8 +186,9 @@ class BaseConsumer(Generic[C, H]):
         self._connection = connection
         self._queue = queue
         self._handler = handler
+        self._handler_name = getattr(handler, "__qualname__", type(handler).__name__)
         self._concurrency = concurrency
-        self._held_max = self._held_room = held_max
+        self._held_max = held_max
         self._retry = retry or Retry()
         self._dead_letter_queue = dead_letter
         self._keeps_failed = keep_failed
@@ -204,18 +199,21 @@ class BaseConsumer(Generic[C, H]):
         self._lock: AbstractContextManager[object] = nullcontext()
         """Guards the counters and the settling of messages, if handlers run in threads."""
         self._is_stopping = False
-        self._may_publish = True
-        self._crowded_until = 0
-        """Up to this count of retries, the failed messages are holding up new ones."""
+        self._due_times: list[float] = []
+        """A heap of the times at which the queue delivers this consumer's failures again."""
+        self._unconfirmed: dict[BaseMessage, fallback.Unconfirmed] = {}
+        """The messages whose copies wait for the end of an alarm."""
+        self._has_advised_bytes = False
         self._stream_retries: dict[int, tuple[BaseMessage, int, Exception]] = {}
         """The failed stream messages by `id`, each with its failure count and last error."""
         self._counts: dict[int, tuple[int, int]] = {}
         """By fingerprint, a message's failures, and the channel's `resume_count` at the last."""
         self._set_up()
-        self._decode = Decoder(_value_annotation(handler), serializers, strict=strict).decode
+        self._decoder = Decoder(_value_annotation(handler), serializers, strict=strict)
 
     def _statistics(self) -> ConsumerStatistics:
         with self._lock:
+            self._count_due_retries()
             return ConsumerStatistics(
                 received=self._received,
                 succeeded=self._succeeded,
@@ -223,8 +221,33 @@ class BaseConsumer(Generic[C, H]):
                 retried=self._retried,
                 dead=self._dead_lettered,
                 running=self._running_count,
-                held=self._awaiting_retry_count,
+                held=self._awaiting_retry_count + len(self._due_times),
             )
+
+    def _count_due_retries(self) -> None:
+        now_s = clock.now().timestamp()
+        while self._due_times and self._due_times[0] <= now_s:
+            heapq.heappop(self._due_times)
+            self._retried += 1
+
+    def _start_run(self, channel: AnyChannel) -> None:
+        self._publish = fallback.publish_beside(self._connection, self._second_channel)
+        self._held = fallback.HeldRetries(channel, self._queue, self._held_max, self._publish)
+
+    def _end_run(self) -> None:
+        with self._lock:
+            self._count_due_retries()
+            self._due_times.clear()
+            self._unconfirmed.clear()
+
+    def _decode(self, message: BaseMessage) -> object:
+        """Return a message's value. A retry also gets its first route, and headers that name it."""
+        headers = message.properties.headers
+        if headers and ATTEMPTS_HEADER in headers:
+            fallback.restore_route(self._queue, message)
+            if ROUTING_KEY_HEADER not in headers:
+                message._properties = _with_headers(message, {})
+        return self._decoder.decode(message)
 
     async def _ensure_dead_letter_queue(self, channel: AnyChannel) -> None:
         """Declare the dead-letter queue if it is missing. An existing one keeps its arguments."""
@@ -237,8 +260,8 @@ class BaseConsumer(Generic[C, H]):
     def _on_success(self, message: BaseMessage) -> None:
         with self._lock:
             self._succeeded += 1
-            if self._counts and (message.redelivered or failure_count(message)):
-                self._counts.pop(outcomes.fingerprint(message), None)
+            if self._counts and (message.redelivered or attempt_count(message)):
+                self._counts.pop(_fingerprint(message), None)
             self._stream_retries.pop(id(message), None)
             if not message.is_settled:
                 message._ack()
@@ -252,58 +275,46 @@ class BaseConsumer(Generic[C, H]):
 
     def _set_held(self, count: int) -> None:
         self._awaiting_retry_count = count
-        if count >= self._held_room:
-            self._crowded_until = self._retried + count
+        self._held.on_held(count)
 
-    def _widen(self, unmoved: BaseMessage) -> int:
-        """Return the prefetch of one more subscription, if retries hold up new messages, or 0.
-
-        A subscription's prefetch can't change, and replacing it would end an auto-delete queue.
-        """
-        with self._lock:
-            if self._retried >= self._crowded_until or outcomes.is_in_order(unmoved):
-                return 0
-            room = self._held_room
-            if extra := min(room, self._held_max * _WIDENING_MAX - room, _PREFETCH_MAX):
-                self._held_room, self._crowded_until = room + extra, 0
-            return extra
-
-    async def _retry_through_queue(self, channel: AnyChannel, message: BaseMessage) -> bool:
-        """Move a due retry to the end of its queue, if holding it does harm. Return whether so."""
-        failures = failure_count(message)
-        if message.is_settled:
-            return False
-        is_needed = (
-            self._retried < self._crowded_until
-            or message.redelivered  # Only a copy takes its count of attempts through a restart.
-            or failures * self._retry.delay(failures + 1, self._rng) > _HOLD_MAX_S
-        )
+    async def _before_held_retry(self, message: BaseMessage) -> float | None:
+        """Return 0 if the handler runs now, a further delay, or None if the message has ended."""
+        if copy := self._unconfirmed.get(message):
+            if not copy.confirm.is_done:
+                return _UNKEPT_DELAY_MIN_S
+            with self._lock:
+                self._unconfirmed.pop(message, None)
+                if copy.confirm.error is None:
+                    self._dead_lettered += copy.has_failed
+                    self._retried += not copy.has_failed
+                    message._settle(refuse=copy.rejects_original, requeue=False)
+                    return None
+        failures = attempt_count(message)
         try:
-            if await outcomes.is_taken_back(channel, message):  # Its next delivery is the retry.
-                self._release(message)
-                return True
-            if not self._may_publish:
-                return False
-            if failures + 1 == self._retry.attempts and not (is_needed or self._dead_letter_queue):
-                # A reject can't add headers, so the last attempt is made on a copy that has them.
-                is_needed = await outcomes.may_dead_letter_copy(channel, self._queue, message)
-            if not await outcomes.move_to_back(channel, self._queue, message, is_needed=is_needed):
-                return False
-        except (ClientError, TypeError, ValueError) as refusal:
-            self._may_publish = not isinstance(refusal, AccessRefused)
-            return False
+            has_left = await self._held.hand_back(
+                message,
+                is_old=failures * self._retry.delay(failures + 1, self._rng) > fallback.HOLD_MAX_S,
+                is_last=failures + 1 == self._retry.attempts and not self._dead_letter_queue,
+            )
+        except fallback.Unconfirmed as unconfirmed:
+            self._unconfirmed[message] = unconfirmed
+            return _UNKEPT_DELAY_MIN_S
+        if is_superseded(message):
+            return None
+        if not has_left and (prefetch := self._held.widen(message)):
+            self._subscribe_again(prefetch)
         with self._lock:
             self._retried += 1
-            message._settle()
-        return True
+            self._held.on_retried()
+        return None if has_left else 0
 
     def _count_failure(self, channel: AnyChannel, message: BaseMessage) -> int:
         """Return a message's failures, with those from before the broker took it back."""
-        key, resumes = outcomes.fingerprint(message), channel._core.consumers.resume_count
+        key, resumes = _fingerprint(message), channel._core.consumers.resume_count
         with self._lock:
             earlier, resumes_then = self._counts.pop(key, (0, resumes))
             is_same = message.redelivered and resumes_then < resumes  # or else it only looks alike
-            failures = max(failure_count(message), earlier if is_same else 0) + 1
+            failures = max(attempt_count(message), earlier if is_same else 0) + 1
             if failures < self._retry.attempts:
                 self._counts[key] = failures, resumes
                 if len(self._counts) > _COUNTS_MAX:
@@ -313,18 +324,28 @@ class BaseConsumer(Generic[C, H]):
     async def _on_failure(
         self, channel: AnyChannel, message: BaseMessage, error: Exception
     ) -> float | None:
-        """Return the delay before a failed message's next attempt, or None if it needs none."""
+        """End a failed delivery. If the consumer has to hold it instead, return for how long."""
         with self._lock:
             self._failed += 1
             self._stream_retries.pop(id(message), None)
         failures = self._count_failure(channel, message)
         log_failure(self._queue, failures, error)
+        if not self._has_advised_bytes and self._decoder.may_want_bytes(message, error):
+            self._has_advised_bytes = True
+            log.warning(
+                "the handler %s got a decoded value, because the content type is %r. If it expects "
+                "bytes, annotate its first parameter with `bytes`, or read message.body",
+                self._handler_name,
+                message.properties.content_type,
+            )
         if message.is_settled or is_superseded(message):
             return None
         delay_s = self._retry.delay(failures, self._rng)
         if isinstance(error, Undecodable) or failures >= self._retry.attempts:
             try:
                 await self._fail_for_good(channel, message, failures, error)
+            except fallback.Unconfirmed as unconfirmed:
+                self._unconfirmed[message] = unconfirmed
             except (ClientError, TypeError, ValueError) as refusal:
                 log.warning(
                     "a failed message from the queue %r can't be kept, so it stays there and is "
@@ -335,6 +356,15 @@ class BaseConsumer(Generic[C, H]):
                 delay_s = max(delay_s, _UNKEPT_DELAY_MIN_S)
             else:
                 return None
+        attempt = Attempt(failures, self._handler_name, outcomes.error_summary(error))
+        due_s = clock.now().timestamp() + delay_s
+        if message in self._unconfirmed:
+            delay_s = _UNKEPT_DELAY_MIN_S
+        elif await outcomes.retry(channel, message, delay_s, attempt):
+            with self._lock:
+                heapq.heappush(self._due_times, due_s)
+                self._count_due_retries()
+            return None
         message._properties = _with_headers(message, {ATTEMPTS_HEADER: failures})
         if _may_be_from_stream(message):
             self._stream_retries[id(message)] = message, failures, error
@@ -348,39 +378,49 @@ class BaseConsumer(Generic[C, H]):
             try:
                 if not message.is_settled:
                     await self._fail_for_good(channel, message, failures, error)
-            except (ClientError, TypeError, ValueError) as refusal:
+            except (ClientError, TypeError, ValueError, fallback.Unconfirmed) as refusal:
                 text = "a failed message can't be kept. Read the stream %r again at offset %d: %s"
                 log.warning(text, self._queue, message.offset, refusal)
 
     async def _fail_for_good(
         self, channel: AnyChannel, message: BaseMessage, failures: int, error: Exception
     ) -> None:
-        connection, queue, body = self._connection, self._queue, message.body
-        text = f"{type(error).__name__}: {outcomes.error_text(error)}"[:_ERROR_LENGTH_MAX]
-        headers: Table = {ERROR_HEADER: text, ORIGIN_QUEUE_HEADER: queue}
-        rejects: bool | None = False
+        summary, keep_in = outcomes.error_summary(error), []
+        headers: Table = {ERROR_HEADER: summary, ORIGIN_QUEUE_HEADER: self._queue}
         if self._dead_letter_queue:
-            properties = _with_headers(message, {**headers, ATTEMPTS_HEADER: failures})
-            await outcomes.store_copy(connection, self._dead_letter_queue, body, properties)
-        else:
-            rejects = await outcomes.is_dead_lettered(channel, queue, message)
-            if self._keeps_failed and (not rejects or message.is_stale):
-                failure = outcomes.describe_failure(
-                    getattr(self._handler, "__qualname__", type(self._handler).__name__),
-                    error,
-                    "".join(traceback.format_exception(error)),
-                    retries=failures - 1,
-                    exchange=message.exchange,
-                    routing_key=message.routing_key,
-                )
-                properties = _with_headers(message, {**headers, ATTEMPTS_HEADER: 0})
-                await outcomes.keep_failed(connection, queue, body, properties, failure)
-            # In doubt, a dead-letter exchange gets the message, too.
-            if rejects is None or not (rejects or self._keeps_failed):
-                rejects = not _may_be_from_stream(message)
+            keep_in, headers[ATTEMPTS_HEADER] = [self._dead_letter_queue], failures
+        elif self._keeps_failed:
+            keep_in = outcomes.failed_queues(self._connection, self._queue)
+            headers[ATTEMPTS_HEADER] = 0  # If it is run again, it gets all its attempts.
+            headers[FAILURE_HEADER] = outcomes.describe_failure(
+                self._handler_name,
+                error,
+                "".join(traceback.format_exception(error)),
+                retries=failures - 1,
+                exchange=message.exchange,
+                routing_key=message.routing_key,
+            )
+        await outcomes.fail_into(
+            channel,
+            self._queue,
+            message,
+            keep_in=keep_in,
+            properties=_with_headers(message, headers),
+            dead_letter="never" if self._dead_letter_queue else "instead",
+            publish=self._publish,
+            # A dead letter has the count with which it was last delivered.
+            attempt=Attempt(failures - 1, self._handler_name, summary),
+        )
         with self._lock:
             self._dead_lettered += 1
-            message._settle(refuse=bool(rejects), requeue=False)
+
+    async def _second_channel(self) -> AnyChannel:
+        """Return a channel of a second connection, which is open until `run` ends."""
+        raise NotImplementedError
+
+    def _subscribe_again(self, prefetch: int) -> None:
+        """Add a subscription, which lasts until `run` ends."""
+        raise NotImplementedError
 
     def _set_up(self) -> None:
         """Initialize the state that is specific to the async or the blocking subclass."""

@@ -487,8 +487,7 @@ class Channel(ChannelDeclarations):
             [True]
         """
         core = self._core
-        capabilities = self._connection._core.server_properties.get("capabilities")
-        is_supported = isinstance(capabilities, dict) and "confirmed_acks" in capabilities
+        is_supported = self._connection.capabilities.confirmed_acks
         results: dict[int, bool | None] = {}
         for start in range(0, len(messages), confirmed_acks.TAGS_PER_REQUEST_MAX):
             epoch = core.settlements.epoch if core.settlements.is_channel_open else object()
@@ -767,7 +766,7 @@ class Channel(ChannelDeclarations):
         core = self._core
         if core.reply_consumer is None:
             reply_to = REPLY_QUEUE
-            if not self._connection._core.has_direct_reply_to:
+            if not self._connection.capabilities.direct_reply_to:
                 queue = await self.declare_queue(exclusive=True, durable=False, auto_delete=True)
                 reply_to = queue.declared_as
             core.consume_replies(reply_to)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import secrets
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from random import Random
 from typing import Final, Self
@@ -261,6 +262,21 @@ class Connection(ConnectionIO):
             READY
         """
         return connection_statistics(self._core)
+
+    def _another(self) -> Connection:
+        """Return a robust connection to the same broker, for the same user."""
+        return Connection(
+            replace(self._target, login=self._login),
+            is_robust=True,
+            give_up_after_s=float("inf"),
+            rng=Random(),  # noqa: S311 - for back-off
+            dial=self._dial,
+        )
+
+    async def _wait_at_most(self, outcome: Outcome[object], timeout_s: float) -> None:
+        """Wait until `outcome` is done or the time is up, and raise in neither case."""
+        with self._loop.cancel_scope(self._loop.now() + timeout_s), suppress(ClientError):
+            await self._loop.wait_for(outcome)
 
     # Background tasks
 

@@ -5,12 +5,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from . import tracing
-from .base_consumer import BaseConsumer, ConsumerStatistics, is_superseded
+from .base_consumer import BaseConsumer, ConsumerStatistics
 from .callbacks import USE_BLOCKING_ADVICE, check_callable, check_handler_result
 from .channel import Channel
 from .connection import Connection
@@ -19,6 +19,7 @@ from .core.outcome import Outcome
 from .errors import ClientError, Misuse
 from .loops import CancelScope, Semaphore
 from .message import Message
+from .outcomes import is_superseded
 
 Handler = Callable[[Any, Message], Awaitable[object]]
 
@@ -77,7 +78,8 @@ class Consumer(BaseConsumer[Connection, Handler]):
         ended: Outcome[None] = Outcome()
         self._connection._consumers[ended] = self.stop, self._drain_timeout_s
         try:
-            async with self._connection.channel() as channel:
+            async with self._connection.channel() as channel, self._second_connection():
+                self._start_run(channel)
                 try:
                     failure = await self._consume_and_drain(channel)
                 finally:
@@ -88,6 +90,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
                             nursery.start_soon(self._fail_stream_retries, channel)
         finally:
             self._is_stopping, self._consume_scope = False, None
+            self._end_run()
             del self._connection._consumers[ended]
             ended.succeed(None)
         if failure is not None:
@@ -110,7 +113,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
         """Return the error instead of raising it, so that no exception group wraps it."""
         loop, failure = channel._loop, None
         self._cancelled, self._misuse_error = loop.event(), None
-        self._held_room, self._slots = self._held_max, loop.semaphore(self._concurrency)
+        self._channel, self._slots = channel, loop.semaphore(self._concurrency)
         self._extra_scopes: list[CancelScope] = []
         async with loop.open_shielded_nursery() as self._nursery:
             try:
@@ -127,6 +130,38 @@ class Consumer(BaseConsumer[Connection, Handler]):
                 self._cancelled.set()
                 self._nursery.cancel_scope.deadline = loop.now() + self._drain_timeout_s
         return failure or self._misuse_error
+
+    @asynccontextmanager
+    async def _second_connection(self) -> AsyncGenerator[None]:
+        """Run the task that opens a second connection when `_second_channel` asks for it."""
+        loop = self._connection._loop
+        self._needs_second = loop.event()
+        self._second: Outcome[Channel] = Outcome()
+
+        async def keep_open() -> None:
+            await self._needs_second.wait()
+            try:
+                async with self._connection._another() as second:
+                    channel = second.channel()
+                    channel._open_nowait()
+                    self._second.succeed(channel)
+                    await loop.event().wait()
+            except ClientError as error:
+                self._second.fail(error)
+
+        task = await loop.start_background(keep_open)
+        try:
+            yield
+        finally:
+            task.cancel_scope.cancel()
+            await task.join()
+
+    async def _second_channel(self) -> Channel:
+        self._needs_second.set()
+        return await self._connection._loop.wait_for(self._second)
+
+    def _subscribe_again(self, prefetch: int) -> None:
+        self._nursery.start_soon(self._consume_extra, self._channel, prefetch)
 
     async def _consume_extra(self, channel: Channel, prefetch: int) -> None:
         # The first subscription reports the errors.
@@ -200,14 +235,11 @@ class Consumer(BaseConsumer[Connection, Handler]):
 
     async def _attempt(self, channel: Channel, message: Message, *, is_retry: bool) -> float | None:
         """Call the handler once. Return the delay before the next attempt, if one is needed."""
-        if (is_retry and await self._retry_through_queue(channel, message)) or is_superseded(
-            message
-        ):
+        if is_retry and (delay_s := await self._before_held_retry(message)) != 0:
+            return delay_s
+        if is_superseded(message):
             return None
-        if is_retry and (prefetch := self._widen(message)):
-            self._nursery.start_soon(self._consume_extra, channel, prefetch)
         self._received += 1
-        self._retried += is_retry
         self._running_count += 1
         try:
             error = await self._call_handler(message)

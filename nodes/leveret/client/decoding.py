@@ -65,6 +65,16 @@ class Decoder:
         except ValidationError as error:
             raise Undecodable(f"the body doesn't fit the handler's annotation: {error}") from error
 
+    def may_want_bytes(self, message: BaseMessage, error: Exception) -> bool:
+        """Return whether a handler may have failed because the annotation `bytes` is missing."""
+        content_type = message.properties.content_type or ""
+        return (
+            isinstance(error, TypeError | AttributeError | Undecodable)
+            and self._convert is None
+            and content_type not in self._by_content_type
+            and self._closest(content_type) is not RAW
+        )
+
     def _closest(self, content_type: str) -> Serializer:
         """Return the serializer for another spelling of a content type, or the fallback."""
         if not content_type or self._annotation is bytes:

@@ -1,64 +1,61 @@
-"""The four ways in which a delivery ends, for both `Consumer` classes and the task worker.
+"""The ways in which a delivery ends, for both `Consumer` classes, workers and workflows.
 
-- Done: `Message.ack`.
-- Released, because nobody has started it: `Message.release`.
-- Try again later: it stays unacknowledged, so no other queue or stream reader notices, and its
-  ordered group waits. Where holding it any longer does harm, `move_to_back` replaces it.
-- Failed for good: it is dead-lettered, or else `keep_failed` stores it with its error.
+*Done* is `Message.ack`, and *released* is `Message.release`. Each of the others is one request,
+and the queue does the rest. If the broker lacks or declines the request, `fallback` imitates it.
 
-The coroutines here take an async or a blocking connection. With a blocking one they never suspend,
-so `run_blocking` runs them without an event loop.
+The coroutines take the channel that has delivered the message, of either client: see `any_client`.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncGenerator, Awaitable, Coroutine
-from contextlib import AbstractContextManager, asynccontextmanager, suppress
-from typing import Any, Final, TypeAlias, TypeVar, cast
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 from leveret.amqp import Properties
+from leveret.amqp import outcomes as wire
+from leveret.amqp.outcomes import Answer, DeadLetter, OutcomeRequest
 from leveret.task_protocol import clock
-from leveret.task_protocol.failures import (
-    COPY_IS_SAFE,
-    DEAD_LETTER_QUERY,
-    FAILED_QUEUE_ARGUMENTS,
-    FAILED_QUEUE_PREFIX,
-    FAILURE_HEADER,
-    HAS_CONSUMER_TIMEOUT,
-    IS_TAKEN_BACK,
-    TEMPORARY_QUEUES,
-    failed_queue_name,
-)
+from leveret.task_protocol.failures import FAILURE_HEADER, TEMPORARY_QUEUES, failed_queue_name
 
-from .core.message import STREAM_OFFSET, BaseMessage
-from .errors import AccessRefused, ChannelClosed, NotFound, Unroutable
+from . import fallback
+from .any_client import AnyChannel, AnyConnection, completed
+from .core import outcome_requests
+from .core.message import BaseMessage
+from .errors import AccessRefused
 
-T = TypeVar("T")
-AnyConnection: TypeAlias = Any
-AnyChannel: TypeAlias = Any
-
-ROUTING_KEY_HEADER: Final = "x-leveret-routing-key"
 TEXT_LENGTH_MAX: Final = 500
 TRACEBACK_LENGTH_MAX: Final = 3_000
-_DELIVERY_HEADERS: Final = frozenset(
-    {"CC", "BCC", "x-delay", "x-delivery-count", "x-group-first", "x-fencing-token", STREAM_OFFSET}
-)
-"""The headers that would route or delay a copy, or that describe only one delivery."""
 
 
-async def completed(result: Awaitable[T] | T) -> T:
-    """Return the result of a call of the async or the blocking client."""
-    return await result if isinstance(result, Awaitable) else result
+class Attempt(NamedTuple):
+    """A failed attempt: the failures so far, the code that has failed, and its `error_summary`.
+
+    eta: for a task, the time of its retry in ISO 8601. The retry then has Celery's headers.
+    """
+
+    failures: int
+    name: str = ""
+    error: str = ""
+    eta: str = ""
 
 
-def run_blocking(coroutine: Coroutine[object, None, T]) -> T:
-    """Run a coroutine that calls only the blocking client."""
-    try:
-        coroutine.send(None)
-    except StopIteration as end:
-        return cast("T", end.value)
-    raise AssertionError("the blocking client never suspends")
+def attempt_count(message: BaseMessage) -> int:
+    """Return the number of earlier failed attempts to handle a message."""
+    failures = message.headers.get(wire.ATTEMPTS_HEADER, 0)
+    return failures if isinstance(failures, int) and 0 <= failures <= wire.ATTEMPTS_MAX else 0
+
+
+def is_superseded(message: BaseMessage) -> bool:
+    """Return whether the broker has taken a message back, and will deliver it again."""
+    return message.is_stale and message.offset is None
+
+
+def error_summary(error: object) -> str:
+    """Return an exception's class and message."""
+    return f"{type(error).__name__}: {error_text(error)}"[: wire.TEXT_LENGTH_MAX]
 
 
 def error_text(error: object) -> str:
@@ -82,6 +79,107 @@ def describe_failure(task: str, error: object, traceback: str, **details: object
     return json.dumps(failure, ensure_ascii=False).encode(errors="replace").decode()
 
 
+async def retry(
+    channel: AnyChannel, message: BaseMessage, delay_s: float, attempt: Attempt | None = None
+) -> bool:
+    """Have the queue deliver a message again after a delay. Without `attempt`, only postpone it.
+
+    Return False if the broker can't do that. The caller then still holds the message.
+    """
+    delay_ms = math.ceil(min(max(0, delay_s * 1000), wire.DELAY_MAX_MS))
+    request = OutcomeRequest(message.delivery_tag, "retry", *_fields(attempt), delay=delay_ms)
+    return await _send(channel, message, request) == Answer.SETTLED
+
+
+def ack_as_retried(message: BaseMessage, attempt: Attempt) -> bool:
+    """Like `Message.ack`, for a message whose retry the caller has stored as another message."""
+    request = OutcomeRequest(message.delivery_tag, "replaced", *_fields(attempt))
+    return outcome_requests.send_or_ack(message, request)
+
+
+def expire(message: BaseMessage) -> bool:
+    """Like `Message.ack`, for a message that has come too late. It counts as expired."""
+    return outcome_requests.send_or_ack(message, OutcomeRequest(message.delivery_tag, "expired"))
+
+
+async def fail(
+    channel: AnyChannel,
+    queue: str,
+    message: BaseMessage,
+    failure: str,
+    *,
+    dead_letter: DeadLetter = "instead",
+    properties: Properties | None = None,
+    publisher: tuple[str, int] | None = None,
+) -> None:
+    """Keep a message among the failed calls of `queue`, and settle it. See `fail_into`.
+
+    failure: from `describe_failure`.
+    properties: those of the kept copy, if its headers differ.
+    publisher: a name and a number, by which the broker drops a second copy of the fallback.
+    """
+    await fail_into(
+        channel,
+        queue,
+        message,
+        keep_in=failed_queues(channel._connection, queue),
+        properties=_with_failure(properties or message.properties, failure),
+        dead_letter=dead_letter,
+        publish=fallback.publish_on(channel._connection, publisher),
+    )
+
+
+async def fail_into(
+    channel: AnyChannel,
+    queue: str,
+    message: BaseMessage,
+    *,
+    keep_in: Sequence[str],
+    properties: Properties,
+    dead_letter: DeadLetter,
+    publish: fallback.Publish,
+    attempt: Attempt | None = None,
+) -> None:
+    """End a message that has failed for good. If its delivery is lost, the next one decides.
+
+    keep_in: a copy goes to the first of these queues that the user may use. Without any, the
+        message is rejected.
+    attempt: for the headers of a dead letter.
+
+    Raises:
+        ClientError, ValueError: it can't be kept, so the caller still holds it.
+    """
+    connection = channel._connection
+    if message.is_settled:
+        await fallback.store_copy(connection, keep_in, message.body, properties, publish)
+        return
+    request = OutcomeRequest(
+        message.delivery_tag,
+        "failed",
+        *_fields(attempt),
+        keep_in=keep_in[0] if keep_in else "",
+        headers=dict(properties.headers or {}) if keep_in else {},
+        dead_letter=dead_letter,
+        exchange=message.exchange,
+        routing_key=fallback.stored_routing_key(queue, message),
+    )
+    answer = await _send(channel, message, request)
+    if answer == Answer.NO_QUEUE:
+        with suppress(AccessRefused):
+            await fallback.declare_for_copies(connection, request.keep_in)
+            answer = await _send(channel, message, request)
+    if answer != Answer.SETTLED:
+        await fallback.fail(
+            channel,
+            queue,
+            message,
+            keep_in=keep_in,
+            properties=properties,
+            dead_letter=dead_letter,
+            publish=publish,
+        )
+
+
 async def keep_failed(
     connection: AnyConnection,
     queue: str,
@@ -91,168 +189,40 @@ async def keep_failed(
     *,
     publisher: tuple[str, int] | None = None,
 ) -> None:
-    """Store a message of `queue` among its failed calls. Settle the original only afterwards.
+    """Like `fail`, for a call that has no delivery any more."""
+    keep_in, publish = failed_queues(connection, queue), fallback.publish_on(connection, publisher)
+    properties = _with_failure(properties, failure)
+    await fallback.store_copy(connection, keep_in, body, properties, publish)
 
-    failure: from `describe_failure`.
-    publisher: a name and a number, by which the broker drops a second copy.
 
-    Raises:
-        ClientError: the message may not have been stored.
-    """
-    properties = properties.copy()
-    properties.headers = {**(properties.headers or {}), FAILURE_HEADER: failure}
+def failed_queues(connection: AnyConnection, queue: str) -> list[str]:
+    """Return the queues that may keep the failed calls of `queue`, the preferred one first."""
     declared = connection._core.topology.queue_declaration(queue)
     if queue.startswith("amq.gen") or (declared and declared.exclusive):
-        with suppress(AccessRefused):  # The user may still have a right to the queue's own.
-            shared = failed_queue_name(TEMPORARY_QUEUES)
-            await store_copy(connection, shared, body, properties, publisher=publisher)
-            return
-    await store_copy(connection, failed_queue_name(queue), body, properties, publisher=publisher)
+        return [failed_queue_name(TEMPORARY_QUEUES), failed_queue_name(queue)]
+    return [failed_queue_name(queue)]
 
 
-async def store_copy(
-    connection: AnyConnection,
-    queue: str,
-    body: bytes,
-    original: Properties,
-    *,
-    publisher: tuple[str, int] | None = None,
-) -> None:
-    """Publish a lasting copy of a message to `queue` only, which is declared if it is missing."""
+def _with_failure(original: Properties, failure: str) -> Properties:
     properties = original.copy()
-    properties.delivery_mode = 2
-    properties.expiration = properties.user_id = None
-
-    async def publish() -> None:
-        await _publish_copy(connection, queue, body, properties, publisher)
-
-    try:
-        await publish()
-    except Unroutable:
-        # Only Leveret warns before these limits drop a message.
-        is_leveret = _has_capability(connection, "publisher_deduplication")
-        limits = (
-            FAILED_QUEUE_ARGUMENTS if is_leveret and queue.startswith(FAILED_QUEUE_PREFIX) else {}
-        )
-        async with _own_channel(connection) as channel:
-            await completed(channel.declare_queue(queue, arguments=limits))
-        await publish()
+    properties.headers = {**(original.headers or {}), FAILURE_HEADER: failure}
+    return properties
 
 
-async def is_dead_lettered(channel: AnyChannel, queue: str, message: BaseMessage) -> bool | None:
-    """Return whether rejecting a message would dead-letter it, or None if that is uncertain."""
-    if answer := await _ask_about(channel, message):
-        return {0: False, 1: True}.get(answer[0])
-    declared = channel._connection._core.topology.queue_declaration(queue)
-    arguments = declared.arguments if declared else {}
-    exchange = arguments.get("x-dead-letter-exchange")
-    has_moved = message.headers.get(ROUTING_KEY_HEADER, message.routing_key) != message.routing_key
-    if exchange is None or (has_moved and "x-dead-letter-routing-key" not in arguments):
-        return None
-    if exchange:
-        try:
-            async with _own_channel(channel._connection) as own:
-                await completed(own.declare_exchange(exchange, passive=True))
-        except ChannelClosed as refusal:
-            return None if isinstance(refusal, NotFound) else True
-    return True
+def _fields(attempt: Attempt | None) -> Attempt:
+    """Return an attempt within the limits of a request, which would close the channel."""
+    failures, *texts = attempt or Attempt(0)
+    name, error, eta = (error_text(one)[: wire.TEXT_LENGTH_MAX] for one in texts)
+    return Attempt(min(max(failures, 0), wire.ATTEMPTS_MAX), name, error, eta)
 
 
-async def may_dead_letter_copy(channel: AnyChannel, queue: str, message: BaseMessage) -> bool:
-    """Return whether a copy, whose routing key is `queue`, may be dead-lettered instead."""
-    if answer := await _ask_about(channel, message, queue):
-        return answer[0] == 1
-    declared = channel._connection._core.topology.queue_declaration(queue)
-    arguments = declared.arguments if declared else {}
-    return message.routing_key == queue or "x-dead-letter-routing-key" in arguments
-
-
-async def is_taken_back(channel: AnyChannel, message: BaseMessage) -> bool:
-    """Return whether a consumer timeout has returned a message to its queue."""
-    if message.is_stale or not channel._core.consumers.resume_count:
-        return False
-    _, flags = await _ask_about(channel, message) or (0, 0)
-    return bool(flags & IS_TAKEN_BACK)
-
-
-def fingerprint(message: BaseMessage) -> int:
-    """Return a number that is the same for each delivery of a message."""
-    properties = Properties.read(message.header)
-    own = [one for one in (properties.headers or {}).items() if not one[0].startswith("x-")]
-    ids = properties.message_id, properties.correlation_id
-    return hash((bytes(message.body), message.routing_key, ids, repr(own)))
-
-
-def is_in_order(message: BaseMessage) -> bool:
-    """Return whether a message is from a stream or an ordered group."""
-    return message.offset is not None or "x-fencing-token" in message.headers
-
-
-async def move_to_back(
-    channel: AnyChannel, queue: str, message: BaseMessage, *, is_needed: bool
-) -> bool:
-    """Copy a message to the end of its queue, if that is needed and loses nothing.
-
-    A consumer timeout always makes it needed. If this returns True, acknowledge the original.
-    """
-    if is_in_order(message):
-        return False
-    connection, properties = channel._connection, message.properties
-    _, flags = await _ask_about(channel, message) or (0, 0)
-    if not (is_needed or flags & HAS_CONSUMER_TIMEOUT) or properties.expiration is not None:
-        return False
-    if not flags & COPY_IS_SAFE:
-        # The copy must find the queue empty, so that it neither waits nor pushes anything out.
-        async with _own_channel(connection) as own:
-            if (await completed(own.declare_queue(queue, passive=True))).message_count:
-                return False
-    if message.is_stale:
-        return False
-    await _publish_copy(connection, queue, message.body, properties)
-    return True
-
-
-async def _ask_about(
-    channel: AnyChannel, message: BaseMessage, key: str = ""
-) -> tuple[int, int] | None:
-    """Return the two counts that answer `DEAD_LETTER_QUERY`, or None if the broker lacks it."""
-    if not _has_capability(channel._connection, "dead_letter_query"):
-        return None
-    query = {"x-delivery-tag": message.delivery_tag, "x-routing-key": key or message.routing_key}
-    reply = await completed(channel.declare_queue(DEAD_LETTER_QUERY, passive=True, arguments=query))
-    return reply.message_count, reply.consumer_count
-
-
-async def _publish_copy(
-    connection: AnyConnection,
-    queue: str,
-    body: bytes,
-    original: Properties,
-    publisher: tuple[str, int] | None = None,
-) -> None:
-    properties, headers = original.copy(), original.headers or {}
-    properties.headers = {key: one for key, one in headers.items() if key not in _DELIVERY_HEADERS}
-    # The broker would close the connection, and again after each reconnect.
-    if len(properties.encode(len(body))) > connection._core.wire.payload_max:
-        raise ValueError("its headers and its error don't fit into a frame. Raise frame_max")
-    async with _own_channel(connection, publisher) as channel:
-        await completed(channel.publish(body, queue, properties=properties, mandatory=True))
-
-
-def _has_capability(connection: AnyConnection, name: str) -> bool:
-    capabilities = connection.server_properties.get("capabilities")
-    return isinstance(capabilities, dict) and capabilities.get(name) is True
-
-
-@asynccontextmanager
-async def _own_channel(
-    connection: AnyConnection, publisher: tuple[str, int] | None = None
-) -> AsyncGenerator[AnyChannel]:
-    """Open a channel, because a refusal on the consumer's channel would requeue its messages."""
-    channel = connection.channel(publisher=publisher)
-    if isinstance(channel, AbstractContextManager):
-        with channel:
-            yield channel
-    else:
-        async with channel:
-            yield channel
+async def _send(channel: AnyChannel, message: BaseMessage, request: OutcomeRequest) -> Answer:
+    """Return the broker's answer. A delivery that is lost needs no outcome, and so is settled."""
+    with message._settlements.wire.lock:
+        call = outcome_requests.send(channel._core, message, request)
+    # No timeout applies, because only the answer says who holds the message.
+    if not call.is_done:
+        await completed(channel._connection._wait_at_most(call, math.inf))
+    if is_superseded(message):
+        message._ack()
+    return Answer.SETTLED if message.is_settled else outcome_requests.answer_to(call)

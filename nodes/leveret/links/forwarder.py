@@ -74,12 +74,6 @@ class Transfer:
 _delivery_order: Final = attrgetter("message.delivery_tag")
 
 
-def has_capability(connection: Connection, name: str) -> bool:
-    """Return whether a broker has announced a capability."""
-    capabilities = connection.server_properties.get("capabilities")
-    return isinstance(capabilities, dict) and bool(capabilities.get(name))
-
-
 class Forwarder:
     """The messages of one connection to the source. It outlives connections to the destination."""
 
@@ -142,7 +136,7 @@ class Forwarder:
 
     def attach(self, connection: Connection, channel: ChannelCore) -> None:
         """Publish on this channel from now on. The previous channel must be closed."""
-        self._can_renumber = has_capability(connection, "publisher_renumbering")
+        self._can_renumber = connection.capabilities.publisher_renumbering
         self._channel, self._next_number = channel, None
         self._header_bytes_max = lowlevel.connection_core(connection).wire.payload_max
 

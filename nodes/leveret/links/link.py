@@ -26,7 +26,7 @@ from leveret.client.errors import ClientError, NotFound
 from leveret.client.loops import current_loop
 from leveret.client.reconnect import FIRST_HURRIED_GREETING_S, SHORT_SESSION_S, Backoff
 
-from .forwarder import Forwarder, Output, Transfer, has_capability
+from .forwarder import Forwarder, Output, Transfer
 from .local_connection import LocalAccess, LocalDialler
 from .shared_connections import OpenEnd, SharedConnections
 from .status import LinkState, LinkStatus
@@ -350,7 +350,7 @@ class Link:
             self._vhost_id = find_vhost_id(catalog.model, vhost)
             async with self.connect(self.source, replaces=True) as end:
                 connection, self.source_uri = end.connection, end.uri
-                self._is_source_leveret = has_capability(connection, "publisher_deduplication")
+                self._is_source_leveret = connection.capabilities.is_leveret
                 source = await self.prepare_source(end)
                 forwarder = Forwarder(
                     self.status,

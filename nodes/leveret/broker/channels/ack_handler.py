@@ -13,7 +13,15 @@ from leveret.amqp import errors
 from leveret.broker.clients.counters import ChannelCounts
 from leveret.broker.publishing.batch import ChannelIdentity
 from leveret.broker.queues.messages import Detach, LocalConsumer, Settle
-from leveret.broker.queues.protocol import Reject, Release, Requeue, StreamCredit
+from leveret.broker.queues.protocol import (
+    Outcome,
+    Reject,
+    Release,
+    Replaced,
+    Requeue,
+    Retry,
+    StreamCredit,
+)
 from leveret.broker.stream_arguments import not_supported_error
 from leveret.broker.tracing.archive import EventKind
 
@@ -26,6 +34,8 @@ from .unacked import REVOKED_UID, AckedTag, UnackedMessage, UnackedMessages
 
 ASSUMED_PREFETCH: Final = 4_000
 """The prefetch assumed for a consumer without a limit, to decide whether its acks are urgent."""
+
+_TRACE_EVENTS: Final[dict[type, EventKind]] = {Retry: "requeued", Replaced: "acknowledged"}
 
 _source_of, _sequence_of = attrgetter("uid", "consumer"), attrgetter("sequence")
 _uid_of, _consumer_of = attrgetter("uid"), attrgetter("consumer")
@@ -164,6 +174,20 @@ class AckHandler:
             if uid not in self._recorder.untraced_queues:
                 self._recorder.on_settled(uid, self.client_identity, "acknowledged", sequences)
         return messages
+
+    def settle_with(self, tag: int, outcome: Outcome) -> None:
+        """Remove a delivery, and send its outcome to its queue."""
+        unacked, self._held_cache = self.unacked.pop(tag), None
+        if self.shared_prefetch is not None:
+            self.shared_prefetch.on_settled(unacked)
+        if unacked.uid not in self._recorder.untraced_queues:
+            kind = _TRACE_EVENTS.get(type(outcome), "rejected")
+            self._recorder.on_settled(unacked.uid, self.client_identity, kind, outcome.sequences)
+        if not isinstance(outcome, Retry):
+            self._counters.settled += 1
+            if self._connection.flow.earns_reserve:
+                self._connection.flow.earn_reserve(1)
+        send_to_queue(self._connection, unacked.uid, outcome)
 
     def recover(self) -> Steps[None]:
         """Requeue all of the client's unacknowledged messages.

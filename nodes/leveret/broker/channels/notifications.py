@@ -14,6 +14,7 @@ from leveret.broker.queues.protocol import (
     AdjustPrefetch,
     Annotate,
     DeliveriesWritten,
+    Outcome,
     Reject,
     Requeue,
     StreamCredit,
@@ -31,6 +32,7 @@ MessageToQueue = (
     | Detach
     | Settle
     | ConfirmedSettle
+    | Outcome
     | Reject
     | Requeue
 )

@@ -108,6 +108,58 @@ class Annotate(_WireMessage, frozen=True, tag="annotate"):
     count_offset: int
 
 
+class Retry(_WireMessage, frozen=True, tag="retry"):
+    """A consumer wants these messages delivered again after a delay.
+
+    attempts: their failures so far, or 0 if they are only postponed.
+    name: the handler, task or workflow that has failed with `error`.
+    eta: set for a task, which gets Celery's headers `eta` and `retries`, and no redelivered flag.
+    """
+
+    consumer: int
+    sequences: Sequence[int]
+    delay_ms: int
+    attempts: int
+    name: str
+    error: str
+    eta: str = ""
+
+
+class Replaced(_WireMessage, frozen=True, tag="replaced"):
+    """A consumer has stored the retry of these messages as another message. See `Retry`."""
+
+    consumer: int
+    sequences: Sequence[int]
+    attempts: int
+    name: str
+    error: str
+
+
+class Expire(_WireMessage, frozen=True, tag="expire"):
+    """A consumer has received these messages too late."""
+
+    consumer: int
+    sequences: Sequence[int]
+
+
+class Fail(_WireMessage, frozen=True, tag="fail"):
+    """These messages have failed for good. They leave once the queue `keep_in` has a copy.
+
+    headers: the complete, encoded header table of the copy.
+    then_reject: whether the originals become dead letters, too.
+    """
+
+    consumer: int
+    sequences: Sequence[int]
+    keep_in: str
+    headers: bytes
+    then_reject: bool
+
+
+Outcome = Retry | Replaced | Expire | Fail
+"""The ends of a delivery that need format 9."""
+
+
 class AdjustPrefetch(_WireMessage, frozen=True, tag="adjust"):
     """A consumer's prefetch changed, or its channel paused or resumed it."""
 
@@ -317,7 +369,9 @@ LeaderRequest = (
 )
 """The messages to which the leader sends a reply."""
 
-FromChannel = DeliveriesWritten | StreamCredit | Requeue | Reject | Annotate | AdjustPrefetch
+FromChannel = (
+    DeliveriesWritten | StreamCredit | Requeue | Reject | Annotate | AdjustPrefetch | Outcome
+)
 """The messages that a channel sends to its queue's actor, which passes them on to the leader."""
 
 ToLeader = (

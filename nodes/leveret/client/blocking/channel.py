@@ -516,7 +516,7 @@ class Channel(ChannelDeclarations):
         core, connection = self._core, self._connection
         if core.reply_consumer is None:
             reply_to = REPLY_QUEUE
-            if not connection._core.has_direct_reply_to:
+            if not connection.capabilities.direct_reply_to:
                 queue = self.declare_queue(exclusive=True, durable=False, auto_delete=True)
                 reply_to = queue.declared_as
             with connection._lock, connection._guard:

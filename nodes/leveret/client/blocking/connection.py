@@ -211,6 +211,25 @@ class Connection(ConnectionIO):
         with self._lock:
             return connection_statistics(self._core)
 
+    def _another(self) -> Connection:
+        """Open a robust connection to the same broker, for the same user."""
+        another = Connection(
+            replace(self._target, login=self._login),
+            is_robust=True,
+            timeout_s=self.timeout_s,
+            give_up_after_s=float("inf"),
+            rng=Random(),  # noqa: S311 - for back-off
+        )
+        another._open()
+        return another
+
+    def _wait_at_most(self, outcome: Outcome[object], timeout_s: float) -> None:
+        """Wait until `outcome` is done or the time is up, and raise in neither case."""
+        with self._lock:
+            self._flush()
+        with suppress(ClientError):
+            self._wait(outcome, timeout_s)
+
     # The background thread
 
     def _connect_loop(self) -> None:

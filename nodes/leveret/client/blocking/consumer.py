@@ -12,15 +12,16 @@ import itertools
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple, TypeVar
 
 from leveret.client import tracing
-from leveret.client.base_consumer import BaseConsumer, ConsumerStatistics, is_superseded
+from leveret.client.any_client import run_blocking
+from leveret.client.base_consumer import BaseConsumer, ConsumerStatistics
 from leveret.client.callbacks import USE_ASYNC_ADVICE, check_handler_result, check_sync
 from leveret.client.errors import ClientError
-from leveret.client.outcomes import run_blocking
+from leveret.client.outcomes import is_superseded
 
 from .channel import Channel
 from .connection import Connection
@@ -79,14 +80,18 @@ class Consumer(BaseConsumer[Connection, Handler]):
             ...         print(error.reply_code)
             404
         """
-        with self._connection.channel() as channel:
+        with self._connection.channel() as channel, ExitStack() as self._exits:
             self._lock = self._connection._lock  # only now, because a fork replaces it
+            self._second_lock = threading.Lock()
+            self._second: Channel | None = None
+            self._start_run(channel)
+            self._exits.callback(self._end_run)
             run_blocking(self._ensure_dead_letter_queue(channel))
             jobs: SimpleQueue[_Job | None] = SimpleQueue()
             retries: list[_PendingRetry] = []
             cancelled = threading.Event()
             deliveries = channel.consume(self._queue, prefetch=self._concurrency + self._held_max)
-            subscriptions, self._held_room = [deliveries], self._held_max
+            subscriptions = [deliveries]
 
             def consume_extra(prefetch: int) -> None:
                 with suppress(ClientError):  # The first subscription reports the errors.
@@ -183,34 +188,42 @@ class Consumer(BaseConsumer[Connection, Handler]):
                 if self._is_stopping:
                     cancelled.wait()  # or else the message would come back to this consumer
                     self._release(message)
-                else:
-                    self._attempt(channel, message, is_retry=is_retry)
+                elif (delay_s := self._attempt(channel, message, is_retry=is_retry)) is not None:
+                    due_at_s = time.monotonic() + delay_s
+                    self._events.put(_PendingRetry(due_at_s, next(_retry_tiebreakers), message))
                 if jobs.empty():  # The broker may be waiting for the acknowledgements.
                     with self._lock:
                         self._connection._flush()
         except BaseException as error:  # noqa: BLE001 - it is raised by `run`
             self._events.put(error)
 
-    def _attempt(self, channel: Channel, message: Message, *, is_retry: bool) -> None:
-        has_moved = is_retry and run_blocking(self._retry_through_queue(channel, message))
-        if has_moved or is_superseded(message):
-            return
-        if is_retry and (prefetch := self._widen(message)):
-            self._events.put(prefetch)
+    async def _second_channel(self) -> Channel:
+        with self._second_lock:
+            if self._second is None:
+                self._second = self._exits.enter_context(self._connection._another()).channel()
+            return self._second
+
+    def _subscribe_again(self, prefetch: int) -> None:
+        self._events.put(prefetch)
+
+    def _attempt(self, channel: Channel, message: Message, *, is_retry: bool) -> float | None:
+        """Call the handler once. Return how long to hold the message, unless it has ended."""
+        if is_retry and (delay_s := run_blocking(self._before_held_retry(message))) != 0:
+            return delay_s
+        if is_superseded(message):
+            return None
         with self._lock:
             self._received += 1
-            self._retried += is_retry
             self._running_count += 1
         try:
             error = self._call_handler(message)
         finally:
             with self._lock:
                 self._running_count -= 1
-        if error is None:
-            self._on_success(message)
-        elif (delay_s := run_blocking(self._on_failure(channel, message, error))) is not None:
-            due_at_s = time.monotonic() + delay_s
-            self._events.put(_PendingRetry(due_at_s, next(_retry_tiebreakers), message))
+        if error is not None:
+            return run_blocking(self._on_failure(channel, message, error))
+        self._on_success(message)
+        return None
 
     def _call_handler(self, message: Message) -> Exception | None:
         """Run the handler, and return its exception or None."""

@@ -140,7 +140,7 @@ class ChannelCore:
     def supported_arguments(self, arguments: Mapping[str, Value]) -> dict[str, Value]:
         """Return a copy of a queue's arguments, without those that would confuse the broker."""
         supported = dict(arguments)
-        if not self._wire.knows_system_queues:
+        if not self._wire.capabilities.system_queues:
             supported.pop(SYSTEM_ARGUMENT, None)
         return supported
 

@@ -27,7 +27,7 @@ from leveret.amqp.events import (
 from leveret.amqp.fields import Table, Value
 from leveret.amqp.frames import HEARTBEAT
 from leveret.amqp.states import ConnectionState
-from leveret.amqp.system_queues import SYSTEM_QUEUES_PROPERTY
+from leveret.client.capabilities import read_capabilities
 from leveret.client.errors import (
     AuthenticationRefused,
     ChannelClosed,
@@ -150,12 +150,6 @@ class ConnectionCore:
     def is_cut_off(self) -> bool:
         """Whether the broker has reported that it is cut off from the rest of its cluster."""
         return is_cut_off(self.blocked)
-
-    @property
-    def has_direct_reply_to(self) -> bool:
-        """Whether the broker supports direct reply-to."""
-        capabilities = self.server_properties.get("capabilities")
-        return isinstance(capabilities, dict) and capabilities.get("direct_reply_to") is True
 
     # The transport
 
@@ -489,16 +483,12 @@ class ConnectionCore:
 
     def _on_start(self, start: spec.ConnectionStart, login: Login) -> None:
         self.server_properties = dict(start.server_properties)
-        capabilities = start.server_properties.get("capabilities")
-        known = capabilities if isinstance(capabilities, dict) else {}
-        removes_duplicates = known.get("publisher_deduplication") is True
-        self.wire.broker_deduplicates = self.wire.is_robust and removes_duplicates
-        self.wire.knows_system_queues = start.server_properties.get(SYSTEM_QUEUES_PROPERTY) is True
-        self.wire.broker_releases = known.get("release") is True
+        self.wire.capabilities = known = read_capabilities(start.server_properties)
+        self.wire.broker_deduplicates = self.wire.is_robust and known.publisher_deduplication
         # Without another node to go to, waiting for this one is the quickest way back.
         nodes = start.server_properties.get("cluster_addresses")
         self._has_quick_heartbeats = (
-            known.get(failover.QUICK_HEARTBEATS) is True
+            known.quick_heartbeats
             and not login.is_heartbeat_chosen
             and (self._has_several_addresses or (isinstance(nodes, list) and len(nodes) > 1))
         )
@@ -511,7 +501,7 @@ class ConnectionCore:
             ALARM_RESERVE: login.uses_alarm_reserve,
         }
         try:
-            answer = login.build_start_ok(start, extensions if removes_duplicates else None)
+            answer = login.build_start_ok(start, extensions if known.is_leveret else None)
         except AuthenticationRefused as error:
             self.wire.failure = error
         else:

@@ -73,6 +73,11 @@ class BaseMessage(Delivery):
         """Whether the message's channel was lost, so that the broker delivers it again."""
         return self._epoch is not None and self._epoch.has_ended
 
+    @property
+    def can_release(self) -> bool:
+        """Whether the broker takes a released message back without counting the delivery."""
+        return self._settlements.wire.capabilities.release
+
     def _ack(self) -> bool:
         """Add an acknowledgement to the next batch.
 

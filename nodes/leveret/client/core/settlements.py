@@ -190,7 +190,7 @@ class Settlements:
         if self.epoch.is_settled(tag):
             return
         method: Method
-        if release and self.wire.broker_releases:
+        if release and self.wire.capabilities.release:
             kind = spec.BasicNack if release == "marked" else spec.BasicReject
             method = kind(delivery_tag=tag | spec.RELEASE_BIT, requeue=True)
         elif not refuse:

@@ -11,6 +11,7 @@ from typing import Final
 
 from leveret.amqp import ClientConnection, Delivery, Method, spec
 from leveret.amqp.frames import encode_method
+from leveret.client.capabilities import Capabilities
 from leveret.client.errors import ClientError, ConnectionLost
 
 MESSAGE_SIZE_MAX: Final = 512 * 1024 * 1024
@@ -41,8 +42,7 @@ class Wire:
         """The maximum number of body bytes in one frame."""
         self.body_size_max = MESSAGE_SIZE_MAX
         """The largest body that the broker is known to accept, in bytes."""
-        self.knows_system_queues = False
-        self.broker_releases = False
+        self.capabilities = Capabilities()
         self.broker_deduplicates = False
         """Whether the broker detects resent messages by their sequence numbers, and drops
         duplicates."""

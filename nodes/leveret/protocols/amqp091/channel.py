@@ -12,6 +12,7 @@ from leveret.amqp import errors, failover, spec
 from leveret.amqp.delivery import encode_get_ok
 from leveret.amqp.events import Ack, Publish
 from leveret.amqp.method import Method
+from leveret.amqp.outcomes import OUTCOME_QUEUE
 from leveret.amqp.owners import OWNER, OWNER_QUEUE, KeyClaim, add_grant
 from leveret.broker.channels.channel import Channel, ReplyWriter
 from leveret.broker.channels.confirms import ConfirmTracker
@@ -21,20 +22,14 @@ from leveret.broker.channels.operations.names import no_queue_error
 from leveret.broker.channels.owner_checks import parse_owner
 from leveret.broker.channels.state import Pipeline
 from leveret.broker.channels.transaction import AckOutcome
-from leveret.broker.channels.unacked import REVOKED_UID
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.direct_reply_to import REPLY_QUEUE
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
 from leveret.broker.stream_arguments import is_stream
-from leveret.task_protocol.failures import (
-    COPY_IS_SAFE,
-    DEAD_LETTER_QUERY,
-    HAS_CONSUMER_TIMEOUT,
-    IS_TAKEN_BACK,
-)
+from leveret.task_protocol.failures import DEAD_LETTER_QUERY
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 
-from . import confirmed_acks, direct_reply_to, queue_declare
+from . import confirmed_acks, direct_reply_to, outcomes, queue_declare
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -128,6 +123,14 @@ class Amqp091Channel(Channel):
                 tags = [(method.delivery_tag, multiple)]
                 if rest := self.ack_handler.settle(tags, outcome, STEP_MESSAGES_MAX):
                     self._continue_later(self.ack_handler.settle_in_steps(rest, outcome))
+            case spec.QueueDeclare() if method.queue == OUTCOME_QUEUE:
+                answer = outcomes.settle(self, method.arguments)
+                if not method.nowait:
+                    self._reply(
+                        spec.QueueDeclareOk(
+                            queue=OUTCOME_QUEUE, message_count=answer, consumer_count=0
+                        )
+                    )
             case spec.BasicQos():
                 if method.prefetch_size:
                     raise errors.not_implemented(f"prefetch_size!=0 ({method.prefetch_size})")
@@ -262,7 +265,7 @@ class Amqp091Channel(Channel):
         if method.queue == confirmed_acks.ACK_QUEUE:
             return await confirmed_acks.confirm_acks(self, method)
         if method.queue == DEAD_LETTER_QUERY:
-            fate, flags = self._describe_delivery(method)
+            fate, flags = outcomes.describe_delivery(self, method.arguments)
             return spec.QueueDeclareOk(queue=method.queue, message_count=fate, consumer_count=flags)
         if method.queue == OWNER_QUEUE:
             return await self._claim_or_release(method)
@@ -282,26 +285,6 @@ class Amqp091Channel(Channel):
                 break
             # The queue was deleted meanwhile, usually because its node was lost. Create it again.
         raise no_queue_error(self, queue.name)
-
-    def _describe_delivery(self, query: spec.QueueDeclare) -> tuple[int, int]:
-        """Return whether a reject would dead-letter (0 no, 1 yes, 2 maybe), and the flags."""
-        tag, services = query.arguments.get("x-delivery-tag"), self.services
-        unacked = self.ack_handler.unacked.get(tag) if isinstance(tag, int) else None
-        queue = None if unacked is None else self.services.catalog.model.queue_by_uid(unacked.uid)
-        features = None if queue is None else services.queue_features(queue)
-        if features is None:
-            return 0, IS_TAKEN_BACK if unacked is not None and unacked.uid == REVOKED_UID else 0
-        limits = features.message_ttl_ms, features.max_length, features.max_length_bytes
-        flags = COPY_IS_SAFE if limits == (None, None, None) else 0
-        if features.consumer_timeout_ms or self.services.consumer_timeout_ms:
-            flags |= HAS_CONSUMER_TIMEOUT
-        if (exchange := features.dead_letter_exchange) is None:
-            return 0, flags
-        if (key := features.dead_letter_routing_key) is None:
-            key = str(query.arguments.get("x-routing-key"))[:255]
-            if key != features.name:
-                flags &= ~COPY_IS_SAFE
-        return 1 if services.route(features.vhost, exchange, key) else 2, flags
 
     async def _claim_or_release(self, method: spec.QueueDeclare) -> Method:
         owner, wait_ms = parse_owner(method.arguments.get(OWNER)), 0

@@ -410,7 +410,7 @@ class Beat:
         self._next_ticks = {}
         await self._wait_until_active()
         log.info("beat has started", extra={"entries": len(self.entries)})
-        deduplicates = transport.connection.guarantee == "exactly once"
+        deduplicates = transport.connection.capabilities.publisher_deduplication
         while True:
             await self._wait_until_active()
             self._entries_changed = trio.Event()

@@ -30,7 +30,7 @@ from leveret.client import (
     PublishRefused,
     Unroutable,
 )
-from leveret.client.outcomes import completed
+from leveret.client.any_client import completed
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, CHORD_STREAM
 from leveret.tasks.endpoint.operations import AnyDeliveries, AnyMessage, Operation, OperationChannel
 from leveret.tasks.endpoint.result_store import delete_key, read_stored

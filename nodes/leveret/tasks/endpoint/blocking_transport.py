@@ -27,10 +27,10 @@ from leveret.client import (
     lowlevel,
 )
 from leveret.client import Queue as DeclaredQueue
+from leveret.client.any_client import run_blocking
 from leveret.client.blocking import Channel, Connection, Deliveries, Message, connect
 from leveret.client.core import stream_keys
 from leveret.client.core.message import BaseMessage
-from leveret.client.outcomes import run_blocking
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.message import RESENT_HEADER
@@ -362,7 +362,7 @@ class BlockingTransport:
         """
         with self._borrow_channel():
             assert self._connection is not None
-            return self._connection.guarantee == "exactly once"
+            return self._connection.capabilities.is_leveret
 
     @property
     def has_stream_index(self) -> bool:

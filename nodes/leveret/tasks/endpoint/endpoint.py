@@ -219,7 +219,7 @@ class Endpoint:
                 self.replies.fail_waiters(error)
 
         result_queue = choose_result_queue(
-            self.conf, supports_result_stream=transport.connection.guarantee == "exactly once"
+            self.conf, supports_result_stream=transport.connection.capabilities.is_leveret
         )
         await transport.consume_results(result_queue, self.take_reply, on_lost)
         if transport.has_stream_index:

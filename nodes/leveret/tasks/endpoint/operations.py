@@ -13,8 +13,8 @@ from typing import TypeAlias, TypeVar
 
 from leveret.amqp.fields import Value
 from leveret.client import Channel, Deliveries, Message, Properties, Queue, blocking, lowlevel
+from leveret.client.any_client import completed
 from leveret.client.loops import current_loop
-from leveret.client.outcomes import completed
 
 T = TypeVar("T")
 Operation: TypeAlias = Callable[["OperationChannel"], Coroutine[object, None, T]]

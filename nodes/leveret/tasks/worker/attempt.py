@@ -76,7 +76,7 @@ class Attempt:
     @property
     def can_release(self) -> bool:
         """Whether the broker takes the message back without counting the delivery."""
-        return self.delivery._settlements.wire.broker_releases
+        return self.delivery.can_release
 
     def withdraw(self) -> None:
         """Cancel the attempt if it still waits, so that another worker gets it."""

@@ -62,7 +62,7 @@ async def postpone(
 
     Return whether that succeeded.
     """
-    if transport.connection.guarantee != "exactly once":
+    if not transport.connection.capabilities.is_leveret:
         return False
     try:
         await republish(transport, request, delivery, delay_s, headers)

@@ -123,7 +123,7 @@ class DirectReplySender:
     async def trace_outcome(self, request: Request, task_outcome: TaskOutcome) -> None:
         """Record a failed task's outcome in a Leveret broker's traces, when no result is stored."""
         channel, connection = self._channel, self._transport.connection
-        if channel is None or connection.guarantee != "exactly once" or connection.blocked:
+        if channel is None or not connection.capabilities.is_leveret or connection.blocked:
             return
         is_error = isinstance(task_outcome.value, BaseException)
         error = (

@@ -11,7 +11,8 @@ from zlib import crc32
 import trio
 
 from leveret.client import ChannelClosed, ClientError, Properties, lowlevel
-from leveret.client.outcomes import describe_failure, is_dead_lettered, keep_failed
+from leveret.client.fallback import is_dead_lettered
+from leveret.client.outcomes import describe_failure, keep_failed
 from leveret.task_protocol import clock
 from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.task_protocol.ids import new_id
@@ -82,6 +83,7 @@ class FailedCallKeeper:
             stays = (
                 delivery is not None
                 and isinstance(refusal, ChannelClosed)
+                and self._connection.capabilities.dead_letter_query
                 and not (is_reported or delivery.is_settled)
                 and not (
                     is_rejected and await is_dead_lettered(self._task_channel, queue, delivery)
@@ -114,7 +116,7 @@ class FailedCallKeeper:
 
     @property
     def _deduplicates(self) -> bool:
-        return self._connection.guarantee == "exactly once"
+        return self._connection.capabilities.publisher_deduplication
 
     def _is_reported(self, request: Request) -> bool:
         """Return whether a result, an error callback or a chord learns of a task's failure."""

@@ -51,7 +51,8 @@ from .held_messages import RequeueMessage
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from leveret.client import Deliveries, Guarantee, Message
+    from leveret.client import Deliveries, Message
+    from leveret.client.capabilities import Capabilities
     from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
@@ -103,11 +104,11 @@ def check_limits(tasks: Iterable[Task[..., Any, Any]]) -> None:
 
 
 def check_broker_supports_limits(
-    tasks: Iterable[Task[..., Any, Any]], guarantee: Guarantee
+    tasks: Iterable[Task[..., Any, Any]], capabilities: Capabilities
 ) -> None:
     """Raise ImproperlyConfigured if a task needs delayed messages but the broker has none."""
     limited = next((task.name for task in tasks if task.cluster_rate_limit), None)
-    if limited is not None and guarantee != "exactly once":
+    if limited is not None and not capabilities.is_leveret:
         raise ImproperlyConfigured(
             f"the task {limited} has a cluster_rate_limit, which needs a Leveret broker. With "
             "other brokers, use rate_limit, which applies to each worker separately"

@@ -259,7 +259,7 @@ class Worker(WorkerState):
             if not self._crash_report.is_published:
                 await publish_crash_report(transport.channel, self._crash_report)
             permits.check_broker_supports_limits(
-                self.app.tasks.values(), transport.connection.guarantee
+                self.app.tasks.values(), transport.connection.capabilities
             )
             await self._check_ordering(transport)
             for work in (

@@ -69,7 +69,7 @@ async def serve_workflows(
     in_thread: runs a function in a thread.
     """
     workflow_list = list(workflows)
-    if workflow_list and transport.connection.guarantee != "exactly once":
+    if workflow_list and not transport.connection.capabilities.is_leveret:
         raise ImproperlyConfigured(
             "workflows need a Leveret broker, but this worker's broker is not Leveret. Set "
             "broker_url to a Leveret node"

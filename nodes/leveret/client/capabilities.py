@@ -1,0 +1,34 @@
+"""What a broker has announced that it can do."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+
+
+@dataclass(frozen=True)
+class Capabilities:
+    """The broker's extensions. Each field has the name under which the broker announces it."""
+
+    confirmed_acks: bool = False
+    dead_letter_query: bool = False
+    direct_reply_to: bool = False
+    outcomes: bool = False
+    publisher_deduplication: bool = False
+    publisher_renumbering: bool = False
+    quick_heartbeats: bool = False
+    release: bool = False
+    stream_keys: bool = False
+    system_queues: bool = False
+
+    @property
+    def is_leveret(self) -> bool:
+        """Whether the broker has what all versions of Leveret have, such as `x-delay`."""
+        return self.publisher_deduplication
+
+
+def read_capabilities(server_properties: Mapping[str, object]) -> Capabilities:
+    """Read connection.start. What depends on the cluster's format is a property of its own."""
+    table = server_properties.get("capabilities")
+    announced = {**server_properties, **(table if isinstance(table, dict) else {})}
+    return Capabilities(*(announced.get(one.name) is True for one in fields(Capabilities)))
