@@ -153,3 +153,21 @@ async def test_four_of_five_nodes_leave_at_once(autojump_clock):
             nursery.cancel_scope.cancel()
 
         assert [1] == [node.id for node in model.nodes()]
+
+
+@pytest.mark.parametrize("exchange", ["", "later"])
+@pytest.mark.parametrize(("negates", "expected"), [(True, -5000), (False, 5000)])
+async def test_a_setting_leaves_the_delay_as_it_was_sent(
+    autojump_clock, exchange, negates, expected
+):
+    node = broker(settings={"amqp.negate_delay": negates})
+    async with node, connect(node.url) as connection, connection.channel() as channel:
+        await channel.declare_queue("q")
+        await channel.declare_exchange(
+            "later", "x-delayed-message", arguments={"x-delayed-type": "direct"}
+        )
+        await channel.bind_queue("q", "later", "q")
+        await channel.publish(b"", "q", exchange=exchange, headers={"x-delay": 5000})
+        await trio.sleep(6)
+
+        assert (await channel.get("q", no_ack=True)).headers["x-delay"] == expected

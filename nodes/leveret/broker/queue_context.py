@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from leveret.actors import tell
 from leveret.catalog.commands import DeleteQueue
-from leveret.catalog.delay_queues import is_needed_by_exchange
+from leveret.catalog.delay_queues import DELAYED_MESSAGE, is_needed_by_exchange
 from leveret.transport import NodeId
 
 from .queues.interfaces import MoveDestination
@@ -116,6 +116,11 @@ class NodeQueueContext:
         ):
             actor_state.features = new
             tell(self._directory.queue_actors[uid], ResumeWork())
+
+    def is_delaying_exchange(self, vhost: str, name: str) -> bool:
+        """Return whether an exchange has the type `x-delayed-message`."""
+        exchange = self._catalog.model.exchange(vhost, name)
+        return exchange is not None and exchange.type == DELAYED_MESSAGE
 
     def message_ttl_ms(self, uid: int) -> int | None:
         """Return a queue's TTL according to this node's catalog."""

@@ -586,6 +586,7 @@ def _build_services(
         if config.origin("storage.durability") == "default"
         and config.storage.durability == "synced"
         else config.storage.durability,
+        negates_delay=config.amqp.negate_delay,
         default_delivery_limit=config.limits.default_delivery_limit,
         trace_bytes=config.tracing.memory_bytes,
         spans=SpanCollector(environment.secure_random_bytes) if config.tracing.otlp_url else None,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -65,6 +66,7 @@ class BrokerServices:
 
     __slots__ = (
         "_durability",
+        "_negates_delay",
         "accepts_confirmed_acks",
         "access",
         "audit",
@@ -122,6 +124,7 @@ class BrokerServices:
         sync_barrier: SyncBarrier | None = None,
         durability: str | None = None,
         default_delivery_limit: int = -1,
+        negates_delay: bool = True,
         trace_bytes: int = 0,
         spans: SpanCollector | None = None,
         spill_store: SpillStore | None = None,
@@ -146,6 +149,7 @@ class BrokerServices:
         self.timers = timers
         self._durability = durability
         self.default_delivery_limit = default_delivery_limit
+        self._negates_delay = negates_delay
         self.clock_corrections = clock_corrections
         clock_corrections.listeners.append(directory.on_clock_step)
         self.now_ms = wall_clock_ms
@@ -243,6 +247,8 @@ class BrokerServices:
             default_delivery_limit=self.default_delivery_limit,
             system_kind=self.system_queues.get(queue.uid),
         )
+        if not self._negates_delay:
+            features = replace(features, negates_delay=False)
         exchange = delaying_exchange(queue)
         return features if exchange is None else as_delay_queue(features, exchange)
 

@@ -101,6 +101,8 @@ class QueueFeatures:
     """Whether dead letters are kept until some queue accepts them."""
     is_delay_queue: bool = False
     """Whether the queue belongs to a delayed-message exchange, which gets its due messages."""
+    negates_delay: bool = True
+    """False if consumers get `x-delay` as it was sent."""
     max_priority: int = 0
     single_active_consumer: bool = False
     tracks_delivery_count: bool = False

@@ -191,6 +191,9 @@ class QueueContext(Protocol):
     def prove_rules(self, uid: int, callback: Callable[[], object]) -> None:
         """Call back, in order, once no committed change of a queue's rules is missing here."""
 
+    def is_delaying_exchange(self, vhost: str, name: str) -> bool:
+        """Return whether an exchange has the type `x-delayed-message`."""
+
     def message_ttl_ms(self, uid: int) -> int | None:
         """Return a queue's TTL according to this node's catalog."""
 

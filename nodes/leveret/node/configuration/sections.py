@@ -356,6 +356,12 @@ class AmqpSection:
         bounds=(0.1, 600),
         at_limit="When the time is up, the node closes the connection.",
     )
+    negate_delay: bool = BOOLEAN(
+        True,
+        "Consumers get the header `x-delay` negated, so that a message isn't delayed again if they"
+        " pass it on. If this setting is false, they get it as it was sent, as in version 1.0.0."
+        " Use the same value on all nodes.",
+    )
     max_message_size_bytes: int = SIZE(
         128 * MIB,
         "The node accepts message bodies up to this size.",

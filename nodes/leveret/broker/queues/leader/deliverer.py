@@ -21,7 +21,7 @@ from leveret.broker.queues.interfaces import removal_durability
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED
-from leveret.broker.queues.replicated.message_attributes import mark_delay_elapsed
+from leveret.broker.queues.replicated.message_attributes import mark_delay_elapsed, restore_delay
 
 from . import order
 from .delivery_sender import read_records
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from leveret.actors import Ref
-    from leveret.broker.queues.interfaces import QueueLog
+    from leveret.broker.queues.interfaces import QueueContext, QueueLog
     from leveret.broker.queues.messages import LeaderEvent
 
     from .consumer import Consumer, Delivery
@@ -56,6 +56,7 @@ class Deliverer:
         read_ahead: ReadAhead,
         *,
         log: QueueLog,
+        context: QueueContext,
         ref: Ref[LeaderEvent],
     ) -> None:
         self._dispatcher, self._messages = dispatcher, dispatcher.messages
@@ -63,6 +64,7 @@ class Deliverer:
         self._sender = sender
         self._read_ahead = read_ahead
         self._log = log
+        self._context = context
         self._ref = ref
         self.fencing_tokens: Iterator[int] = itertools.count(1)
         self.is_advancing_watermark = False
@@ -165,6 +167,7 @@ class Deliverer:
             self._messages.features.tracks_delivery_count
             or self._messages.groups is not None
             or "due" in state.attribute_names
+            or not self._messages.features.negates_delay
             or state.notes
             or self._annotations.recent_notes
         ):
@@ -183,7 +186,10 @@ class Deliverer:
     ) -> None:
         """Add annotations, delivery counts and fencing tokens to `records`."""
         state = self._messages.state
-        if "due" in state.attribute_names:  # A consumer may pass the message on.
+        if not (features := self._messages.features).negates_delay:
+            is_delaying = partial(self._context.is_delaying_exchange, features.vhost)
+            records[:] = [restore_delay(record, is_delaying) for record in records]
+        elif "due" in state.attribute_names:  # A consumer may pass the message on.
             for at, delivery in enumerate(deliveries):
                 if state.attribute("due", delivery.sequence):
                     records[at] = mark_delay_elapsed(records[at])

@@ -129,7 +129,13 @@ class QueueLeader(Leader):
         self.settler = Settler(self.messages, log, context, ref, self.rule_check)
         self.dead_letterer, self._annotations = self.settler.dead_letterer, self.settler.annotations
         self._deliverer = Deliverer(
-            self.dispatcher, self.settler, self._sender, self._read_ahead, log=log, ref=ref
+            self.dispatcher,
+            self.settler,
+            self._sender,
+            self._read_ahead,
+            log=log,
+            context=context,
+            ref=ref,
         )
         # The queue has delivered before, so give the previously active consumer time to reattach.
         if features.single_active_consumer and self._state.delivery_watermark > 1:

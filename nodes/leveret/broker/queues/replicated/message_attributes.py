@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from array import array
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from typing import Final, TypeVar
 
@@ -174,6 +175,26 @@ def may_have_attributes(header: bytes) -> bool:
         bool(present & HEADERS)
         and (DELAY_HEADER_ENCODED in header or GROUP_HEADER_ENCODED in header)
     )
+
+
+def restore_delay(
+    data: bytes | memoryview, is_delaying: Callable[[str], bool]
+) -> bytes | memoryview:
+    """Undo `mark_delay_elapsed` for a message that has waited in its exchange."""
+    record = Record(data)
+    if (
+        DELAY_HEADER_ENCODED in record.header
+        and not record.is_dead_letter
+        and is_delaying(record.exchange)
+    ):
+        with suppress(AmqpError):
+            editor = HeaderEditor(record.header)
+            delay = editor.get(DELAY_HEADER)
+            if isinstance(delay, int) and -DURATION_MAX_MS <= delay < 0:
+                editor[DELAY_HEADER] = -delay
+                if len(header := editor.encode()) <= HEADER_BYTES_MAX:
+                    return record.with_other(header)
+    return data
 
 
 def mark_delay_elapsed(data: bytes | memoryview) -> bytes:
