@@ -10,7 +10,7 @@ import inspect
 import logging
 import traceback
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
@@ -23,7 +23,6 @@ from leveret.amqp.outcomes import (
     ORIGIN_QUEUE_HEADER,
     ROUTING_KEY_HEADER,
 )
-from leveret.task_protocol import clock
 from leveret.task_protocol.failures import FAILURE_HEADER
 
 from . import fallback, outcomes
@@ -213,7 +212,8 @@ class BaseConsumer(Generic[C, H]):
 
     def _statistics(self) -> ConsumerStatistics:
         with self._lock:
-            self._count_due_retries()
+            with suppress(RuntimeError):  # Other threads can't read trio's clock.
+                self._count_due_retries()
             return ConsumerStatistics(
                 received=self._received,
                 succeeded=self._succeeded,
@@ -225,12 +225,12 @@ class BaseConsumer(Generic[C, H]):
             )
 
     def _count_due_retries(self) -> None:
-        now_s = clock.now().timestamp()
-        while self._due_times and self._due_times[0] <= now_s:
+        while self._due_times and self._due_times[0] <= self._now_s():
             heapq.heappop(self._due_times)
             self._retried += 1
 
-    def _start_run(self, channel: AnyChannel) -> None:
+    def _start_run(self, channel: AnyChannel, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
         self._publish = fallback.publish_beside(self._connection, self._second_channel)
         self._held = fallback.HeldRetries(channel, self._queue, self._held_max, self._publish)
 
@@ -244,6 +244,8 @@ class BaseConsumer(Generic[C, H]):
         """Return a message's value. A retry also gets its first route, and headers that name it."""
         headers = message.properties.headers
         if headers and ATTEMPTS_HEADER in headers:
+            with self._lock:
+                self._count_due_retries()
             fallback.restore_route(self._queue, message)
             if ROUTING_KEY_HEADER not in headers:
                 message._properties = _with_headers(message, {})
@@ -357,7 +359,7 @@ class BaseConsumer(Generic[C, H]):
             else:
                 return None
         attempt = Attempt(failures, self._handler_name, outcomes.error_summary(error))
-        due_s = clock.now().timestamp() + delay_s
+        due_s = self._now_s() + delay_s
         if message in self._unconfirmed:
             delay_s = _UNKEPT_DELAY_MIN_S
         elif await outcomes.retry(channel, message, delay_s, attempt):

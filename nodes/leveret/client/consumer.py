@@ -79,7 +79,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
         self._connection._consumers[ended] = self.stop, self._drain_timeout_s
         try:
             async with self._connection.channel() as channel, self._second_connection():
-                self._start_run(channel)
+                self._start_run(channel, channel._loop.now)
                 try:
                     failure = await self._consume_and_drain(channel)
                 finally:

@@ -84,7 +84,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
             self._lock = self._connection._lock  # only now, because a fork replaces it
             self._second_lock = threading.Lock()
             self._second: Channel | None = None
-            self._start_run(channel)
+            self._start_run(channel, time.monotonic)
             self._exits.callback(self._end_run)
             run_blocking(self._ensure_dead_letter_queue(channel))
             jobs: SimpleQueue[_Job | None] = SimpleQueue()

@@ -53,15 +53,17 @@ def settle(channel: ChannelState, arguments: Table) -> Answer:
             return Answer.DECLINED
         acks.settle([(tag, False)], "ack")
         return Answer.SETTLED
-    held = unacked.consumer.number, [unacked.sequence]
+    consumer, held = unacked.consumer.number, [unacked.sequence]
     attempt = request.attempts, request.name[:255], request.error[:500]
     match request.outcome:
         case "retry":
-            acks.settle_with(tag, protocol.Retry(*held, request.delay, *attempt, request.eta))
+            acks.settle_with(
+                tag, protocol.Retry(consumer, held, request.delay, *attempt, request.eta)
+            )
         case "replaced":
-            acks.settle_with(tag, protocol.Replaced(*held, *attempt))
+            acks.settle_with(tag, protocol.Replaced(consumer, held, *attempt))
         case "expired":
-            acks.settle_with(tag, protocol.Expire(*held))
+            acks.settle_with(tag, protocol.Expire(consumer, held))
         case "failed":
             return _fail(channel, unacked, request)
     return Answer.SETTLED

@@ -1,0 +1,172 @@
+"""Retries and failures give the same results by request and by the fallback, in virtual time."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from json import loads
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from leveret.amqp.outcomes import OUTCOME_QUEUE, Answer
+from leveret.client import ChannelClosed, Consumer, Properties, Retry, connect
+from leveret.protocols.amqp091.handshake import CAPABILITIES
+from leveret.task_protocol.failures import failed_queue_name
+from leveret.testing.disk import MemoryDisk
+from leveret.transport.formats import NEWEST_FORMAT, Format
+from tests.support.http_api import managed
+
+JSON = Properties(content_type="application/json")
+DEAD_LETTERS = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
+
+
+@pytest.fixture(params=["current", "held format", "1.1.0", "like RabbitMQ"])
+def any_broker(request, monkeypatch):
+    if request.param == "held format":
+        monkeypatch.setattr(Format, "OUTCOMES", NEWEST_FORMAT + 1)
+    elif request.param != "current":
+        monkeypatch.setitem(CAPABILITIES, "outcomes", False)
+        monkeypatch.setitem(CAPABILITIES, "dead_letter_query", request.param == "1.1.0")
+
+
+@pytest.fixture
+async def here(autojump_clock):
+    async with managed() as running:
+        yield running
+
+
+@pytest.fixture
+async def channel(here):
+    async with connect(here.cluster.url) as connection, connection.channel() as opened:
+        yield opened
+
+
+async def restricted_url(here, write=""):
+    await here.api.call("PUT", "/api/users/billing", {"password": "billing", "tags": ""})
+    rights = {"configure": "", "write": write, "read": ".*"}
+    await here.api.call("PUT", "/api/permissions/%2F/billing", rights)
+    return here.cluster.url.replace("guest:guest", "billing:billing")
+
+
+@asynccontextmanager
+async def consuming(url, handler, **options):
+    async with connect(url) as connection, trio.open_nursery() as nursery:
+        consumer = Consumer(connection, "q", handler, **options)
+        nursery.start_soon(consumer.run)
+        yield consumer
+        consumer.stop()
+
+
+async def count(channel, queue):
+    return (await channel.declare_queue(queue, passive=True)).message_count
+
+
+async def request_outcome(channel, message, outcome, **fields):
+    arguments = {"x-" + name.replace("_", "-"): value for name, value in fields.items()}
+    arguments = {"x-delivery-tag": message.delivery_tag, "x-outcome": outcome, **arguments}
+    reply = await channel.declare_queue(OUTCOME_QUEUE, passive=True, arguments=arguments)
+    return reply.message_count
+
+
+async def test_a_retry_has_its_first_exchange_and_routing_key(any_broker, here, channel):
+    async def handle(_, message):
+        attempts = message.headers.get("x-leveret-attempts", 0)
+        seen.append((message.exchange, message.routing_key, attempts))
+        if attempts < 2:
+            raise ConnectionError
+
+    seen = []
+    await channel.declare_queue("q")
+    await channel.bind_queue("q", "amq.topic", "order.*")
+    await channel.publish(b"", "order.placed", exchange="amq.topic")
+    async with consuming(here.cluster.url, handle, held_max=0) as consumer:
+        await trio.sleep(0.5)
+        assert consumer.statistics().held == 1
+        await trio.sleep(5)
+
+    assert seen == [("amq.topic", "order.placed", attempts) for attempts in range(3)]
+    assert consumer.statistics().retried == 2
+
+
+async def test_bad_messages_stop_no_consumer_during_an_alarm(any_broker, here, channel):
+    async def handle(number, message):
+        if number == 1 and not message.headers:
+            raise ConnectionError
+        handled.append(number)
+
+    handled = []
+    await channel.declare_queue("q")
+    for body in [b"{"] * 3 + [b"%d" % number for number in range(20)]:
+        await channel.publish(body, "q", properties=JSON)
+    with patch.object(MemoryDisk, "free_bytes", return_value=0) as free_bytes:
+        await trio.sleep(2)
+        async with consuming(here.cluster.url, handle, concurrency=1, held_max=2):
+            await trio.sleep(10)
+            assert sorted(handled) == list(range(20))
+            free_bytes.return_value = 1 << 40
+            await trio.sleep(20)
+
+    assert (await count(channel, "q"), await count(channel, failed_queue_name("q"))) == (0, 3)
+
+
+@pytest.mark.parametrize("write", ["", ".*"])
+async def test_a_restricted_consumer_reaches_its_dead_letter_queue(
+    any_broker, here, channel, write
+):
+    async def handle(value, message):
+        raise ConnectionError
+
+    await channel.declare_queue("dead")
+    await channel.declare_queue("q", arguments=DEAD_LETTERS)
+    await channel.publish(b"", "q")
+    async with consuming(await restricted_url(here, write), handle, retry=Retry(2)) as consumer:
+        await trio.sleep(10)
+
+    assert (consumer.statistics().failed, await count(channel, "dead")) == (2, 1)
+
+
+async def test_a_reader_cannot_write_to_another_queue_by_failing(here, channel):
+    for queue in "q", "payments":
+        await channel.declare_queue(queue)
+    await channel.publish(b"", "q")
+    async with connect(await restricted_url(here)) as connection, connection.channel() as reader:
+        message = await reader.get("q")
+        answer = await request_outcome(reader, message, "failed", keep_in="payments")
+
+    assert answer == Answer.DECLINED
+    assert (await count(channel, "q"), await count(channel, "payments")) == (1, 0)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "fields"),
+    [
+        ("other", {}),
+        ("retry", {"delay": -1}),
+        ("retry", {"delay": 2**62}),
+        ("retry", {"attempts": "1"}),
+        ("retry", {"eta": "soon"}),
+        ("retry", {"error": "\udcff"}),
+        ("retry", {"delivery_tag": 9}),
+        ("failed", {"headers": []}),
+    ],
+)
+async def test_an_invalid_request_is_refused_and_loses_nothing(channel, outcome, fields):
+    await channel.declare_queue("q")
+    await channel.publish(b"", "q")
+    with pytest.raises(ChannelClosed, match="PRECONDITION_FAILED"):
+        await request_outcome(channel, await channel.get("q"), outcome, **fields)
+
+    assert await count(channel, "q") == 1
+
+
+async def test_the_log_tells_a_handler_how_to_get_bytes(here, channel, caplog):
+    async def handle(body, message):
+        loads(body)
+
+    await channel.declare_queue("q")
+    await channel.publish(b"{}", "q", properties=Properties(content_type="application/ld+json"))
+    async with consuming(here.cluster.url, handle):
+        await trio.sleep(3)
+
+    assert caplog.text.count("annotate its first parameter with `bytes`") == 1
