@@ -89,13 +89,17 @@ async def test_a_retry_has_its_first_exchange_and_routing_key(any_broker, here, 
     assert consumer.statistics().retried == 2
 
 
-async def test_bad_messages_stop_no_consumer_during_an_alarm(any_broker, here, channel):
+async def test_bad_messages_stop_no_consumer_during_an_alarm(
+    any_broker, here, channel, leveret_drops
+):
     async def handle(number, message):
         if number == 1 and not message.headers:
             raise ConnectionError
         handled.append(number)
 
     handled = []
+    if not CAPABILITIES["dead_letter_query"]:  # It is kept, and rejected just in case.
+        leveret_drops.expect("rejected", "q")
     await channel.declare_queue("q")
     for body in [b"{"] * 3 + [b"%d" % number for number in range(20)]:
         await channel.publish(body, "q", properties=JSON)

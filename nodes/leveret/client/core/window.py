@@ -210,6 +210,10 @@ class ConfirmWindow:
         """
         self._number_unsent()
         unconfirmed = self._unconfirmed
+        # These need no placeholder, which the broker may refuse again and again.
+        while unconfirmed and unconfirmed[0].is_done:
+            unconfirmed.popleft()
+            self._first_sequence += 1
         if not keep_sequence_numbers:
             self._first_sequence += len(unconfirmed)
             self._unconfirmed = unconfirmed = deque(
