@@ -237,7 +237,7 @@ def test_tasks_use_no_private_name_of_the_client() -> None:
     )
     also_in_tasks = {"_parents", "_source", "_task", "_unread", "_waiting"}
     forbidden = {one for tree in client.values() for one in private_names(tree)} - also_in_tasks
-    tolerated = {"attempt.py", "activation.py", "writer.py"}
+    tolerated = {"activation.py", "writer.py"}
 
     assert [] == [
         f"{name(path)}:{node.lineno}: {node.attr}"

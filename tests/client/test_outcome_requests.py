@@ -9,10 +9,10 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from leveret.amqp.outcomes import OUTCOME_QUEUE, Answer
 from leveret.client import ChannelClosed, Consumer, Properties, Retry, connect
 from leveret.protocols.amqp091.handshake import CAPABILITIES
 from leveret.task_protocol.failures import failed_queue_name
+from leveret.task_protocol.outcomes import OUTCOME_QUEUE, Answer
 from leveret.testing.disk import MemoryDisk
 from leveret.transport.formats import NEWEST_FORMAT, Format
 from tests.support.http_api import managed

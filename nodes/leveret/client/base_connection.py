@@ -6,8 +6,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from leveret.amqp.owners import OWNERS_PROPERTY
-
 from .address import Address, ConnectionTarget
 from .capabilities import Capabilities
 from .core.connection import ConnectionCore, State
@@ -121,7 +119,7 @@ class BaseConnection:
     @property
     def supports_owners(self) -> bool:
         """Whether the broker knew owners and claims when this connection was opened."""
-        return self._core.server_properties.get(OWNERS_PROPERTY) is True
+        return self.capabilities.owners
 
     @property
     def addresses(self) -> list[str]:

@@ -16,14 +16,14 @@ from random import Random
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from leveret.amqp import Properties
-from leveret.amqp.outcomes import (
+from leveret.task_protocol.failures import FAILURE_HEADER
+from leveret.task_protocol.outcomes import (
     ATTEMPTS_HEADER,
     ERROR_HEADER,
     EXCHANGE_HEADER,
     ORIGIN_QUEUE_HEADER,
     ROUTING_KEY_HEADER,
 )
-from leveret.task_protocol.failures import FAILURE_HEADER
 
 from . import fallback, outcomes
 from .any_client import AnyChannel, completed

@@ -14,6 +14,7 @@ class Capabilities:
     dead_letter_query: bool = False
     direct_reply_to: bool = False
     outcomes: bool = False
+    owners: bool = False
     publisher_deduplication: bool = False
     publisher_renumbering: bool = False
     quick_heartbeats: bool = False

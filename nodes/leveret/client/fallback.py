@@ -14,13 +14,6 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from leveret.amqp.delivery import encode_route
 from leveret.amqp.errors import AmqpError
-from leveret.amqp.outcomes import (
-    EXCHANGE_HEADER,
-    MOVED_HEADER,
-    ROUTING_KEY_HEADER,
-    DeadLetter,
-    headers_for_copy,
-)
 from leveret.task_protocol.failures import (
     COPY_IS_SAFE,
     DEAD_LETTER_QUERY,
@@ -28,6 +21,13 @@ from leveret.task_protocol.failures import (
     FAILED_QUEUE_PREFIX,
     HAS_CONSUMER_TIMEOUT,
     IS_TAKEN_BACK,
+)
+from leveret.task_protocol.outcomes import (
+    EXCHANGE_HEADER,
+    MOVED_HEADER,
+    ROUTING_KEY_HEADER,
+    DeadLetter,
+    headers_for_copy,
 )
 
 from .any_client import AnyChannel, AnyConnection, completed, own_channel

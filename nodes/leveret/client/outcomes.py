@@ -15,10 +15,10 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from leveret.amqp import Properties
-from leveret.amqp import outcomes as wire
-from leveret.amqp.outcomes import Answer, DeadLetter, OutcomeRequest
 from leveret.task_protocol import clock
+from leveret.task_protocol import outcomes as wire
 from leveret.task_protocol.failures import FAILURE_HEADER, TEMPORARY_QUEUES, failed_queue_name
+from leveret.task_protocol.outcomes import Answer, DeadLetter, OutcomeRequest
 
 from . import fallback
 from .any_client import AnyChannel, AnyConnection, completed
@@ -87,13 +87,15 @@ async def retry(
     Return False if the broker can't do that. The caller then still holds the message.
     """
     delay_ms = math.ceil(min(max(0, delay_s * 1000), wire.DELAY_MAX_MS))
-    request = OutcomeRequest(message.delivery_tag, "retry", *_fields(attempt), delay=delay_ms)
-    return await _send(channel, message, request) == Answer.SETTLED
+    request = OutcomeRequest(
+        message.delivery_tag, "retry", *_within_limits(attempt), delay=delay_ms
+    )
+    return await _request_outcome(channel, message, request) == Answer.SETTLED
 
 
 def ack_as_retried(message: BaseMessage, attempt: Attempt) -> bool:
     """Like `Message.ack`, for a message whose retry the caller has stored as another message."""
-    request = OutcomeRequest(message.delivery_tag, "replaced", *_fields(attempt))
+    request = OutcomeRequest(message.delivery_tag, "replaced", *_within_limits(attempt))
     return outcome_requests.send_or_ack(message, request)
 
 
@@ -156,18 +158,18 @@ async def fail_into(
     request = OutcomeRequest(
         message.delivery_tag,
         "failed",
-        *_fields(attempt),
+        *_within_limits(attempt),
         keep_in=keep_in[0] if keep_in else "",
         headers=dict(properties.headers or {}) if keep_in else {},
         dead_letter=dead_letter,
         exchange=message.exchange,
         routing_key=fallback.stored_routing_key(queue, message),
     )
-    answer = await _send(channel, message, request)
+    answer = await _request_outcome(channel, message, request)
     if answer == Answer.NO_QUEUE:
         with suppress(AccessRefused):
             await fallback.declare_for_copies(connection, request.keep_in)
-            answer = await _send(channel, message, request)
+            answer = await _request_outcome(channel, message, request)
     if answer != Answer.SETTLED:
         await fallback.fail(
             channel,
@@ -209,14 +211,16 @@ def _with_failure(original: Properties, failure: str) -> Properties:
     return properties
 
 
-def _fields(attempt: Attempt | None) -> Attempt:
+def _within_limits(attempt: Attempt | None) -> Attempt:
     """Return an attempt within the limits of a request, which would close the channel."""
     failures, *texts = attempt or Attempt(0)
     name, error, eta = (error_text(one)[: wire.TEXT_LENGTH_MAX] for one in texts)
     return Attempt(min(max(failures, 0), wire.ATTEMPTS_MAX), name, error, eta)
 
 
-async def _send(channel: AnyChannel, message: BaseMessage, request: OutcomeRequest) -> Answer:
+async def _request_outcome(
+    channel: AnyChannel, message: BaseMessage, request: OutcomeRequest
+) -> Answer:
     """Return the broker's answer. A delivery that is lost needs no outcome, and so is settled."""
     with message._settlements.wire.lock:
         call = outcome_requests.send(channel._core, message, request)

@@ -1,11 +1,11 @@
-"""Sends the requests of `leveret.amqp.outcomes`, and tracks what they settle."""
+"""Sends the requests of `leveret.task_protocol.outcomes`, and tracks what they settle."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from leveret.amqp import spec
-from leveret.amqp.outcomes import OUTCOME_QUEUE, Answer, OutcomeRequest
+from leveret.task_protocol.outcomes import OUTCOME_QUEUE, Answer, OutcomeRequest
 
 from .pending_calls import MethodCall
 

@@ -12,7 +12,6 @@ from leveret.amqp import errors, failover, spec
 from leveret.amqp.delivery import encode_get_ok
 from leveret.amqp.events import Ack, Publish
 from leveret.amqp.method import Method
-from leveret.amqp.outcomes import OUTCOME_QUEUE
 from leveret.amqp.owners import OWNER, OWNER_QUEUE, KeyClaim, add_grant
 from leveret.broker.channels.channel import Channel, ReplyWriter
 from leveret.broker.channels.confirms import ConfirmTracker
@@ -28,6 +27,7 @@ from leveret.broker.publishing.publisher_sequence import parse_publisher_sequenc
 from leveret.broker.stream_arguments import is_stream
 from leveret.task_protocol.failures import DEAD_LETTER_QUERY
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
+from leveret.task_protocol.outcomes import OUTCOME_QUEUE
 
 from . import confirmed_acks, direct_reply_to, outcomes, queue_declare
 

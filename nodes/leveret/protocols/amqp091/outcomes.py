@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from leveret.amqp import errors, outcomes
+from leveret.amqp import errors
 from leveret.amqp.fields import encode_table
-from leveret.amqp.outcomes import Answer, OutcomeRequest
 from leveret.broker.channels.notifications import send_to_queue
 from leveret.broker.channels.unacked import REVOKED_UID
 from leveret.broker.queues import protocol
+from leveret.task_protocol import outcomes
 from leveret.task_protocol.failures import COPY_IS_SAFE, HAS_CONSUMER_TIMEOUT, IS_TAKEN_BACK
+from leveret.task_protocol.outcomes import Answer, OutcomeRequest
 from leveret.transport import Format
 
 if TYPE_CHECKING:
@@ -35,8 +36,9 @@ def settle(channel: ChannelState, arguments: Table) -> Answer:
     Raises:
         AmqpError: 406 for invalid arguments, or an unknown delivery tag.
     """
+    fields = {name.removeprefix("x-").replace("-", "_"): one for name, one in arguments.items()}
     try:
-        request = msgspec.convert(arguments, OutcomeRequest)
+        request = msgspec.convert(fields, OutcomeRequest)
         (request.name + request.error + request.keep_in).encode()  # Links carry only UTF-8.
     except ValueError as error:
         text = f"invalid arg for queue '{outcomes.OUTCOME_QUEUE}': {error}"
@@ -79,7 +81,7 @@ def _fail(channel: ChannelState, unacked: UnackedMessage, request: OutcomeReques
         return Answer.SETTLED
     fate = _NO_EXCHANGE
     if request.dead_letter != "never":
-        fate = _dead_letter_fate(channel, features, request.routing_key)
+        fate = _dead_letter_fate(channel, features, request.routing_key[:255])
     keeps = request.keep_in and not (fate == _ROUTED and request.dead_letter == "instead")
     if keeps:
         try:  # The consumer chooses the copy's queue and headers, as if it published it.

@@ -5,10 +5,10 @@ Spec: docs/reference/amqp.md, "Outcomes".
 
 from __future__ import annotations
 
+import re
+from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Annotated, Any, Final, Literal
-
-import msgspec
+from typing import Any, Final, Literal
 
 OUTCOME_QUEUE: Final = "amq.leveret.outcome"
 """The pseudo-queue that a consumer declares, with an `OutcomeRequest` as the arguments."""
@@ -34,30 +34,41 @@ _DELIVERY_HEADERS: Final = frozenset(
 
 DeadLetter = Literal["instead", "also", "never"]
 """Whether a failed message goes to its queue's dead-letter exchange, rather than being kept."""
-_Text = Annotated[str, msgspec.Meta(max_length=TEXT_LENGTH_MAX)]
-_Name = Annotated[str, msgspec.Meta(max_length=255)]
+_ETA: Final = re.compile(r"[-+:.0-9TZ]{0,64}")
 
 
-class OutcomeRequest(msgspec.Struct, rename=lambda name: "x-" + name.replace("_", "-")):
+@dataclass
+class OutcomeRequest:
     """The arguments of the request. The fields from `keep_in` on belong to "failed"."""
 
     delivery_tag: int
     outcome: Literal["retry", "replaced", "expired", "failed"]
-    attempts: Annotated[int, msgspec.Meta(ge=0, le=ATTEMPTS_MAX)] = 0
-    name: _Text = ""
-    error: _Text = ""
-    eta: Annotated[str, msgspec.Meta(pattern=r"\A[-+:.0-9TZ]{0,64}\Z")] = ""
-    delay: Annotated[int, msgspec.Meta(ge=0, le=DELAY_MAX_MS)] = 0
-    keep_in: _Name = ""
-    headers: dict[str, Any] = {}
+    attempts: int = 0
+    name: str = ""
+    error: str = ""
+    eta: str = ""
+    delay: int = 0
+    keep_in: str = ""
+    headers: dict[str, Any] = field(default_factory=dict)
     dead_letter: DeadLetter = "instead"
-    exchange: _Name = ""
-    routing_key: _Name = ""
+    exchange: str = ""
+    routing_key: str = ""
+
+    def __post_init__(self) -> None:
+        """Raise ValueError if a value is out of range."""
+        checks = {
+            "x-attempts": 0 <= self.attempts <= ATTEMPTS_MAX,
+            "x-delay": 0 <= self.delay <= DELAY_MAX_MS,
+            "x-eta": _ETA.fullmatch(self.eta),
+        }
+        for name, value in self.to_arguments().items():
+            is_too_long = isinstance(value, str) and len(value) > TEXT_LENGTH_MAX
+            if is_too_long or not checks.get(name, True):
+                raise ValueError(f"'{name}' is out of range")
 
     def to_arguments(self) -> dict[str, Any]:
         """Return the table for queue.declare."""
-        values = zip(self.__struct_encode_fields__, msgspec.structs.astuple(self), strict=True)
-        return {name: value for name, value in values if value}
+        return {"x-" + name.replace("_", "-"): value for name, value in vars(self).items() if value}
 
 
 class Answer(IntEnum):
