@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Final, TypeVar
 import trio
 
 from chaos.model.observations import Delivery, Message, Observations, Violation, require
+from chaos.model.steps import REQUESTS, RETRY_DELAY_MS
 from chaos.simulation.world import AMQP_PORT, MQTT_PORT, STOMP_PORT, STREAM_PORT
 from leveret.amqp import (
     Ack,
@@ -26,6 +27,7 @@ from leveret.amqp import (
     Properties,
     spec,
 )
+from leveret.amqp.outcomes import OUTCOME_QUEUE
 from leveret.protocols.amqp10 import performatives as p
 from leveret.protocols.amqp10.codec import encode_frame
 from leveret.protocols.amqp10.management import MANAGEMENT_ADDRESS
@@ -251,6 +253,16 @@ class AmqpClient(Client):
     def encode_answer(self, tag: int, outcome: str, *, multiple: bool = False) -> bytes:
         if outcome == "ack":
             return self.encode(spec.BasicAck(delivery_tag=tag, multiple=multiple))
+        if outcome in REQUESTS:
+            table: dict[str, Any] = {"x-delivery-tag": tag, "x-outcome": outcome}
+            if outcome == "failed":
+                table |= {"x-keep-in": "moved", "x-dead-letter": "never"}
+                table["x-headers"] = {"outcome": outcome}
+            else:  # The number of attempts only has to rise.
+                table |= {"x-delay": RETRY_DELAY_MS, "x-attempts": now_ms()}
+            return self.encode(
+                spec.QueueDeclare(queue=OUTCOME_QUEUE, passive=True, nowait=True, arguments=table)
+            )
         if outcome.endswith("release"):
             kind = spec.BasicReject if outcome == "release" else spec.BasicNack
             return self.encode(kind(delivery_tag=tag | spec.RELEASE_BIT, requeue=True))
@@ -306,7 +318,7 @@ class AmqpClient(Client):
             headers = {"x-delivery-count": 0, **headers}
             return self._record(event.body, headers, method.delivery_tag, method.redelivered)
         reason = "moved" if self.name == "moved" else headers["x-last-death-reason"]
-        self._seen.dead_letters[int(event.body), reason].append(now_ms())
+        self._seen.dead_letters[int(event.body), headers.get("outcome", reason)].append(now_ms())
         return self.encode_answer(method.delivery_tag, "ack")
 
 

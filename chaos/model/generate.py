@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from chaos.model.clients import CLIENTS, MQTT_PREFETCH_MAX
 from chaos.model.observations import Message, Settings
 from chaos.model.steps import (
+    REQUESTS,
     Consume,
     Fault,
     Get,
@@ -199,6 +200,7 @@ class _Generator:
             colours, priorities = ["", "red", "red", "blue"], [0]
             self._fields["colour"] = colours
         outcomes: Any = ["ack", *self._some(("reject", "requeue", "requeue"), 0.6)]
+        uses_requests = self._seed % 3 == 0
 
         def consume() -> Step:
             prefetch, via = rng.choice((0, 0, 1, 3, 20)), rng.choice(self._protocols)
@@ -210,6 +212,8 @@ class _Generator:
             elif via == "mqtt":
                 prefetch, priority, answers = prefetch or MQTT_PREFETCH_MAX, 0, ("ack",)
                 no_ack &= is_race  # With QoS 0, the node frees the prefetch at an unknown time.
+            elif via == "amqp" and uses_requests:
+                answers += ("failed", "retry")
             step = Consume(name, prefetch, priority, no_ack, via, self._node(), colour=colour)
             think_ms = rng.choice((0, 0, 3, 30, 700))
             return replace(step, answers=answers[::-1], think_ms=think_ms) if is_race else step
@@ -220,6 +224,8 @@ class _Generator:
             name, outcome = rng.choice([*names, "get"]), rng.choice(outcomes)
             if outcome == "requeue" and self._seed % 2:
                 outcome = rng.choice(("requeue", "release", "release", "marked_release"))
+            if uses_requests and rng.random() < 0.7:
+                outcome = rng.choice(("retry", "retry", *REQUESTS))
             return Settle(name, outcome, which, in_transaction, then_get=rng.random() < 0.3)
 
         def policy() -> Step:

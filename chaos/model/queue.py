@@ -24,6 +24,7 @@ from chaos.model.observations import (
     merge_settings,
     require,
 )
+from chaos.model.steps import RETRY_DELAY_MS
 
 GROUP_HEADER: Final = "x-message-group"
 ACK_GRACE_MS: Final = 500
@@ -89,7 +90,7 @@ class QueueModel:
         """Whether the dead-letter queue is "open", "full" or "missing"."""
         self.stuck: list[tuple[Message, str]] = []
         """The dead letters that wait for their target, each with its reason."""
-        self.received_count = 0
+        self.received_count = self._retry_count = 0
         self.removed, self.forwarded = Counter[str](), Counter[str]()
         """By reason, how many messages have left, and how many of those another queue took."""
         self.is_paused = False
@@ -98,6 +99,8 @@ class QueueModel:
         self._has_seen_group_header = False
         self._header_limit = math.inf
         self._delivered: set[Message] = set()
+        self._retried: set[Message] = set()
+        self._has_had_due_retry = False
         self._burst: set[Message] = set()
         self._stuck_before: set[Message] = set()
         self._uncovered: set[str] = set()
@@ -214,7 +217,7 @@ class QueueModel:
         self._uncovered.clear()
         self._expire()
         while self._drops_head and self._exceeds_limit(self._counted()):
-            head = next(one for one in self.ready() if not self._is_retry(one.message))
+            head = next(one for one in self.ready() if self._needs_room(one.message))
             self._remove(head, "maxlen")
 
     def _expire(self) -> None:
@@ -235,7 +238,13 @@ class QueueModel:
         """Return the messages that count toward the length limit."""
         messages = (entry.message for entry in self.waiting if not entry.is_delayed)
         kept = [message for message, _ in self.stuck if not self._drops_head]
-        return [message for message in messages if not self._is_retry(message)] + kept
+        return [message for message in messages if self._needs_room(message)] + kept
+
+    def _needs_room(self, message: Message) -> bool:
+        return not (self._is_retry(message) or message in self._retried)
+
+    def _holds_up_group(self, entry: Entry) -> bool:
+        return bool(entry.return_count or entry.message.is_retry or entry.message in self._retried)
 
     def _exceeds_limit(self, messages: Sequence[Message]) -> bool:
         count_max: float = self.settings.get("max-length", math.inf)
@@ -331,9 +340,7 @@ class QueueModel:
             busy.update(
                 self._group(one.message)
                 for one in self.waiting
-                if one.is_delayed
-                and one.due_ms > self.now_ms
-                and (one.return_count or one.message.is_retry)
+                if one.is_delayed and one.due_ms > self.now_ms and self._holds_up_group(one)
             )
         free = [
             entry
@@ -429,17 +436,41 @@ class QueueModel:
             require(self._try_delivery(getter, allowed), f"get returned {got}, not {[*allowed]}")
         self._serve()
 
-    def ack(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
+    def ack(self, consumer: Consumer, entries: Sequence[Entry], why: str = "acknowledged") -> None:
         for entry in entries:
             del consumer.held[entry]
-        self.removed["acknowledged"] += len(entries)
+        self.removed[why] += len(entries)
         self._serve()
 
-    def reject(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
+    def reject(self, consumer: Consumer, entries: Sequence[Entry], why: str = "rejected") -> None:
         for entry in entries:
-            self._dead_letter(entry.message, "rejected")
+            self._dead_letter(entry.message, why)
             del consumer.held[entry]
         self._serve()
+
+    def retry(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
+        """Delay messages. From now on, neither a time to live nor a length limit removes them."""
+        for entry in entries:
+            del consumer.held[entry]
+            entry.due_ms, entry.is_delayed = self.now_ms + RETRY_DELAY_MS, True
+            entry.expires_ms = math.inf
+            self.waiting.append(entry)
+            self._retried.add(entry.message)
+        self._retry_count += len(entries)
+        self._serve()
+
+    def replaced(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
+        self._retry_count += len(entries)
+        self.ack(consumer, entries, "retried")
+
+    def expired(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
+        self.reject(consumer, entries, "expired")
+
+    def failed(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
+        for entry in entries:
+            self._require_forwarded(entry.message, "failed")
+        self.forwarded["failed"] += len(entries)
+        self.ack(consumer, entries, "failed")
 
     def requeue(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
         self._take_back(consumer, entries, "returned")
@@ -553,6 +584,12 @@ class QueueModel:
         due = [entry for entry in self.waiting if entry.is_delayed and entry.due_ms <= now_ms]
         if len({entry.due_ms for entry in due}) > 1:
             raise Undecidable
+        if self._retried.intersection(entry.message for entry in due):
+            is_consumed = any(one.is_subscribed for one in self.consumers.values())
+            is_busy = is_consumed and self.ready() and not self._consumers_with_room()
+            if due[1:] or (is_busy and self._has_had_due_retry):
+                raise Undecidable  # Retries take turns with the other messages.
+            self._has_had_due_retry = True
         if len(due) > 1:
             self._require_known_drops([entry.message for entry in due])
         for position, entry in enumerate(sorted(due, key=lambda one: one.position), 1):
@@ -574,12 +611,14 @@ class QueueModel:
         states["unacknowledged"] = sum(len(one.held) for one in self.consumers.values())
         states["dead_letters"] = len(self.stuck)
         unforwarded = self.removed - self.forwarded
+        del unforwarded["retried"]
         expected = {
             "received": self.received_count,
             "present": states.total(),
             "present_by_state": +states,
             "removed": +self.removed,
             "forwarded": +self.forwarded,
+            "retries": self._retry_count,
             "dropped": {why: n for why, n in unforwarded.items() if "acknowledged" not in why},
         }
         for name, value in expected.items():
@@ -605,7 +644,7 @@ class QueueModel:
             one
             for one in self.waiting
             if self._group(one.message) == group
-            and (not one.is_delayed or (is_ordered and (one.return_count or one.message.is_retry)))
+            and (not one.is_delayed or (is_ordered and self._holds_up_group(one)))
         ]
         self._discard(entries, reported, "purged")
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from chaos.model.observations import CLOCK_TOLERANCE_MS, Delivery, Message, Settings, require
 from chaos.model.queue import GROUP_HEADER
+from chaos.model.steps import RETRY_DELAY_MS
 
 IN_FLIGHT_MS: Final = 300
 """An event can affect the messages and answers that were sent this long before or after it."""
@@ -148,7 +149,8 @@ class RaceModel:
     def _check_deaths(self, life: Life) -> None:
         name = f"message {life.message.id}"
         for at_ms, reason in life.deaths:
-            require(reason in {*self._reasons(life), "moved"}, f"{name} died as {reason!r}")
+            kept = {"failed"} & {one.answer for one in life.attempts}
+            require(reason in {*self._reasons(life), "moved", *kept}, f"{name} died as {reason!r}")
             if reason == "expired":
                 earliest_ms = life.sent_ms + life.message.delay_ms + self._ttl_ms(life)
                 require(at_ms >= earliest_ms - CLOCK_TOLERANCE_MS, f"{name} expired too early")
@@ -189,6 +191,8 @@ class RaceModel:
             is_flagged = again.is_redelivered is not False
             require(is_flagged or self._may_be_copied(life), f"{name} came again without the flag")
             is_returned = earlier.answer == "requeue" and earlier.ended_ms <= again.at_ms
+            if earlier.answer == "retry":
+                is_returned = earlier.ended_ms + RETRY_DELAY_MS - CLOCK_TOLERANCE_MS <= again.at_ms
             require(
                 is_returned or self._may_be_unheard(earlier) or self._may_be_copied(life),
                 f"{name} came again for no reason: {life}",
@@ -200,6 +204,7 @@ class RaceModel:
             counted = sum(
                 not self._is_near(changes_ms, one.delivery.at_ms, one.ended_ms)
                 for one in life.attempts[:-1]
+                if one.answer != "retry"
             )
             require(counted <= self.arguments["delivery-limit"], f"{name} came beyond its limit")
 
@@ -241,7 +246,7 @@ class RaceModel:
         require(is_even and forwarded <= removed, f"the balance doesn't add up: {balance}")
         counts = removed - forwarded
         for reason, count in forwarded.items():
-            if reason == "moved" or not self._is_cyclic:  # Otherwise, it has come back.
+            if reason in {"moved", "failed"} or not self._is_cyclic:  # Otherwise, it has come back.
                 counts[f"forwarded as {reason}"] = count
         if not self._is_cyclic:
             counts[BOTH_FULL] = balance["lost_dead_letters"].get("refused", 0)

@@ -11,8 +11,9 @@ from msgspec.structs import asdict, replace
 from chaos.model.clients import CLIENTS, QUEUE, Amqp10Client, AmqpClient, MqttClient, now_ms
 from chaos.model.observations import Message, Undecidable, require
 from chaos.model.queue import Consumer, QueueModel
-from chaos.model.run import DEAD_LETTER_QUEUE, FAULT_S, Run
+from chaos.model.run import DEAD_LETTER_QUEUE, FAULT_S, MOVED_QUEUE, Run
 from chaos.model.steps import (
+    REQUESTS,
     SMALL_STEP,
     Consume,
     Fault,
@@ -54,6 +55,8 @@ class QueueRun(Run):
     async def _take_step(self, step: Step) -> None:
         model = self._model
         await self._collect(DEAD_LETTER_QUEUE)
+        if isinstance(step, Settle) and step.outcome == "failed":
+            await self._collect(MOVED_QUEUE)
         await self._pass_time(step.duration_ms if isinstance(step, Wait) else 0)
         model.now_ms = now_ms()
         match step:
@@ -209,22 +212,25 @@ class QueueRun(Run):
 
     async def _settle(self, step: Settle, consumer: Consumer) -> None:
         model, client, entries = self._model, self._clients[step.name], list(consumer.held)
-        is_release = step.outcome.endswith("release")
-        is_multiple = step.which is None and isinstance(client, AmqpClient) and not is_release
+        is_extension = step.outcome.endswith("release") or step.outcome in REQUESTS
+        is_multiple = step.which is None and isinstance(client, AmqpClient) and not is_extension
         if not is_multiple:
             entries = [entries[(step.which or 0) % len(entries)]]
         tag = max(client.tags[entry.message.id] for entry in entries)
         outcome, gets = "ack" if isinstance(client, MqttClient) else step.outcome, False
-        if is_release and not isinstance(client, AmqpClient | MqttClient):
+        if is_extension and not isinstance(client, AmqpClient | MqttClient):
             outcome = "requeue"
         if isinstance(client, AmqpClient):
+            if outcome in REQUESTS and (step.in_transaction or client.is_transactional):
+                outcome = "requeue"
+            is_slow = outcome in {"reject", *REQUESTS}
             data = client.encode_answer(tag, outcome, multiple=is_multiple)
             if step.in_transaction and not client.is_transactional:
                 client.is_transactional = True
                 await client.call(spec.TxSelect(), spec.TxSelectOk)
             if client.is_transactional:
                 await client.call(spec.TxCommit(), spec.TxCommitOk, after=data)
-            elif gets := step.then_get and self._is_alone(consumer) and step.outcome != "reject":
+            elif gets := step.then_get and self._is_alone(consumer) and not is_slow:
                 await client.call(spec.BasicGet(queue=QUEUE), Method, after=data)
             else:
                 await client.write(data)

@@ -13,6 +13,9 @@ from chaos.model.observations import Message, Settings
 
 SMALL_STEP: Final = 7
 """How many messages the broker handles at a time if a script `has_small_steps`."""
+REQUESTS: Final = ("retry", "replaced", "expired", "failed")
+"""The outcomes that a client of AMQP 0-9-1 sends as a request, outside transactions."""
+RETRY_DELAY_MS: Final = 1_630
 
 
 class Step(msgspec.Struct, frozen=True, repr_omit_defaults=True):
@@ -83,12 +86,23 @@ class Get(Step, frozen=True):
 class Settle(Step, frozen=True):
     """Answer one of a consumer's messages, or all of them if `which` is None.
 
-    outcome: a release is for one message. In other protocols than AMQP 0-9-1, it is a requeue.
+    outcome: those after "requeue" are for one message. Where the client has no such outcome, it
+        requeues.
     then_get: call `basic.get` in the same write.
     """
 
     name: str
-    outcome: Literal["ack", "reject", "requeue", "release", "marked_release"] = "ack"
+    outcome: Literal[
+        "ack",
+        "reject",
+        "requeue",
+        "release",
+        "marked_release",
+        "retry",
+        "replaced",
+        "expired",
+        "failed",
+    ] = "ack"
     which: int | None = None
     in_transaction: bool = False
     then_get: bool = False

@@ -803,6 +803,14 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         simulator="model",
         needs="message-ttl",
     ),
+    "retry-not-delayed": Mutation(
+        "a retry is due at once",
+        SourceEdit(
+            _REPLICATED_PACKAGE + "machine:ShardMachine._retry", "origin[2] + delay_ms", "origin[2]"
+        ),
+        simulator="model",
+        needs="retry",
+    ),
     "tombstones-hidden": Mutation(
         "the watchers of a key get no tombstones",
         SourceEdit(

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 import trio
 
-from leveret.client import Channel, Connection, PublishRefused, connect
+from leveret.client import Channel, Connection, PublishRefused, connect, outcomes
 from leveret.task_protocol.histories import records
 from leveret.testing.disk import MemoryDisk
 from tests.support.http_api import Managed, managed
@@ -73,6 +73,34 @@ async def running() -> AsyncIterator[Site]:
     ):
         yield Site(here, connection, channel, nursery)
         nursery.cancel_scope.cancel()
+
+
+async def test_endless_retries_are_listed_until_they_succeed(autojump_clock) -> None:
+    is_down = True
+
+    async def consume(name: str) -> None:
+        async with site.connection.channel() as channel:
+            async for message in channel.consume(name):
+                failures = outcomes.attempt_count(message)
+                if not is_down or (failures and message.body != b"bad"):
+                    await message.ack()
+                else:
+                    attempt = outcomes.Attempt(failures + 1, "charge", "OSError: card 1234")
+                    await outcomes.retry(channel, message, 10 if name == "down" else 3, attempt)
+
+    async with running() as site:
+        for name in "down", "one bad", "flaky":
+            await site.queue(name, every_s=0 if name == "down" else 10)
+            await site.channel.publish(b"" if name == "flaky" else b"bad", name)
+            site.nursery.start_soon(consume, name)
+
+        assert not await site.problems(50)
+        found = await site.problems(25)
+        assert found.keys() == {("endless_retries", "down"), ("endless_retries", "one bad")}
+        assert found["endless_retries", "down"].endswith(" times, last because of OSError.")
+        is_down = False
+        await trio.sleep(70)
+        assert not await site.problems(5)
 
 
 async def test_unfinished_work_is_listed_with_its_cause(autojump_clock) -> None:

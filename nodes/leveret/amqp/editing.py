@@ -104,6 +104,14 @@ class HeaderEditor:
         if self._encoded_headers is not None:
             self._encoded_headers.pop(name, None)
 
+    def replace_headers(self, table: bytes) -> None:
+        """Replace all headers with those of an encoded table."""
+        self._encoded_headers = split_table(table)
+
+    def make_persistent(self) -> None:
+        """Set the delivery mode to 2."""
+        self._encoded_properties["delivery_mode"] = b"\x02"
+
     def discard_property(self, name: str) -> None:
         """Remove a property other than the headers, if it is present."""
         self._encoded_properties.pop(name, None)

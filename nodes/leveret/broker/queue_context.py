@@ -22,7 +22,10 @@ from .routing.message_views import headers_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
+    from leveret.actors import Ref
+
     from .clients.services import BrokerServices
+    from .publishing.batch import PublishBatch
     from .queues.dead_letters import DeadLetter, DeadLetterReason
     from .queues.features import QueueFeatures
     from .queues.interfaces import Selector
@@ -154,6 +157,11 @@ class NodeQueueContext:
                     seen.add(queue.uid)
                     path.append((self._services.queue_features(queue), key))
         return False
+
+    def queue_named(self, vhost: str, name: str) -> Ref[PublishBatch] | None:
+        """Return the actor of a queue, or None if there is no such queue."""
+        queue = self._catalog.model.queue(vhost, name)
+        return None if queue is None else self._directory.queue(queue.uid)
 
     def move_destination(self, source: int, uid: int) -> MoveDestination | None:
         """Return queue `uid` as the destination for messages moved from queue `source`.

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from .features import QueueFeatures
     from .leases import DeliveryLease, LapseBarrier
     from .messages import LocalConsumer
-    from .protocol import LinkMessage
+    from .protocol import LeaderOutcome, LinkMessage
     from .replicated.chunks import AllowedUserId
     from .replicated.state import Location, QueueState
 
@@ -39,6 +39,8 @@ UNREACHABLE: Final = "unreachable"
 """The reply to a command whose outcome is unknown.
 
 This happens when the link to the node that stores a transient queue breaks."""
+RECENT_OUTCOMES_MAX: Final = 500
+"""How many outcomes a node repeats to a new leader. An older one may cause a redelivery."""
 RECENT_SEQUENCES_MAX: Final = 4_000
 """The maximum number of recent rejections, and of no-ack deliveries, that a node remembers.
 
@@ -232,6 +234,9 @@ class QueueContext(Protocol):
     def exchange(self, vhost: str, name: str) -> Ref[PublishBatch] | None:
         """Return the actor of an exchange, or None if there is no such exchange."""
 
+    def queue_named(self, vhost: str, name: str) -> Ref[PublishBatch] | None:
+        """Return the actor of a queue, or None if there is no such queue."""
+
     def park_dead_letter(self, vhost: str, letter: DeadLetter) -> bool:
         """Store an unroutable dead letter in the parking queue. Return False if it isn't stored.
 
@@ -347,6 +352,8 @@ class QueueActorState:
         """The messages that local consumers rejected most recently.
 
         They are reported to a new leader, which dead-letters any that are still in the queue."""
+        self.recent_outcomes: deque[LeaderOutcome] | None = None
+        """The same for the other outcomes that only the leader can carry out."""
         self.recently_auto_acked: deque[int] | None = None
         """The messages that a remote leader most recently delivered to local no-ack consumers.
 
@@ -363,6 +370,13 @@ class QueueActorState:
         """Remember rejected messages for the next leader."""
         self.recently_rejected = self.recently_rejected or deque(maxlen=RECENT_SEQUENCES_MAX)
         self.recently_rejected += sequences
+
+    def record_outcome(self, outcome: LeaderOutcome, state: QueueState | None) -> None:
+        """Remember an outcome for the next leader, and forget those of removed messages."""
+        recent = self.recent_outcomes = self.recent_outcomes or deque(maxlen=RECENT_OUTCOMES_MAX)
+        while state is not None and recent and max(recent[0].sequences) < state.first_sequence:
+            recent.popleft()
+        recent.append(outcome)
 
     def record_auto_acked(self, sequences: Iterable[int]) -> None:
         """Remember no-ack deliveries, in case the leader fails before settling them."""

@@ -393,6 +393,11 @@ ToLeader = (
     | RecoveryReported
 )
 
+LeaderOutcome = Retry | Expire | Fail
+"""The outcomes that the leader carries out."""
+NO_CONSUMER: Final = -1
+"""Marks a `LeaderOutcome` that a node repeats to a new leader, like `RecentlyRejected`."""
+
 ListsSequences = ReleaseSettled | StreamCredit | Reject | Annotate | SeenByClient
 """Messages whose `sequences` may have to be split over several messages."""
 

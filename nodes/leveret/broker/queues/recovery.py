@@ -17,6 +17,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from leveret.actors import tell
 from leveret.transport import Format
 from leveret.transport.timing import SILENT_REPORT_TIMEOUT_S
@@ -167,7 +169,9 @@ def sort_requests_for_new_leader(requests: Iterable[RequestFromNode]) -> Iterato
             ]
         if isinstance(message, _READ_REQUEST_TYPES):
             reads.append(request)
-        elif isinstance(message, protocol.RecentlyRejected):
+        elif isinstance(message, protocol.RecentlyRejected) or (
+            isinstance(message, protocol.LeaderOutcome) and message.consumer == protocol.NO_CONSUMER
+        ):
             rejected.append(request)
         else:
             yield request
@@ -233,6 +237,8 @@ class RecoveryReporter:
             return
         if actor_state.recently_rejected:
             send_to_leader(protocol.RecentlyRejected(list(actor_state.recently_rejected)))
+        for outcome in reversed(actor_state.recent_outcomes or ()):  # A message's last one counts.
+            send_to_leader(replace(outcome, consumer=protocol.NO_CONSUMER))
         send_to_leader(protocol.RecoveryReported(self.pending_requests.pop(leader)))
 
     def _on_flushed(self, report_request: tuple[int, int]) -> None:

@@ -590,6 +590,11 @@ async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) ->
             found.append(_build_family(family, name, description, rows, (*QUEUE_LABELS, label)))
             await trio.lowlevel.checkpoint()
         rows = [
+            (at, one.balance.retries) for at, one in reports if one.balance and one.balance.retries
+        ]
+        name, description = "leveret_queue_retries", "Attempts that ended in a retry"
+        found.append(_build_family(CounterMetricFamily, name, description, rows, QUEUE_LABELS))
+        rows = [
             ((*key, outcome), getattr(routing.balance, outcome))
             for key, routing in call.context.directory.routing_states.items()
             if not vhosts or routing.vhost in vhosts

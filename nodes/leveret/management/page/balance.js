@@ -22,11 +22,12 @@ function part(name, colour, counts) {
 }
 
 export function QueueBalance({ queue: { vhost, name, balance } }) {
-  const { removed: { unrecorded, ...removed }, forwarded, dropped } = balance;
+  const { removed: { unrecorded, retried, ...removed }, forwarded, dropped } = balance;
   const finished = Object.entries(removed).filter(([reason]) => !forwarded[reason] && !dropped[reason]);
-  return html`<${Balance} received=${balance.received} vhost=${vhost} filter=${{ queue: name }} parts=${[
+  return html`<${Balance} received=${balance.received} retries=${balance.retries} vhost=${vhost} filter=${{ queue: name }} parts=${[
     part("still here", "--second", balance.present_by_state),
     part("finished", "--first", Object.fromEntries(finished)),
+    ["replaced by a retry", "--quiet", retried],
     part("taken by another queue", "--third", forwarded),
     part("dropped", "--bad", dropped),
     ["removed before reasons were recorded", "--quiet", unrecorded],
@@ -37,13 +38,14 @@ export const ExchangeBalance = ({ exchange: { vhost, name, balance } }) =>
   html`<${Balance} received=${balance.received} vhost=${vhost} filter=${{ queue: "", exchange: name }}
     parts=${[["routed", "--first", balance.routed], ["returned", "--third", balance.returned], ["dropped", "--bad", balance.dropped]]} />`;
 
-function Balance({ received, parts, vhost, filter }) {
+function Balance({ received, retries, parts, vhost, filter }) {
   if (!received) return null;
   const shown = parts.filter(([, , count]) => count);
   return html`<section class="balance"><h2>Where did the ${pluralize(received, "message")} go?</h2>
     <div class="shares" aria-hidden="true">${shown.map(([name, colour, count]) => html`<span key=${name} style=${{ flexGrow: count, background: `var(${colour})` }} />`)}</div>
     <ul>${shown.map(([name, colour, count, details]) => html`<li key=${name} style=${{ borderColor: `var(${colour})` }}>
       <strong>${formatNumber(count)} ${name}</strong> <div class="quiet">${details}</div></li>`)}</ul>
+    ${retries > 0 && html`<p class="quiet">${pluralize(retries, "attempt")} ended in a retry.</p>`}
     ${shown.some(([name]) => name === "dropped") && html`<${Drops} apiPath=${`/drops${encodePath(vhost)}?${new URLSearchParams(filter)}`} />`}
   </section>`;
 }

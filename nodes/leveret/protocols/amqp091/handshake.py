@@ -49,6 +49,7 @@ CAPABILITIES: Final[dict[str, Value]] = {
     "confirmed_acks": True,
     "release": True,
     "dead_letter_query": True,
+    "outcomes": True,
     QUICK_HEARTBEATS: True,
 }
 

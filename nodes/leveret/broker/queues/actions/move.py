@@ -12,19 +12,17 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.actors import tell
 from leveret.amqp.delivery import Record
 from leveret.amqp.properties import Properties
-from leveret.broker.publishing.batch import PublishBatch
-from leveret.broker.publishing.publisher_sequence import PublisherSequence
 from leveret.broker.queues.group_headers import turns_groups_on
 from leveret.broker.queues.messages import QueueGone
+from leveret.broker.queues.move_batch import MoveBatch
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.message_attributes import (
     mark_delay_elapsed,
-    may_have_attributes,
     read_attributes,
 )
 from leveret.broker.queues.replicated.ranges import to_ranges
@@ -42,8 +40,6 @@ from .original_route import with_original_route
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from leveret.actors import Ref
-    from leveret.broker.publishing.batch import ConnectionMessage
     from leveret.broker.queues.interfaces import MoveDestination
     from leveret.broker.queues.leader.queue_leader import QueueLeader
     from leveret.broker.queues.replicated.state import Location
@@ -161,52 +157,6 @@ class MoveMessages(LeaderAction[MoveResult]):
             self.fail(NotLeader())  # The caller tries again, because ready messages may follow.
         else:
             self.reply(MoveResult(0, is_full=False))
-
-
-class MoveBatch(PublishBatch):
-    """A batch of messages that are being moved to a queue with a different log.
-
-    On completion, it reports how many of them the destination has stored.
-    """
-
-    is_queue_move = True
-
-    def __init__(
-        self,
-        source: int,
-        label: str,
-        first: int,
-        records: list[bytes],
-        on_complete: Callable[[MoveBatch], None],
-    ) -> None:
-        """Create a batch whose messages are numbered from `first` for deduplication."""
-        super().__init__(
-            connection=cast("Ref[ConnectionMessage]", _CompletionTarget(on_complete)),
-            exchange="",
-            routing_key="",
-            first_confirm=1,
-            # The space avoids clashes: a client's publisher ID can't contain one.
-            publisher_sequence=PublisherSequence(f"move {source} {label}".rstrip(), first - 1),
-        )
-        self.records = records
-        self.size_bytes = sum(map(len, records))
-        self.has_attributes = any(may_have_attributes(Record(record).header) for record in records)
-        self.pending_queue_count = 1
-        self.needs_verification = self.is_forwarded = True
-
-    def on_queue_deleted(self) -> None:
-        """Report that nothing was stored, so that the source keeps the messages."""
-        self.on_queue_done(accepted=0)
-
-
-class _CompletionTarget:
-    """Receives a completed `MoveBatch`, in place of a connection's actor."""
-
-    def __init__(self, on_complete: Callable[[MoveBatch], None]) -> None:
-        self._on_complete = on_complete
-
-    def tell(self, batch: MoveBatch) -> None:
-        self._on_complete(batch)
 
 
 class _MoveTask:

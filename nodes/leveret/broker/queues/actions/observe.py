@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from leveret.broker.queues.leader.queue_leader import QueueLeader
+from leveret.broker.queues.leader.retry_streaks import RetryStreak
 from leveret.broker.queues.leader.stream_leader import StreamLeader
 
 from .action import LeaderAction
@@ -38,6 +39,7 @@ class QueueObservation(NamedTuple):
     """When a client last called basic.get, or 0."""
     dead_letters: int = 0
     """The dead letters that wait, because no queue has accepted them."""
+    endless_retries: tuple[RetryStreak, ...] = ()
 
 
 def observe(leader: QueueLeader) -> QueueObservation:
@@ -66,6 +68,7 @@ def observe(leader: QueueLeader) -> QueueObservation:
         requeues=leader.requeue_sample.highest_count(state),
         polled_ms=leader.date_of(leader.polled_ms),
         dead_letters=leader.dead_letterer.waiting_count,
+        endless_retries=() if leader.outcomes is None else leader.outcomes.endless_retries(),
     )
 
 

@@ -9,10 +9,11 @@ from __future__ import annotations
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
-from leveret.amqp.delivery import Record
+from leveret.amqp.delivery import Record, with_header
 from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long, decode_value, join_table, split_table
+from leveret.amqp.outcomes import ATTEMPTS_HEADER
 from leveret.broker.queues.replicated import machine
 from leveret.transport import Format
 
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from leveret.broker.queues.interfaces import QueueContext, QueueLog
-    from leveret.broker.queues.replicated.state import QueueState, Range
+    from leveret.broker.queues.replicated.state import QueueState, Range, RetryState
 
 DELIVERY_COUNT_OFFSET_HEADER: Final = "x-amqp-1.0-count-offset"
 """The header that holds the difference between the two kinds of delivery count.
@@ -85,10 +86,12 @@ class MessageAnnotations:
         *,
         is_dead_letter: bool = False,
     ) -> bytes | memoryview:
-        """Return a stored message with its annotations merged in, if they fit.
+        """Return a stored message with its attempts and annotations merged in, if they fit.
 
         is_dead_letter: the message is being dead-lettered, and so gets no `x-delivery-count`.
         """
+        if state.retries and (retry := state.retries.get(sequence)) and retry.attempts:
+            data = _with_attempts(data, retry)
         note = self.recent_notes.get(sequence) or state.notes.get(sequence)
         if note is None:
             return data
@@ -108,3 +111,16 @@ class MessageAnnotations:
             edited[DELIVERY_COUNT_OFFSET_HEADER] = Long(offset)
         header = edited.encode()
         return record.with_other(header) if len(header) <= HEADER_BYTES_MAX else data
+
+
+def _with_attempts(data: bytes | memoryview, retry: RetryState) -> bytes | memoryview:
+    if not retry.eta:
+        return with_header(data, ATTEMPTS_HEADER, Long(retry.attempts))
+    record = Record(data)
+    try:
+        edited = HeaderEditor(record.header)
+    except AmqpError:
+        return data
+    edited["retries"], edited["eta"] = retry
+    header = edited.encode()
+    return record.with_other(header) if len(header) <= HEADER_BYTES_MAX else data

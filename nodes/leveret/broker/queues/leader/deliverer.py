@@ -169,6 +169,7 @@ class Deliverer:
             or "due" in state.attribute_names
             or not self._messages.features.negates_delay
             or state.notes
+            or state.retries
             or self._annotations.recent_notes
         ):
             stored = sum(map(len, records))
@@ -193,7 +194,7 @@ class Deliverer:
             for at, delivery in enumerate(deliveries):
                 if state.attribute("due", delivery.sequence):
                     records[at] = mark_delay_elapsed(records[at])
-        if state.notes or self._annotations.recent_notes:
+        if state.notes or state.retries or self._annotations.recent_notes:
             merged = partial(self._annotations.merge_into, state)
             records[:] = list(map(merged, map(_sequence_of, deliveries), records))
         if self._messages.features.tracks_delivery_count:

@@ -25,7 +25,7 @@ class Overflow:
         self._messages, state = messages, messages.state
         self._limited_until = state.next_sequence
         """The messages from this number on have arrived since the length limit was applied."""
-        if state.first_sequence >= state.delivery_watermark and "due" not in state.attribute_names:
+        if state.first_sequence >= state.delivery_watermark and not state.may_have_delays:
             # No message has returned or become due, so any excess is a burst that had no leader.
             self._limited_until = max(state.first_sequence, state.next_sequence - BURST_MAX)
         self.has_more_excess = False
@@ -45,7 +45,8 @@ class Overflow:
         retries = messages.ready_retries()
         count = -math.inf if count_max is None else messages.ready_count - len(retries) - count_max
         size = -math.inf if bytes_max is None else messages.ready_bytes - bytes_max
-        size -= sum(messages.state.attribute("body", one) for one in retries)
+        if size > 0:
+            size -= sum(messages.state.attribute("body", one) for one in retries)
         arrived = range(self._limited_until, messages.state.next_sequence)
         self._limited_until, self.has_more_excess = arrived.stop, False
         if count <= 0 and size <= 0:

@@ -9,6 +9,7 @@ groups      lets message groups take turns, within their limits
 dispatch    chooses the consumer for each ready message
 deliverer   reads the messages and sends them
 settler     drops, dead-letters and purges messages
+outcomes    retries, expires and keeps messages for their consumers
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from .deliverer import Deliverer
 from .dispatch import Dispatcher
 from .incremental import IncrementalWork, StepPacer
 from .limits import BURST_MAX, BodySizeMeasurer
+from .outcomes import OutcomeHandler
 from .overflow import Overflow
 from .read_ahead import ReadAhead
 from .requeue_sample import RequeueSample
@@ -102,6 +104,7 @@ class QueueLeader(Leader):
         "is_running_action",
         "lag",
         "messages",
+        "outcomes",
         "polled_ms",
         "requeue_sample",
         "settler",
@@ -128,6 +131,8 @@ class QueueLeader(Leader):
         skipped."""
         self.settler = Settler(self.messages, log, context, ref, self.rule_check)
         self.dead_letterer, self._annotations = self.settler.dead_letterer, self.settler.annotations
+        self.outcomes: OutcomeHandler | None = None
+        """Created for the first outcome."""
         self._deliverer = Deliverer(
             self.dispatcher,
             self.settler,
@@ -200,6 +205,8 @@ class QueueLeader(Leader):
         """Stop leading. Report what was never delivered, and where the consumers are."""
         actor_state.orphaned_dead_letters += self.dead_letterer.in_flight
         self._state.unseen_removals = None
+        if self.outcomes is not None:
+            self.outcomes.is_stopped = True
         return [
             *super().stop(actor_state),
             protocol.UndeliveredFrom(self.term, self.messages.ready.first_undelivered),
@@ -238,6 +245,7 @@ class QueueLeader(Leader):
         """Whether the queue has no consumers, pending work or timers."""
         has_work = self.is_running_action or self.is_busy or self.messages.has_attributes
         has_work = has_work or bool(self.rule_check.actions)
+        has_work = has_work or bool(self.outcomes and self.outcomes.pending_count)
         return not (has_work or self.dispatcher.consumers or self._features.has_idle_expiry)
 
     @property
@@ -394,6 +402,10 @@ class QueueLeader(Leader):
             messages.timers.start_new_timers(now_ms, is_behind=is_behind)
             if not self.is_busy:
                 self._expire(now_ms)
+            if messages.timers.due_retries:
+                is_full = self.subscribed_count > 0 and not self.dispatcher.idle_credit(1)
+                if messages.release_due_retries(are_consumers_busy=is_full):
+                    self.schedule_flush()
             if messages.timers.needs_due_watermark:
                 self._deliverer.set_due_watermark()
         if self._state.intake or (features.drops_head and self.dead_letterer.waiting_count):
@@ -688,6 +700,8 @@ class QueueLeader(Leader):
                 self.incremental_work.run(seen.update, message.sequences)
             case protocol.Reject() if consumer:
                 self.incremental_work.run(partial(self.settler.reject, consumer), message.sequences)
+            case protocol.Retry() | protocol.Replaced() | protocol.Expire() | protocol.Fail():
+                self._handle_outcome(node, consumer, message)
             case protocol.RecentlyRejected():
                 self.incremental_work.run(self.settler.reject_ready, message.sequences)
             case protocol.Annotate():
@@ -730,6 +744,23 @@ class QueueLeader(Leader):
                 self.auto_deleter.last_used_ms = self._log.now_ms()
                 purge = partial(self._purge, node, message)
                 self._call_after_submitted(partial(self._call_when_returned, purge))
+
+    def _handle_outcome(
+        self,
+        node: int,
+        consumer: Consumer | None,
+        outcome: protocol.Outcome,
+    ) -> None:
+        handler = self.outcomes = self.outcomes or OutcomeHandler(
+            self.messages, self.settler, log=self._log, context=self._context, ref=self._ref
+        )
+        if isinstance(outcome, protocol.Replaced):  # Its node submits the removal, as for an ack.
+            handler.streaks.record(self._state, outcome, self._context.now_ms())
+            self.release_acked(node, outcome.sequences)
+        elif consumer is not None:
+            self.incremental_work.run(partial(handler.handle, consumer, outcome), outcome.sequences)
+        elif outcome.consumer == protocol.NO_CONSUMER:
+            self.incremental_work.run(partial(handler.handle_repeated, outcome), outcome.sequences)
 
     def _is_needed_for_submitted(self, consumer: Consumer) -> bool:
         """Return whether a count has left out messages that only this consumer has room for."""

@@ -7,8 +7,9 @@ messages are pruned, so the memory follows the messages that are in the queue.
 from __future__ import annotations
 
 import math
+from collections import OrderedDict
 from heapq import heappop, heappush
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
 
 from leveret.transport import Format
@@ -16,7 +17,7 @@ from leveret.transport import Format
 from .heaps import RANK_SHIFT, SEQUENCE_MASK, in_order, prune
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Collection, Iterable, Iterator
     from collections.abc import Set as AbstractSet
 
     from leveret.broker.queues.replicated.state import QueueState
@@ -35,10 +36,12 @@ class MessageTimers:
         "_cluster_format",
         "_delayed",
         "_delays",
+        "_due_retries",
         "_expiries",
         "_new_expiries",
         "_new_since_ms",
         "delayed",
+        "due_retries",
         "is_overdue",
         "state",
     )
@@ -48,7 +51,10 @@ class MessageTimers:
         self._cluster_format = cluster_format
         self._delayed: set[int] = set()
         self.delayed: Final[AbstractSet[int]] = self._delayed
-        """The delayed messages that aren't due yet."""
+        """The messages that aren't due yet, and `due_retries`."""
+        self._due_retries: OrderedDict[int, None] = OrderedDict()
+        self.due_retries: Final[Collection[int]] = self._due_retries
+        """The retries that are due, but stay delayed until their turn, in that order."""
         self._delays: list[int] = []
         self._expiries: list[int] = []
         self._new_expiries: list[int] = []
@@ -69,8 +75,11 @@ class MessageTimers:
         heappush(self._delays, due_ms << RANK_SHIFT | sequence)
 
     def cancel_delay(self, sequence: int) -> None:
-        """Let a delayed message never become due."""
+        """Stop delaying a message."""
         self._delayed.remove(sequence)
+        self._due_retries.pop(sequence, None)
+        if not self._delayed:
+            self._delays.clear()
 
     def expire(self, deadlines: Iterable[tuple[int, int]], first_new: float) -> None:
         """Start expiry timers, each given by a sequence number and a time.
@@ -110,14 +119,21 @@ class MessageTimers:
                 return
             sequence = heappop(heap) & SEQUENCE_MASK
             if not self.state.is_live(sequence):
-                self._delayed.discard(sequence)
-            elif heap is expiries:
+                continue
+            if heap is expiries:
                 # A provisional deadline may have been postponed or cleared since.
                 if (deadline_ms := self.state.attribute("deadline", sequence)) > now_ms:
                     heappush(expiries, deadline_ms << RANK_SHIFT | sequence)
                 elif deadline_ms:
                     yield sequence, True
-            elif sequence in self._delayed and self.state.attribute("due", sequence) <= now_ms:
+            elif sequence not in self._delayed:
+                continue
+            # An earlier leader's command may have postponed it since.
+            elif (due_ms := self.state.attribute("due", sequence)) > now_ms:
+                heappush(delays, due_ms << RANK_SHIFT | sequence)
+            elif sequence in self.state.retries:
+                self._due_retries[sequence] = None
+            else:
                 self._delayed.remove(sequence)
                 yield sequence, False
         self.is_overdue = True
@@ -133,12 +149,15 @@ class MessageTimers:
             if (sequence := entry & SEQUENCE_MASK) in self._delayed
             and entry >> RANK_SHIFT == self.state.attribute("due", sequence)
         )
-        return list(dict.fromkeys(islice(waiting, min(count, len(self._delayed)))))
+        first = islice(chain(self._due_retries, waiting), min(count, len(self._delayed)))
+        return list(dict.fromkeys(first))
 
     def on_settled(self, removed: range) -> None:
         """Forget messages that the log has removed."""
         if self._delayed:
             self._delayed.difference_update(removed)
+        for sequence in self._due_retries.keys() & removed if self._due_retries else ():
+            del self._due_retries[sequence]
         if self._delays:
             prune(self._delays, len(self._delayed), self._delayed.__contains__)
         if self._expiries:
@@ -147,6 +166,8 @@ class MessageTimers:
     def check_invariants(self, expiring: Iterable[int]) -> None:
         """Raise `AssertionError` if a delayed message, or one of `expiring`, has no timer."""
         missing = self._delayed - {timer & SEQUENCE_MASK for timer in self._delays}
+        missing = {*filter(self.state.is_live, missing)} - self._due_retries.keys()
+        assert self._due_retries.keys() <= self._delayed, "a due retry isn't delayed"
         assert not missing, f"the delayed messages {missing} have no timer"
         missing = {*expiring} - {one & SEQUENCE_MASK for one in self._expiries + self._new_expiries}
         assert not missing, f"{missing} have a deadline, but no timer"

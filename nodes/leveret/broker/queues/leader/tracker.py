@@ -6,7 +6,7 @@ queue's actor, each live message is in exactly one `MessageState`, as `check_inv
 | From                  | To         | Method                                        |
 |-----------------------|------------|-----------------------------------------------|
 | ready                 | delayed    | `scan_new_messages`                           |
-| delayed               | ready      | `fire_timers`                                 |
+| delayed               | ready      | `fire_timers`, `release_due_retries`          |
 | ready                 | held       | `assign`, `assign_fresh_batch`, `claim_held`  |
 | ready                 | removing   | `mark_removing`                               |
 | ready, delayed        | withdrawn  | `withdraw`                                    |
@@ -28,7 +28,7 @@ from __future__ import annotations
 import math
 import weakref
 from enum import Enum, auto
-from itertools import chain
+from itertools import chain, islice
 from typing import TYPE_CHECKING
 
 from leveret.actors.pacing import STEP_MESSAGES_MAX
@@ -57,7 +57,7 @@ class MessageState(Enum):
     READY = auto()
     """It may be delivered (see `ready`)."""
     DELAYED = auto()
-    """It waits for its due time (see `timers`)."""
+    """It waits for its due time (see `timers`). A retry then also waits for its turn."""
     HELD = auto()
     """A consumer has it, in one of its prefetch slots."""
     ACKED = auto()
@@ -116,6 +116,11 @@ class MessageTracker:
         self._withdrawn: set[int] = set()
         self._removing: dict[Range, Sequence[Range]] = {}
         """The ranges of each pending command, by the first one."""
+        self._new_attempts: set[int] = set()
+        """The delayed retries that won't be flagged as redelivered."""
+        self._ready_retries: set[int] = set()
+        self._deliveries_before_retries = 0
+        """How many more deliveries it takes until the due retries have their next turn."""
         self._without_expiry_timer: set[int] = set()
         """The messages that need an expiry timer if they come back."""
         self._unseen_removals: set[Range] = set()
@@ -175,6 +180,8 @@ class MessageTracker:
         """Stop counting removed messages. The state has subtracted them already."""
         for low, high in self._unseen_removals:
             self.ready.stop_counting(removed := range(low, high + 1))
+            if self._ready_retries:
+                self._ready_retries.difference_update(removed)
             if self._unready_sizes is not None:
                 self._unready_sizes.remove(removed)
         self._unseen_removals.clear()
@@ -191,7 +198,7 @@ class MessageTracker:
         """Whether the next steps may find ready messages to be delayed, expired or in excess."""
         if not self.is_catching_up:
             return False
-        has_times = not self.state.attribute_names.isdisjoint(("due", "deadline"))
+        has_times = self.state.may_have_delays or "deadline" in self.state.attribute_names
         return has_times or self.features.drops_head
 
     @property
@@ -235,8 +242,12 @@ class MessageTracker:
         return [sequence for sequence in acked if groups.awaits_removal((sequence,))]
 
     def ready_retries(self) -> AbstractSet[int]:
-        """Return the ready retries of message groups. They don't count toward a length limit."""
-        return frozenset() if self.groups is None else self.groups.ready_retries()
+        """Return the ready retries, which don't count toward a length limit."""
+        if self._unseen_removals:
+            self._see_removals()
+        if self.groups is not None and (published := self.groups.ready_retries()):
+            return published | self._ready_retries
+        return self._ready_retries
 
     # Delays, expiry and priorities
 
@@ -245,7 +256,8 @@ class MessageTracker:
         """Whether a message may expire, be delayed, or have a priority or a group."""
         state, features = self.state, self.features
         has_groups = features.groups or state.paused_groups is not None
-        return bool(state.attribute_names or features.max_priority or has_groups)
+        has_retries = self.timers.delayed or self.is_catching_up
+        return bool(state.attribute_names or features.max_priority or has_groups or has_retries)
 
     @property
     def scanned_until(self) -> int:
@@ -263,7 +275,10 @@ class MessageTracker:
         """Register the delays, expiry times, priorities and groups of newly arrived messages."""
         state, features, ready = self.state, self.features, self.ready
         scan_end = state.next_sequence
-        if self._scanned_until < scan_end and (state.attribute_names or features.max_priority):
+        has_old_retries = state.retries and self._scanned_until < self._first_new
+        if self._scanned_until < scan_end and (
+            state.attribute_names or features.max_priority or has_old_retries
+        ):
             rows, deadlines = state.times_from(self._scanned_until), []
             for count, (sequence, deadline, due) in enumerate(rows):
                 if count == STEP_MESSAGES_MAX:
@@ -293,6 +308,8 @@ class MessageTracker:
         if due_ms <= now_ms:
             if timers.needs_clearing(sequence, due_ms):
                 ready.require_clearing(sequence)
+            elif sequence in self.state.retries and ready.is_ready(sequence):
+                self._ready_retries.add(sequence)
             return False
         if not ready.is_ready(sequence):  # It's a retry, which `restore_to_delayed` handles.
             self._without_expiry_timer.add(sequence)
@@ -330,7 +347,8 @@ class MessageTracker:
         Take expired ones out of delivery and return them.
         """
         expired, timers = [], self.timers
-        fired = timers.fire(now_ms, STEP_MESSAGES_MAX) if self.state.attribute_names else ()
+        has_timers = self.state.attribute_names or timers.delayed or timers.is_overdue
+        fired = timers.fire(now_ms, STEP_MESSAGES_MAX) if has_timers else ()
         for sequence, has_expired in fired:
             if not has_expired:
                 self._end_delay(sequence, now_ms)
@@ -345,6 +363,22 @@ class MessageTracker:
             self._has_overdue_timers |= self.groups.deadline_ms <= self.now_ms
         self._update_catching_up()
         return expired
+
+    def release_due_retries(self, *, are_consumers_busy: bool) -> bool:
+        """Make due retries ready if it is their turn, and return whether it was.
+
+        They return to the head of the queue. So that they can't starve the other ready messages,
+        busy consumers get as many of those before the next turn.
+        """
+        if are_consumers_busy and self._deliveries_before_retries > 0 and self.ready_count:
+            return False
+        due = list(islice(self.timers.due_retries, STEP_MESSAGES_MAX))
+        for sequence in due:
+            self.timers.cancel_delay(sequence)
+            self._make_ready((sequence,), delivered=sequence not in self._new_attempts)
+        self._new_attempts.difference_update(due)
+        self._deliveries_before_retries = len(self._ready_retries) + len(due)
+        return True
 
     def _end_delay(self, sequence: int, now_ms: int) -> None:
         is_retry = sequence in self.state.requeue_counts
@@ -377,8 +411,11 @@ class MessageTracker:
                 held[sequence] = now_ms
         if self._unready_sizes is not None:
             self._unready_sizes.add(delivery.sequence for delivery in deliveries)
+        if self._ready_retries:
+            self._ready_retries.difference_update(delivery.sequence for delivery in deliveries)
         consumer.newest_delivered = newest
-        consumer.unwritten_count += len(deliveries)
+        consumer.unwritten_count += (count := len(deliveries))
+        self._deliveries_before_retries -= count
         consumer.unwritten_bytes += size_bytes
         return size_bytes
 
@@ -388,6 +425,9 @@ class MessageTracker:
         ready.take(sequence, moves_cursor=consumer.selection is None and self.groups is None)
         if self.groups is not None:
             self.groups.on_assigned(sequence)
+        self._deliveries_before_retries -= 1
+        if self._ready_retries:
+            self._ready_retries.discard(sequence)
         if sequence in ready.returned_undelivered:
             ready.forget_unseen((sequence,))
             # Flag the message as redelivered if it would arrive out of order. Priority queues
@@ -427,6 +467,8 @@ class MessageTracker:
     def _take_ready(self, sequence: int, *, was_delivered: bool) -> None:
         """Take a ready message out of its turn. If it was delivered, it occupies its group."""
         self.ready.take(sequence)
+        if self._ready_retries:
+            self._ready_retries.discard(sequence)
         if self._unready_sizes is not None:
             self._unready_sizes.add((sequence,))
         if (groups := self.groups) is not None:
@@ -463,6 +505,8 @@ class MessageTracker:
         """
         features = self.features
         if not sequences or features.publish_limit or features.max_length_bytes is not None:
+            return None
+        if self._ready_retries and not self._ready_retries.isdisjoint(sequences):
             return None
         is_fresh = isinstance(sequences, range)
         if is_fresh and self.has_attributes and self._scanned_until <= sequences[-1]:
@@ -547,9 +591,14 @@ class MessageTracker:
         """Make messages ready again, after a requeue or an aborted removal."""
         self._make_ready(self._take_pending(sequences), delivered=delivered)
 
-    def restore_to_delayed(self, sequences: Iterable[int]) -> None:
-        """Make messages wait until their due time, after a requeue or an aborted removal."""
+    def restore_to_delayed(self, sequences: Iterable[int], *, is_new_attempt: bool = False) -> None:
+        """Make messages wait until their due time, after a retry, a requeue or an aborted removal.
+
+        is_new_attempt: they needn't be flagged as redelivered, because their headers have changed.
+        """
         for sequence in self._take_pending(sequences):
+            if is_new_attempt:
+                self._new_attempts.add(sequence)
             self.timers.delay(sequence, self.state.attribute("due", sequence))
             if sequence in self._without_expiry_timer:
                 self._start_expiry_timer(sequence)
@@ -585,6 +634,8 @@ class MessageTracker:
                 self._start_expiry_timer(sequence)
             was_delivered = delivered or self._held_redelivered.get(sequence, False)
             self.ready.put_back(sequence, delivered=was_delivered)
+            if sequence in self.state.retries:
+                self._ready_retries.add(sequence)
             if self.groups is not None:
                 self.groups.on_ready(sequence)
 
@@ -601,12 +652,16 @@ class MessageTracker:
                 del self._acked[sequence]
             if self._settling and (settling := self._settling.keys() & removed):
                 self._take_pending(settling)
-            if self._withdrawn:
-                self._withdrawn.difference_update(removed)
-            if self._without_expiry_timer:
-                self._without_expiry_timer.difference_update(removed)
+            for sequences in (
+                self._withdrawn,
+                self._without_expiry_timer,
+                self._new_attempts,
+                self._ready_retries,
+            ):
+                if sequences:
+                    sequences.difference_update(removed)
             self.ready.on_settled(removed)
-            if self.state.attribute_names:
+            if self.state.attribute_names or self.timers.delayed:
                 self.timers.on_settled(removed)
             if self._unready_sizes is not None:
                 self._unready_sizes.remove(removed)
@@ -641,6 +696,7 @@ class MessageTracker:
                 assert self._unready_sizes.sequences <= live - ready, "ready bytes count as unready"
                 sized = (one for one in live - ready if state.attribute("body", one))
                 assert {*sized} <= self._unready_sizes.sequences, "unready bytes count as ready"
+        assert self._ready_retries & live <= ready, "a retry is wrongly exempt from the limit"
         self.ready.check_invariants()
         stop = 0 if self.features.ignores_deadlines else self._scanned_until
         self.timers.check_invariants(s for s, ms, _ in rows if ms and s < stop and s in ready)

@@ -29,15 +29,19 @@ Reason = Literal[
     "cancelled",
     "deleted",
     "damaged",
+    "retried",
+    "failed",
 ]
 """Why a message has left its queue. The positions are stored, so add new reasons at the end."""
-Fate = Literal["ended", "forwarded", "unroutable", "cycle", "refused"]
-"""Whether another queue took the message, or why none took its dead letter. Also stored."""
+Fate = Literal["ended", "forwarded", "unroutable", "cycle", "refused", "stayed"]
+"""Whether another queue took the message, or why none took its dead letter. Also stored.
+
+A retry that has "stayed" is counted like a removal, although it is none."""
 
 _REASONS: Final[tuple[Reason, ...]] = get_args(Reason)
 _FATES: Final[tuple[Fate, ...]] = get_args(Fate)
 _FATES_MAX: Final = 8
-DROP_REASONS: Final = frozenset(_REASONS[_REASONS.index("expired") :])
+DROP_REASONS: Final = frozenset(_REASONS[_REASONS.index("expired") : _REASONS.index("retried")])
 """The reasons that destroy an unfinished message, unless another queue takes it."""
 
 
@@ -58,6 +62,8 @@ DROP_OUTCOMES: Final = frozenset(
 )
 ACKNOWLEDGED: Final = outcome_of("acknowledged")
 AUTO_ACKNOWLEDGED: Final = outcome_of("auto_acknowledged")
+REPLACED: Final = outcome_of("retried")
+RETRIED_IN_PLACE: Final = outcome_of("retried", "stayed")
 
 
 class Balance(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,6 +73,7 @@ class Balance(msgspec.Struct, frozen=True, kw_only=True):
     forwarded: those of them that another queue took.
     dropped: those of them that were neither finished nor forwarded.
     lost_dead_letters: those of the dropped that had a dead-letter exchange, by cause.
+    retries: how often consumers have asked for another attempt, with the same or a new message.
     """
 
     received: int = 0
@@ -76,6 +83,7 @@ class Balance(msgspec.Struct, frozen=True, kw_only=True):
     forwarded: dict[str, int] = {}
     dropped: dict[str, int] = {}
     lost_dead_letters: dict[str, int] = {}
+    retries: int = 0
 
 
 class Totals(NamedTuple):
@@ -102,8 +110,12 @@ class Totals(NamedTuple):
     def to_balance(self, present_by_state: Mapping[str, int] | None = None) -> Balance:
         """Return the totals with names for their outcomes."""
         states = {name: count for name, count in (present_by_state or {}).items() if count}
-        balance = Balance(received=self.received, present=self.present, present_by_state=states)
-        for outcome, count in self.outcomes:
+        removals = dict(self.outcomes)
+        retries = removals.pop(RETRIED_IN_PLACE, 0) + removals.get(REPLACED, 0)
+        balance = Balance(
+            received=self.received, present=self.present, present_by_state=states, retries=retries
+        )
+        for outcome, count in removals.items():
             reason, fate = parse_outcome(outcome)
             _add(balance.removed, reason, count)
             if fate == "forwarded":

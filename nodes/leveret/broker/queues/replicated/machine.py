@@ -31,6 +31,8 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
 - ``(COUNT_REQUEUE, uid, bounds)``: count a requeue of these messages.
 - ``(COUNT_REQUEUE, uid, bounds, min, max)``: also delay each by `min` ms per requeue, up to `max`
   ms (None: no limit).
+- ``(RETRY, uid, bounds, delay, [attempts, eta])``: deliver these messages again after `delay` ms.
+  They no longer expire. Needs format 9.
 - ``(EXEMPT, uid, count, bytes)``: set how much of the queue doesn't count toward its limit.
 - ``(PAUSE, uid, is_paused)``: pause or resume deliveries.
 - ``(FENCE, uid, pending_move)``: issue a new fencing token. `pending_move` is the destination's uid
@@ -118,7 +120,7 @@ from .owners import Owner, Owners
 from .ranges import to_ranges
 from .snapshot import SnapshotWriter
 from .speculation import Speculation
-from .state import ProvisionalDeadline, QueueState, Range
+from .state import ProvisionalDeadline, QueueState, Range, RetryState
 
 if TYPE_CHECKING:
     from .key_index import SequencesByHash
@@ -163,6 +165,7 @@ FORGET_VHOST: Final = 57
 SET_INTAKE: Final = 58
 ENQUEUE_TRANSIENT: Final = 59
 FINALIZE_DEADLINES: Final = 60
+RETRY: Final = 61
 
 CLAIM: Final = 70
 RENEW_OWNER: Final = 71
@@ -177,6 +180,7 @@ _INDEPENDENT: Final = frozenset(
     {
         SETTLE,
         SETTLE_AND_REPORT,
+        RETRY,
         ADVANCE_WATERMARK,
         EXEMPT,
         REPORT_ROOM,
@@ -435,6 +439,11 @@ def count_requeue(
     return _encode_command(
         (COUNT_REQUEUE, uid, [bound for pair in ranges for bound in pair], *wait)
     )
+
+
+def retry(uid: int, ranges: Iterable[Range], delay_ms: int, state: RetryState) -> bytes:
+    """Return the command that lets messages wait for their next attempt."""
+    return _encode_command((RETRY, uid, [*chain.from_iterable(ranges)], delay_ms, state))
 
 
 def annotate(uid: int, notes: Mapping[int, bytes]) -> bytes:
@@ -862,6 +871,19 @@ class ShardMachine:
             self._effects.append(RequeueCounted(queue.uid, ranges))
         return OK
 
+    def _retry(
+        self,
+        queue: QueueState,
+        origin: _Origin,
+        bounds: Sequence[int],
+        delay_ms: int,
+        state: tuple[int, str],
+    ) -> object:
+        for low, high in [live for pair in _pairs(bounds) for live in queue.live_ranges(*pair)]:
+            for sequence in range(low, high + 1):
+                queue.retry(sequence, min(origin[2] + delay_ms, TIME_MAX_MS), RetryState(*state))
+        return OK
+
     def _set_deadline(
         self, queue: QueueState, _: _Origin, bounds: Sequence[int], time_ms: int
     ) -> object:
@@ -1096,6 +1118,7 @@ class ShardMachine:
         SETTLE_AND_REPORT: (_settle_and_report, False),
         PURGE: (_purge, False),
         COUNT_REQUEUE: (_count_requeue, False),
+        RETRY: (_retry, False),
         SET_DEADLINE: (_set_deadline, False),
         FINALIZE_DEADLINES: (_finalize_deadlines, False),
         ANNOTATE: (_annotate, False),

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Final, cast
 
 import msgpack
 
+from .balance import REPLACED
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
@@ -108,6 +110,7 @@ def _required_version(queue: QueueState) -> int:
     """Return the oldest snapshot version that can hold a queue's state."""
     needs = (
         (11, queue.speculation is not None or queue.provisional or queue.owners),
+        (11, queue.retries or max(queue.outcomes, default=0) >= REPLACED),
         (10, queue.outcomes or queue.vhost or queue.intake),
         (9, queue.has_format_7_state),
         (8, queue.paused_groups is not None or queue.cleared),

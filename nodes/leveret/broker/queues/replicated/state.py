@@ -26,7 +26,7 @@ from msgspec.structs import astuple
 
 from .admission import Intake, Presumed
 from .arrivals import ArrivalTimes
-from .balance import Totals
+from .balance import RETRIED_IN_PLACE, Totals
 from .deduplication import DeduplicationTable
 from .key_index import KeyIndex
 from .owners import Owners
@@ -52,6 +52,7 @@ _BALANCE_POSITION: Final = 12
 _SPECULATION_POSITION: Final = 13
 _PROVISIONAL_POSITION: Final = 14
 _OWNERS_POSITION: Final = 15
+_RETRIES_POSITION: Final = 16
 
 _INVERTED_FLAGS: Final = b"\x01".ljust(256, b"\x00")
 
@@ -111,6 +112,13 @@ class ProvisionalDeadline(NamedTuple):
     stop: int
     time_ms: int
     ttl_ms: int
+
+
+class RetryState(NamedTuple):
+    """What a message's next delivery says about its earlier attempts. See `protocol.Retry`."""
+
+    attempts: int
+    eta: str
 
 
 class Location(NamedTuple):
@@ -250,6 +258,7 @@ class QueueState:
         "provisional",
         "purge_counts",
         "requeue_counts",
+        "retries",
         "size_bytes",
         "speculation",
         "stream",
@@ -297,6 +306,8 @@ class QueueState:
         """The total body size of the live messages that have been measured."""
         self.requeue_counts: dict[int, int] = {}
         """How often each live message was requeued, if the queue counts that."""
+        self.retries: dict[int, RetryState] = {}
+        """The live messages that consumers have asked to try again. All are in `requeue_counts`."""
         self.notes: dict[int, bytes] = {}
         """The encoded annotations that AMQP 1.0 consumers have added, by sequence number."""
         self.exempt_count = 0
@@ -539,6 +550,7 @@ class QueueState:
             for low, high in removed:
                 for sequence in self.requeue_counts.keys() & range(low, high + 1):
                     del self.requeue_counts[sequence]
+                    self.retries.pop(sequence, None)
         if self.notes:
             for low, high in removed:
                 for sequence in self.notes.keys() & range(low, high + 1):
@@ -553,6 +565,23 @@ class QueueState:
             if self.keys is not None:
                 self.keys.sweep(count, self.first_sequence)
         return removed
+
+    def retry(self, sequence: int, due_ms: int, retry: RetryState) -> None:
+        """Delay a live message, and end its TTL. With 0 attempts, it is only postponed."""
+        # "due" isn't added to `attribute_names`, or one retry would slow the queue down for good.
+        self._store_attribute("due", sequence, due_ms)
+        if self.attribute("deadline", sequence):
+            self._store_attribute("deadline", sequence, 0)
+        self.requeue_counts.setdefault(sequence, 0)  # It has returned, but uses up no limit.
+        self.retries.setdefault(sequence, retry)
+        if retry.attempts:
+            self.retries[sequence] = retry
+            self.outcomes[RETRIED_IN_PLACE] = self.outcomes.get(RETRIED_IN_PLACE, 0) + 1
+
+    @property
+    def may_have_delays(self) -> bool:
+        """Whether a message may have a due time, from its publisher or from a retry."""
+        return "due" in self.attribute_names or bool(self.retries)
 
     def totals(self) -> Totals:
         """Return how many messages the queue has received, still has, and has removed."""
@@ -625,13 +654,16 @@ class QueueState:
 
     def set_attribute(self, name: AttributeName, sequence: int, value: int) -> None:
         """Set an attribute of the live message `sequence`."""
+        self._store_attribute(name, sequence, value)
+        self.attribute_names.add(name)
+
+    def _store_attribute(self, name: AttributeName, sequence: int, value: int) -> None:
         block = self._blocks[bisect_right(self._block_first_sequences, sequence) - 1]
         column = block.attributes.get(name)
         if column is None:
             column = block.attributes[name] = array(ATTRIBUTE_TYPECODES[name])
             column.extend((0,) * len(block.sizes))
         column[sequence - block.first_sequence] = value
-        self.attribute_names.add(name)
 
     def is_live(self, sequence: int) -> bool:
         """Return whether message `sequence` is in the queue."""
@@ -894,6 +926,8 @@ class QueueState:
             wire += [*[None] * (_PROVISIONAL_POSITION - len(wire)), self.provisional.copy()]
         if self.owners is not None:
             wire += [*[None] * (_OWNERS_POSITION - len(wire)), self.owners.to_wire()]
+        if self.retries:
+            wire += [*[None] * (_RETRIES_POSITION - len(wire)), sorted(self.retries.items())]
         return wire
 
     @classmethod
@@ -911,6 +945,9 @@ class QueueState:
         if len(wire) > _PROVISIONAL_POSITION and wire[_PROVISIONAL_POSITION] is not None:
             stored_by_id = cast("Mapping[bytes, Sequence[int]]", wire[_PROVISIONAL_POSITION])
             state.provisional = {k: ProvisionalDeadline(*v) for k, v in stored_by_id.items()}
+        if len(wire) > _RETRIES_POSITION and wire[_RETRIES_POSITION] is not None:
+            retries = cast("Sequence[tuple[int, tuple[int, str]]]", wire[_RETRIES_POSITION])
+            state.retries = {sequence: RetryState(*one) for sequence, one in retries}
         if len(wire) > _SPECULATION_POSITION and wire[_SPECULATION_POSITION] is not None:
             state.speculation = Speculation(*cast("Sequence[Any]", wire[_SPECULATION_POSITION]))
         if len(wire) > _BALANCE_POSITION and wire[_BALANCE_POSITION] is not None:

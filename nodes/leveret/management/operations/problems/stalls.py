@@ -7,6 +7,7 @@ from itertools import pairwise
 from typing import Final
 
 from leveret.broker.queues.actions.observe import QueueObservation
+from leveret.broker.queues.leader.retry_streaks import RetryStreak
 from leveret.broker.queues.parking import PARKING_QUEUE
 from leveret.broker.queues.replicated.balance import DROP_REASONS, Balance
 from leveret.catalog.model import EMPTY_TABLE, Queue
@@ -31,6 +32,7 @@ SAMPLE_INTERVAL_MS: Final = 14_000
 SAMPLES_MAX: Final = 4
 GROWTH_MIN: Final = 20
 REQUEUES_MAX: Final = 20
+RETRY_NAMES_MAX: Final = 5
 SUBSCRIPTION_PREFIXES: Final = ("mqtt-subscription-", "stomp-subscription-")
 _INBOX_PREFIXES: Final = ("amq.gen-", "celeryev.", *SUBSCRIPTION_PREFIXES)
 
@@ -50,6 +52,7 @@ def track_progress(
 ) -> Progress:
     """Add an observation to what is known about a queue."""
     finished = sum(n for reason, n in balance.removed.items() if reason not in DROP_REASONS)
+    finished -= balance.removed.get("retried", 0)
     rejected = balance.forwarded.get("rejected", 0)
     now = FlowSample(now_ms, seen.arrived, finished, seen.ready + seen.held)
     if known is None or now_ms < known.latest.at_ms:
@@ -101,6 +104,9 @@ def stall_problems(
         return
     if seen.is_paused:
         return
+    if seen.endless_retries and (seen.consumers or seen.polled_ms):
+        yield _retry_problem(queue, seen.endless_retries)
+        return
     if has_rules and is_delay_queue(context, queue):
         if head and head.rejections >= REQUEUES_MAX:
             text = f'Queue "{name}" retries a message that was rejected {head.rejections:,} times.'
@@ -137,6 +143,19 @@ def stall_problems(
     yield Problem(
         "backlog", name, f'Queue "{name}" {symptom}. {why}', remedy, vhost, since_ms=since_ms
     )
+
+
+def _retry_problem(queue: Queue, streaks: tuple[RetryStreak, ...]) -> Problem:
+    parts = []
+    for one in sorted(streaks, key=lambda one: -one.count)[:RETRY_NAMES_MAX]:
+        name = f'"{one.name}"' if one.name else "A consumer"
+        error = one.error.partition(":")[0]  # The rest may quote the message.
+        cause = f", last because of {error}" if error else ""
+        parts.append(f"{name} has retried {one.count:,} times{cause}.")
+    text = f'Queue "{queue.name}" has work that only ever retries. {" ".join(parts)}'
+    remedy = "The consumers' logs have the errors. Fix the cause, or limit the retries."
+    since_ms = min(one.since_ms for one in streaks)
+    return Problem("endless_retries", queue.name, text, remedy, queue.vhost, since_ms=since_ms)
 
 
 def _symptom(queue: Queue, seen: QueueObservation, progress: Progress, since_ms: int) -> str:

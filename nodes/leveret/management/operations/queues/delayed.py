@@ -119,7 +119,7 @@ async def list_local_delayed_queues(
             if (
                 state is None
                 or context.services.system_queues.get(queue.uid) not in {None, "delayed"}
-                or "due" not in state.attribute_names
+                or not state.may_have_delays
                 or not _is_led_locally(context, queue)
             ):
                 continue

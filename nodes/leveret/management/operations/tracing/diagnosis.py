@@ -101,6 +101,8 @@ def _print_diagnosis(target: CommandTarget, reply: Diagnosis) -> None:
         ):
             if parts := [f"{count:,} {name}" for name, count in counts.items()]:
                 lines.append(f"{title}: {', '.join(parts)}")
+        if balance.retries:
+            lines.append(f"Retries: {balance.retries:,}")
     target.print_lines(reply, lines)
 
 

@@ -1,0 +1,79 @@
+"""Finds the work of a queue that only ever retries, for the list of problems. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from leveret.broker.queues import protocol
+from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
+from leveret.broker.queues.replicated.state import QueueState
+
+NAMES_MAX: Final = 100
+PATIENCE_MS: Final = 60_000
+PAUSE_MAX_MS: Final = 900_000
+"""A streak ends if no retry follows for this long."""
+RETRIES_MIN: Final = 5
+"""So many retries are a problem if the queue finishes nothing meanwhile."""
+ATTEMPTS_MIN: Final = 20
+"""So many attempts of one message are a problem, even if the queue finishes others."""
+
+
+class RetryStreak(msgspec.Struct):
+    """The recent retries of one handler, task or workflow."""
+
+    name: str
+    since_ms: int
+    count: int = 0
+    error: str = ""
+    due_ms: int = 0
+    """When its latest retry is due."""
+    many_attempts_due_ms: int = 0
+    """The same, among the messages with at least `ATTEMPTS_MIN` attempts."""
+    acknowledged: int = -1
+    """How many messages the queue had finished at the latest retry."""
+    in_a_row: int = 0
+    """The number of retries since the queue last finished a message."""
+    in_a_row_since_ms: int = 0
+
+
+class RetryStreaks:
+    """The streaks of a queue by name, since this node became its leader."""
+
+    def __init__(self) -> None:
+        self._by_name: dict[str, RetryStreak] = {}
+
+    def record(
+        self, state: QueueState, retry: protocol.Retry | protocol.Replaced, now_ms: int
+    ) -> None:
+        """Count a retry, unless it only postpones its message."""
+        if not retry.attempts:
+            return
+        streak = self._by_name.pop(retry.name, None)
+        if streak is None or now_ms > streak.due_ms + PAUSE_MAX_MS:
+            streak = RetryStreak(retry.name, now_ms)
+        self._by_name[retry.name] = streak
+        if len(self._by_name) > NAMES_MAX:
+            del self._by_name[next(iter(self._by_name))]
+        if streak.acknowledged != (acknowledged := state.outcomes.get(ACKNOWLEDGED, 0)):
+            streak.acknowledged, streak.in_a_row, streak.in_a_row_since_ms = acknowledged, 0, now_ms
+        streak.count += len(retry.sequences)
+        streak.in_a_row += len(retry.sequences)
+        streak.error = retry.error
+        streak.due_ms = now_ms + (retry.delay_ms if isinstance(retry, protocol.Retry) else 0)
+        if retry.attempts >= ATTEMPTS_MIN:
+            streak.many_attempts_due_ms = streak.due_ms
+
+    def endless(self, state: QueueState, now_ms: int) -> Iterator[RetryStreak]:
+        """Yield the streaks that have gone on for too long without a success."""
+        for one in self._by_name.values() if state.live_count else ():
+            finishes_nothing = (
+                one.acknowledged == state.outcomes.get(ACKNOWLEDGED, 0)
+                and one.in_a_row >= RETRIES_MIN
+                and one.in_a_row_since_ms + PATIENCE_MS < now_ms < one.due_ms + PAUSE_MAX_MS
+            )
+            is_stuck = one.since_ms + PATIENCE_MS < now_ms < one.many_attempts_due_ms + PATIENCE_MS
+            if finishes_nothing or is_stuck:
+                yield one
