@@ -32,12 +32,14 @@ from chaos.history import (
 from chaos.simulation.client import ChannelClosed, ConfirmTracker, ConnectionLost, SimulationClient
 from chaos.simulation.network import CLIENT_ADDRESS_PREFIX
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess
+from chaos.simulation.upgrades import agreed_formats
 from chaos.simulation.world import AMQP_PORT, SimulatedCluster
 from chaos.workloads.balances import fetch_balances
 from leveret.amqp import ContentReceived, MethodReceived, Properties, spec
 from leveret.amqp.fields import Value
+from leveret.amqp.outcomes import OUTCOME_QUEUE, OutcomeRequest
 from leveret.management.operations.queues import listing
-from leveret.transport import NodeId
+from leveret.transport import Format, NodeId
 
 QUEUES: Final = ("q0", "q1")
 SINGLE_CONSUMER_QUEUES: Final = ("q0",)
@@ -423,6 +425,9 @@ class Consumer:
             )
         )
 
+    def _may_retry(self) -> bool:
+        return min(agreed_formats(self._clients.world).values(), default=0) >= Format.OUTCOMES
+
     async def _settle_deliveries(self, client: SimulationClient) -> None:
         is_requeue = not self._clients.is_draining and self._rng.random() < 0.03
         tags, self._unacked = self._unacked, []
@@ -442,7 +447,15 @@ class Consumer:
                 )
             )
         is_multiple = len(tags) > 1
-        if is_requeue:
+        if is_requeue and tags[-1] % 2 and self._may_retry():
+            for tag in tags:
+                table = OutcomeRequest(tag, "retry", attempts=1, delay=50).to_arguments()
+                await client.send(
+                    spec.QueueDeclare(
+                        queue=OUTCOME_QUEUE, passive=True, nowait=True, arguments=table
+                    )
+                )
+        elif is_requeue:
             await client.send(
                 spec.BasicNack(delivery_tag=tags[-1], multiple=is_multiple, requeue=True)
             )

@@ -128,7 +128,7 @@ class ArrivalOrder:
         if ready.selections:
             upcoming += range(self.awaited, self.awaited + step)
         soon = set(islice(due_soon, step)) - ready.state.cleared
-        return sorted(ready.uncleared.intersection(upcoming) | soon)
+        return sorted({*upcoming} & ready.uncleared | soon)
 
     def _upcoming(self, count: int) -> Iterable[int]:
         ready = self._ready
