@@ -27,7 +27,6 @@ from leveret.amqp import (
     Properties,
     spec,
 )
-from leveret.amqp.outcomes import OUTCOME_QUEUE
 from leveret.protocols.amqp10 import performatives as p
 from leveret.protocols.amqp10.codec import encode_frame
 from leveret.protocols.amqp10.management import MANAGEMENT_ADDRESS
@@ -36,6 +35,7 @@ from leveret.protocols.amqp10.states import ProtocolHeader
 from leveret.protocols.amqp10.values import Described, Int, Symbol, UByte, UInt, decode
 from leveret.protocols.mqtt.fields import encode_varint
 from leveret.protocols.stream import frames
+from leveret.task_protocol.outcomes import OUTCOME_QUEUE
 from tests.support import stream_client
 
 M = TypeVar("M")

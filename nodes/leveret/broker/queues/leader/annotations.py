@@ -13,8 +13,8 @@ from leveret.amqp.delivery import Record, with_header
 from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long, decode_value, join_table, split_table
-from leveret.amqp.outcomes import ATTEMPTS_HEADER
 from leveret.broker.queues.replicated import machine
+from leveret.task_protocol.outcomes import ATTEMPTS_HEADER
 from leveret.transport import Format
 
 if TYPE_CHECKING:
