@@ -1,0 +1,39 @@
+"""Leveret decides as Celery does, apart from the rows of "What differs"."""
+
+from importlib import import_module
+
+import pytest
+
+from tests.tasks.oracle.comparison import Comparison, listed_rows
+
+pytest.importorskip("celery", reason="celery is not installed: pip install celery")
+
+SEEDS = {}
+"""For each module with a `COMPARISON`: the number of cases in `make test`, and in `make soak`."""
+
+
+def comparison(name):
+    return import_module(f"tests.tasks.oracle.{name}").COMPARISON
+
+
+@pytest.mark.parametrize(("row", "count"), [("Results", 0), ("No such row", 1)])
+def test_only_a_row_of_the_guide_excuses_a_difference(row, count):
+    differing = Comparison(id, lambda library, _: {"name": library}, {row: lambda _: True})
+
+    assert count == len(differing.differences([0]))
+
+
+@pytest.mark.parametrize("name", SEEDS)
+def test_the_guide_lists_each_intended_difference(name):
+    assert set() == comparison(name).intended.keys() - listed_rows()
+
+
+@pytest.mark.parametrize("name", SEEDS)
+def test_leveret_decides_as_celery_does(name):
+    assert [] == comparison(name).differences(range(SEEDS[name][0]))[:3]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", SEEDS)
+def test_leveret_decides_as_celery_does_in_many_more_cases(name):
+    assert [] == comparison(name).differences(range(*SEEDS[name]))[:3]
