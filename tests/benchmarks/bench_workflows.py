@@ -182,8 +182,9 @@ def compare(folder: Path, options: argparse.Namespace) -> None:
         node, worker = stack.enter_context(leveret(folder))
         contenders = {"Leveret": (load_leveret, [node.pid, worker])}
         contenders.update(filter(None, [start_dbos(stack, folder, options.dbos)]))
-        found = {(runs, steps): {name: [] for name in contenders} for runs, steps, _ in LOADS}
-        for number, (runs, steps, repeats) in product(range(options.rounds), LOADS):
+        loads = [one for one in LOADS if one[1] <= options.steps]
+        found = {(runs, steps): {name: [] for name in contenders} for runs, steps, _ in loads}
+        for number, (runs, steps, repeats) in product(range(options.rounds), loads):
             for name in in_turn(contenders, number):
                 load, pids = contenders[name]
                 before_s = sum(map(cpu_s, pids)) + time.process_time()
@@ -300,7 +301,7 @@ if __name__ == "__main__":
     parser.add_argument("part", choices=PARTS)
     parser.add_argument("--dbos", default="", help="the folder into which DBOS is installed")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=10_000, help="of the replay")
+    parser.add_argument("--steps", type=int, default=10_000, help="of the longest run")
     parser.add_argument("--runs", type=int, default=100_000, help="that sleep")
     parser.add_argument("--settle", type=float, default=5, help="seconds before they are measured")
     arguments = parser.parse_args()

@@ -237,3 +237,71 @@ def test_a_run_of_the_last_release_continues_without_repeating_a_step(single, tm
     # The interrupted payments keep the one key that they had, and the later ones have their own.
     assert 1 == len({key for name, key in calls if name in {"ada", "bob"}})
     assert 3 == len({key for _, key in calls})
+
+
+INTERRUPTED = """
+import os, time
+from leveret.tasks import App
+
+app = App("shop", broker=os.environ["URL"], backend="rpc://")
+
+def note(run, what):
+    with open(f"{run}.txt", "a") as file:
+        print(what, file=file)
+    while what == "charge" and not os.path.exists("is_killed"):
+        time.sleep(0.1)
+
+@app.workflow
+async def order(flow):
+    await flow.call(note, flow.id, "reserve")
+    await flow.wait_for("approved")
+    await flow.call(note, flow.id, "charge")
+    try:
+        await flow.call(note, flow.id, "ship")
+    except Exception:
+        await flow.call(note, flow.id, "refund")
+"""
+OPEN_RUNS = """
+import pathlib, shop, time
+for run in [shop.order.start(number) for number in range(10)]:
+    with shop.app.link.channel() as channel:
+        while channel.declare_queue(run._history_queue, passive=True).message_count < 4:
+            time.sleep(0.05)
+shop.order.run(0).signal("approved")
+while "charge" not in pathlib.Path("0.txt").read_text():
+    time.sleep(0.1)
+shop.order.run(0).cancel()
+"""
+FINISH_OPEN_RUNS = """
+import shop
+for number in range(1, 10):
+    shop.order.run(number).signal("approved")
+for number in range(10):
+    shop.order.run(number).result(timeout=120)
+"""
+
+
+@pytest.mark.parametrize(("first", "second"), [("old", "new"), ("new", "old")])
+def test_workers_with_and_without_owners_finish_the_runs_of_each_other(
+    single, tmp_path, first, second
+):
+    (tmp_path / "shop.py").write_text(INTERRUPTED)
+    releases = {
+        "old": released.environment(tmp_path / "old", released.COMMITS[8]),
+        "new": os.environ,
+    }
+
+    def worker(release):
+        return worker_of(release, releases[release], single.urls[0], tmp_path)
+
+    with worker(first) as run:
+        run(OPEN_RUNS)
+    (tmp_path / "is_killed").touch()
+    with worker(second) as run:
+        run("import shop; shop.order.run(0).result(timeout=120)")
+        with worker(first):
+            run(FINISH_OPEN_RUNS)
+
+    cancelled, *others = ((tmp_path / f"{number}.txt").read_text().split() for number in range(10))
+    assert ["reserve", "charge", "charge", "refund"] == cancelled
+    assert [["reserve", "charge", "ship"]] * 9 == others

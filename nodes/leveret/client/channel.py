@@ -205,18 +205,6 @@ class Channel(ChannelDeclarations):
         self._core.publish(exchange, routing_key, template.encode(len(body)), body, mandatory=False)
         await connection._wait_drained()
 
-    async def _publish_unless(
-        self, body: bytes, queue: str, *, properties: Properties, is_late: Callable[[], bool]
-    ) -> None:
-        """Publish without a confirm. Ask `is_late` after all waits, which may span a reconnect."""
-        connection, header = self._connection, header_template(properties).encode(len(body))
-        if connection._core.blocked is not None:
-            await connection._wait_unblocked()
-        await connection._wait_ready()
-        if not is_late():
-            self._core.publish("", queue, header, body, mandatory=False)
-            await connection._wait_drained()
-
     def publish_now(
         self, body: bytes, routing_key: str, *, exchange: str = "", properties: Properties
     ) -> bool:

@@ -16,7 +16,7 @@ from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.worker import Worker
 from leveret.tasks.workflows import messages
 from leveret.tasks.workflows.activation import WorkflowActivation
-from leveret.tasks.workflows.reader import DeliveredRecord
+from leveret.tasks.workflows.delivered import DeliveredRecord
 from leveret.tasks.workflows.scheduler import Step
 from leveret.tasks.workflows.steps import StepExecutor
 from leveret.tasks.workflows.writer import RunWriter

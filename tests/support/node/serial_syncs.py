@@ -260,6 +260,37 @@ async def run_tasks(nodes, count):
                     await (await app.call_async(signature()))
 
 
+async def run_workflows(nodes, count):
+    app = App("farm", backend="rpc://", set_as_current=False)
+
+    async def step():
+        pass
+
+    @app.workflow
+    async def steps(flow, step_count):
+        for _ in range(step_count):
+            await flow.call(step)
+
+    @app.workflow
+    async def waiting(flow):
+        await flow.wait_for("go")
+        await flow.call(step)
+
+    async with worker(app, nodes.urls[0]):
+        await (await steps.send(1))  # declares the queues
+        for _ in range(ROUNDS):
+            async with count("start a run"):
+                run = await waiting.send()
+            await trio.sleep(2)  # too late for a direct reply
+            async with count("signal and one step, until the result"):
+                await run.signal_async("go")
+                await run
+            async with count("run of one step, until its result"):
+                await (await steps.send(1))
+            async with count("run of three steps, until its result"):
+                await (await steps.send(3))
+
+
 PROGRAMS = {
     "AMQP 0-9-1": run_amqp091,
     "AMQP 1.0": run_amqp10,
@@ -267,6 +298,7 @@ PROGRAMS = {
     "STOMP": run_stomp,
     "Stream protocol": run_stream,
     "Tasks": run_tasks,
+    "Workflows": run_workflows,
 }
 
 

@@ -100,8 +100,8 @@ MISTAKES = {
         "points",
         SourceEdit(
             f"{HERE}.activation:WorkflowActivation._handle_finished_run",
-            "if self.reader.other_workers_markers or self._has_first_wakeup():",
-            "if self.reader.other_workers_markers:\n    pass\nelif self._has_first_wakeup():",
+            "if self.reader.follows_crash or self._has_first_wakeup():",
+            "if self.reader.follows_crash:\n    pass\nelif self._has_first_wakeup():",
         ),
     ),
     "the last outcome of a step counts": (

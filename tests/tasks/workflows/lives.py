@@ -111,7 +111,6 @@ def at_each_write(reach: Callable[[str], Awaitable[None]]):
 
     with (
         patch.object(Channel, "publish", partialmethod(one, Channel.publish)),
-        patch.object(Channel, "_publish_unless", partialmethod(one, Channel._publish_unless)),
         patch.object(Channel, "publish_all", several),
         patch.object(
             activation, "WORKER_CRASHES_MAX", math.inf

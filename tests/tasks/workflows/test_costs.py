@@ -2,14 +2,15 @@
 
 import statistics
 from collections import Counter
-from functools import partialmethod
 
 import pytest
 import trio
 
-from leveret.client import Channel
 from leveret.tasks.workflows import wakeup_consumer
 from leveret.tasks.workflows.activation import WorkflowActivation
+from leveret.tasks.workflows.lock import RunLock
+from leveret.tasks.workflows.writer import RunWriter
+from leveret.testing.network import MemorySocket
 from tests.tasks.costs import check_budget
 
 
@@ -26,19 +27,59 @@ def short(app):
     return short
 
 
-async def test_a_new_run_writes_only_its_steps_and_its_end(app, short, leveret_worker, monkeypatch):
-    written = []
+async def test_a_new_run_writes_only_one_append_with_its_step_and_its_end(
+    app, short, leveret_worker, monkeypatch, autojump_clock
+):
+    appends, write = [], RunWriter.write
 
-    async def note(channel, publish, body, key="", *, properties, **options):
-        written.append(properties.type)
-        await publish(channel, body, key, properties=properties, **options)
+    async def note(writer, *records):
+        appends.append([record.kind for record in records])
+        await write(writer, *records)
 
+    monkeypatch.setattr(RunWriter, "write", note)
     async with leveret_worker(app):
-        for name in "publish", "_publish_unless":
-            monkeypatch.setattr(Channel, name, partialmethod(note, getattr(Channel, name)))
         await (await short.send())
 
-    assert ["done", "ended"] == [kind for kind in written if kind]
+    assert [["done", "ended"]] == appends
+
+
+async def test_a_worker_stores_a_run_of_one_step_and_its_result_in_three_round_trips(
+    app, short, leveret_worker, monkeypatch, autojump_clock
+):
+    tick_s, durations = 0.01, []
+    send, run, release = MemorySocket.send_now, WorkflowActivation.run, RunLock.release
+    in_flight = []
+
+    def send_at_next_tick(socket, data):
+        in_flight.append((socket, bytes(data)))
+        return len(in_flight[-1][1])
+
+    async def tick():
+        while not durations:
+            await trio.sleep(tick_s)
+            while in_flight:
+                send(*in_flight.pop(0))
+
+    async def timed(activation):
+        activation.reader.lock.began_s = trio.current_time()
+        return await run(activation)
+
+    def note(lock):
+        durations.append(trio.current_time() - lock.began_s)
+        release(lock)
+
+    async with leveret_worker(app):
+        await (await short.send())
+        await trio.sleep(1)
+        with monkeypatch.context() as patches:
+            patches.setattr(MemorySocket, "send_now", send_at_next_tick)
+            patches.setattr(WorkflowActivation, "run", timed)
+            patches.setattr(RunLock, "release", note)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(tick)
+                await (await short.send())
+
+    assert [3] == [round(one / (2 * tick_s), 1) for one in durations]
 
 
 async def test_runs_that_follow_each_other_wait_for_nothing(
@@ -89,8 +130,8 @@ async def test_one_disk_sync_stores_a_new_run_with_its_queue(
 @pytest.mark.parametrize(
     ("together", "budget"),
     [
-        (1, {"methods": 5, "entries": 8.5, "syncs": 6.5, "node tasks": 0}),
-        (32, {"methods": 5, "entries": 3, "syncs": 1.6, "node tasks": 1}),
+        (1, {"methods": 6, "entries": 6.5, "syncs": 4.5, "node tasks": 0}),
+        (32, {"methods": 6, "entries": 2.8, "syncs": 1.5, "node tasks": 1.3}),
     ],
 )
 async def test_a_run_of_one_step_stays_within_its_budget(

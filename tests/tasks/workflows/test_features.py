@@ -188,7 +188,7 @@ async def test_a_restart_empties_the_history_and_loses_no_signal(
         await run.signal_async("word", "end")
 
         assert list(range(20)) == await run
-        assert 3 == history.message_count  # the start, the restart, and the wait
+        assert 4 == history.message_count  # the start, the marker, the restart and the wait
 
 
 async def test_a_clock_that_skips_passes_a_year_of_monthly_sleeps(

@@ -8,10 +8,11 @@ import trio
 
 from leveret.amqp import spec
 from leveret.amqp.frames import encode_method
+from leveret.client import Connection
 from leveret.client.errors import channel_error
 from leveret.tasks.workflows import Cancelled, UnknownRun
 from leveret.tasks.workflows.activation import WorkflowActivation
-from leveret.tasks.workflows.reader import DeliveredRecord
+from leveret.tasks.workflows.delivered import DeliveredRecord
 from leveret.tasks.workflows.wakeup_consumer import WakeupConsumer
 from leveret.tasks.workflows.writer import RunWriter
 from leveret.testing.tasks import worker
@@ -243,11 +244,11 @@ async def test_a_run_that_kills_its_workers_is_paused_and_its_neighbour_continue
         nursery.start_soon(live)
         poison = await main.start_async("poison", is_deadly=True)
         neighbour = await main.start_async("neighbour", is_deadly=False)
-        await trio.sleep(40)
+        await trio.sleep(60)
         assert ("PAUSED", 10) == (await poison.status_async(), len(done))
         await trio.sleep(130)
         await neighbour
-        assert ("PAUSED", 12) == (await poison.status_async(), len(done))
+        assert ("PAUSED", 11) == (await poison.status_async(), len(done))
         is_fixed = True
         await poison
         nursery.cancel_scope.cancel()
@@ -345,13 +346,15 @@ async def test_a_worker_that_was_cut_off_cannot_go_on_with_its_run(
     assert ["slow", "quick", "follows quick"] == done
 
 
+@pytest.mark.parametrize("has_owners", [True, False])
 @pytest.mark.parametrize("held_by", ["worker", "node"])
 async def test_a_worker_that_was_blocked_and_cut_off_cannot_change_the_version_of_its_run(
-    held_by, app, done, leveret_broker, autojump_clock, monkeypatch
+    held_by, has_owners, app, done, leveret_broker, autojump_clock, monkeypatch
 ):
+    monkeypatch.setattr(Connection, "supports_owners", has_owners)
     first, second, blocked = Life(app), Life(app), trio.Event()
     if held_by == "node":  # The record arrives in any case.
-        monkeypatch.setattr(RunWriter, "write_under_lock", lambda to, record, *_: to.write(record))
+        monkeypatch.setattr(RunWriter, "write_version", RunWriter.write)
 
     async def step(name):
         done.append(name)

@@ -67,9 +67,11 @@ RELEASED: Final = "released"
 From here on, only a worker that leaves a marker may have begun a function without recording it.
 Before, this may have happened at the positions below `after`."""
 WORKER_MARKER: Final = "mark"
-"""The kind of record that a worker adds while it executes the run.
+"""The kind of record that a worker adds while it executes a run that has no owner.
 
 The worker removes the record afterwards, so a leftover marker shows that a worker has died."""
+SHARED_MARKER: Final = "shared"
+"""The `name` in a marker that owners keep in an open run for older workers. It shows no crash."""
 
 # These kinds of messages only wake a run, and aren't stored in its history.
 TIMER: Final = "timer"

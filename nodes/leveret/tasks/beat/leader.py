@@ -47,7 +47,7 @@ from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.routing import Queue
 from leveret.tasks.schedules import BaseSchedule, as_schedule, crontab, from_wire
 from leveret.tasks.signature import Signature
-from leveret.tasks.workflows.reader import NO_TIMEOUT_CONSUMER_ARGUMENTS
+from leveret.tasks.workflows.lock import NO_TIMEOUT_CONSUMER_ARGUMENTS
 
 from .lock import RETAKE_INTERVAL_S, hold_lock
 from .scheduler import ScheduleEntry, Scheduler, Service, evaluate_lazy_arguments

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     )
     from contextlib import AbstractAsyncContextManager
 
-    from leveret.client import Channel, Connection
+    from leveret.client import Channel, Claim, Connection, Ownership
     from leveret.client import Queue as DeclaredQueue
     from leveret.client.core.message import BaseMessage
     from leveret.tasks.routing import Queue
@@ -250,7 +250,13 @@ class AsyncTransport:
         """Forget that a queue was declared, so that its next use declares it again."""
         self._planner.forget_declaration(queue)
 
-    async def send(self, batch: OutgoingBatch, channel: Channel | None = None) -> None:
+    async def send(
+        self,
+        batch: OutgoingBatch,
+        channel: Channel | None = None,
+        *,
+        owner: Ownership | Claim | None = None,
+    ) -> None:
         """Publish a batch, and wait until the broker has confirmed all its messages.
 
         channel: the channel to use instead of the transport's own.
@@ -261,7 +267,7 @@ class AsyncTransport:
         """
         refused: list[OutgoingMessage] = []
         refusal: PublishRefused | None = None
-        publish = partial(self._publish, channel or self.channel)
+        publish = partial(self._publish, channel or self.channel, owner)
         for _ in batch.step_through_chunks():
             try:
                 await self._planner.send(batch, self._declare_for, publish)
@@ -276,7 +282,9 @@ class AsyncTransport:
         for operation in self._planner.declarations(batch):
             await self._declare(operation)
 
-    async def _publish(self, channel: Channel, batch: OutgoingBatch) -> list[ClientError | None]:
+    async def _publish(
+        self, channel: Channel, owner: Ownership | Claim | None, batch: OutgoingBatch
+    ) -> list[ClientError | None]:
         messages = batch.messages
         return await channel.publish_all(
             (
@@ -284,6 +292,7 @@ class AsyncTransport:
                 for one in messages
             ),
             declare={one.routing_key: one.declare for one in messages if one.declare is not None},
+            owner=owner,
         )
 
     async def consume_results(

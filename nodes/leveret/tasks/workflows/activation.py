@@ -1,8 +1,7 @@
 """Executes one workflow run in a worker's memory, from a wake-up until the run is idle.
 
-A wake-up is a message that tells a worker to continue a run. The run's code advances only when the
-worker reads a history record, even one that the worker wrote itself. So a worker that has lost its
-lock on the run can finish a step, but can't begin the next one.
+A wake-up is a message that tells a worker to continue a run. A step begins only when the records
+before it are stored. A worker that has lost the run can finish a step, but can't record it.
 
 The worker keeps one wake-up unacknowledged until it releases the run. If the worker dies, the
 broker gives this wake-up to another worker.
@@ -13,19 +12,20 @@ from __future__ import annotations
 import logging
 import math
 import zlib
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import trio
-from outcome import Error, Outcome
+from outcome import Error, Outcome, Value
 
 from leveret.amqp import spec
-from leveret.client import ClientError
+from leveret.client import ClientError, outcomes
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.endpoint.async_transport import AsyncTransport
@@ -35,8 +35,9 @@ from leveret.tasks.runtime.validation import convert_arguments
 
 from . import messages
 from .attempt import ThreadRunner
+from .delivered import DeliveredRecord
 from .errors import CANCELLED_MESSAGE, Cancelled, Mismatch, TimedOut, UnknownRun, pause_reason
-from .reader import RECORDS_PER_CHECKPOINT, DeliveredRecord, HistoryReader
+from .reader import RECORDS_PER_CHECKPOINT, HistoryReader
 from .replay import Replay
 from .steps import StepExecutor
 from .writer import UNSTORABLE_ERRORS, RunWriter, to_task_meta
@@ -67,6 +68,9 @@ OWN_RECORD_TIMEOUT_S: Final = 5.0
 KEY_CHECK_DELAY_MIN_MS: Final = 500
 KEY_CHECK_DELAY_MAX_MS: Final = 60_000
 """The bounds of the time after which a worker checks whether a run still needs its ordered key."""
+SMALL_RESULT_BYTES_MAX: Final = 4096
+"""The maximum size of a result that shares an append with another record, or is also sent as a
+direct reply. A larger one gains little, and the broker may refuse it."""
 _PROGRESS_RECORD_KINDS: Final = frozenset(
     {records.STEP_DONE, records.STEP_FAILED, records.SIGNAL, records.CANCEL}
 )
@@ -104,13 +108,14 @@ class WorkflowActivation:
         wakeups: list[DeliveredRecord],
         worker: WorkflowWorkerContext,
     ) -> None:
-        self.reader = HistoryReader(worker.stop)
+        self._writer = RunWriter(workflow.app, worker.transport, run, workflow.known_versions)
+        self._lock = self._writer.lock
+        self.reader = HistoryReader(self._lock, worker.stop)
         self._history = self.reader.history
         self._workflow = workflow
         self._history_queue = run
         self._wakeups = wakeups
         self._worker = worker
-        self._writer = RunWriter(workflow.app, worker.transport, run, workflow.known_versions)
         self._replay = Replay(
             self._history, workflow.app.conf, is_strict=workflow.pauses_on_changed_arguments
         )
@@ -119,8 +124,13 @@ class WorkflowActivation:
         self._pause_error: BaseException | None = None
         """The error that prevents the code from continuing the run."""
         self._is_end_reported = True
-        """False while the run's end is being reported. If reporting fails, the marker records must
-        stay in the history, so that the next worker reports the end again."""
+        """False while the run's end is being reported. If reporting fails, the run must not be
+        released, so that the next worker reports the end again."""
+        self._is_waiting_for_only_step = False
+        self._end_with_step: Record | None = None
+        """The record of the run's end, if it shares an append with the last step."""
+        self._retries: deque[outcomes.Attempt] = deque()
+        """The failed attempts that the broker hasn't counted yet."""
 
     async def run(self) -> list[DeliveredRecord]:
         """Continue the run, and return the wake-up messages that were fully handled.
@@ -132,7 +142,7 @@ class WorkflowActivation:
             ClientError: a request to the broker failed.
         """
         reader, handled_wakeups = self.reader, None
-        async with reader.lock_run(self._worker.transport.connection, self._history_queue):
+        async with reader.lock_run():
             try:
                 is_loaded = await reader.load(self._writer, self._wakeups)
                 handled_wakeups = await self._continue_run() if is_loaded else []
@@ -140,8 +150,7 @@ class WorkflowActivation:
                 reader.error = error
             finally:
                 self._replay.scheduler.close()
-            if self._is_end_reported and reader.is_loaded and await self._record_release():
-                await reader.remove_markers()
+            await self._release()
         if not handled_wakeups and reader.error is not None:
             raise reader.error
         return handled_wakeups or []
@@ -160,23 +169,44 @@ class WorkflowActivation:
         timers_ms = (one.due_ms - now_ms for one in history.events if one.due_ms > now_ms)
         return max(min(idle_ms // 2, KEY_CHECK_DELAY_MAX_MS, *timers_ms), KEY_CHECK_DELAY_MIN_MS)
 
-    async def _record_release(self) -> bool:
-        """Record where functions may have begun unrecorded. Return False if only markers show it.
+    async def ack_wakeup(self, wakeup: DeliveredRecord) -> None:
+        """Acknowledge a wake-up. Each retry of a function makes one count as retried."""
+        if self._retries and not wakeup.message.is_settled:
+            outcomes.ack_as_retried(wakeup.message, self._retries.popleft())
+        else:
+            await wakeup.ack()
+
+    def _note_retry(self, count: int, error: BaseException) -> None:
+        summary = outcomes.error_summary(error)
+        self._retries.append(outcomes.Attempt(count, self._workflow.name, summary))
+
+    async def _release(self) -> None:
+        """Release the run, unless the next worker must assume that a worker has died."""
+        reader, history, ownership = self.reader, self._history, self._lock.ownership
+        if not reader.is_loaded:
+            if ownership is not None and not ownership.takeovers:
+                self._lock.release()
+        elif self._is_end_reported and not self._lock.is_lost:
+            is_open = history.start is not None and history.end_record is None
+            with trio.move_on_after(OWN_RECORD_TIMEOUT_S), suppress(ClientError):
+                if is_open and history.epoch == self._writer.epoch:
+                    await self._record_release()
+                await reader.markers.remove(keep_own=is_open and ownership is not None)
+                self._lock.release()
+
+    async def _record_release(self) -> None:
+        """Record where functions may have begun unrecorded.
 
         `flow.version` needs to know, because old code may have passed its line there.
         """
-        reader, history = self.reader, self._history
-        if history.start is None or history.end_record or history.epoch != self._writer.epoch:
-            return True
-        begun = history.last_begun_position()
+        reader, begun = self.reader, self._history.last_begun_position()
         if reader.has_unrecorded_work:
             begun = self._replay.scheduler.record_number
-        if begun == history.released_position or reader.has_lost_lock:
-            return not reader.has_lost_lock
-        with trio.move_on_after(OWN_RECORD_TIMEOUT_S), suppress(ClientError):
-            await self._writer.write(Record(records.RELEASED, after=int(begun) + 1))
-            return True
-        return False
+        if begun != self._history.released_position:
+            written = [Record(records.RELEASED, after=int(begun) + 1)]
+            if self._lock.ownership is not None and reader.markers.own_id is None:
+                written.append(reader.markers.create(is_shared=True))  # saves the next owner a sync
+            await self._writer.write(*written)
 
     async def _continue_run(self) -> list[DeliveredRecord]:
         history = self._history
@@ -252,9 +282,7 @@ class WorkflowActivation:
             self._is_timeout_sent = True
             cancel = Record(records.CANCEL, records.TIMEOUT, name=records.FORCED_CANCEL)
             cancel.step = records.TIMEOUT
-            await self._writer.send(
-                messages.history_and_wakeup_message(cancel, self._history_queue)
-            )
+            await self._writer.send(messages.history_message(cancel, self._history_queue))
         return True
 
     def _forced_end_in_s(self) -> float:
@@ -303,7 +331,14 @@ class WorkflowActivation:
         Return None if the run has ended or must be paused.
         """
         reader = self.reader
-        steps = StepExecutor(self._replay, reader, self._writer, self._worker.in_thread)
+        steps = StepExecutor(
+            self._replay,
+            reader,
+            self._writer,
+            self._worker.in_thread,
+            write_result=self._write_result,
+            on_retry=self._note_retry,
+        )
         try:
             handled_wakeups = await self._step_loop(steps)
         except ClientError as error:
@@ -312,6 +347,8 @@ class WorkflowActivation:
         while True:
             if is_ending and not reader.must_release_run:
                 steps.close_last_steps()
+            if reader.must_release_run:
+                steps.withdraw_waiting_functions()
             if not steps.running_action_count:  # their outcomes still count
                 return handled_wakeups
             while steps.running_function_count and reader.unread_messages:
@@ -355,23 +392,61 @@ class WorkflowActivation:
                 ):
                     return list(self._wakeups)
                 wait_s = min(wait_s, linger_remaining_s)
+            self._is_waiting_for_only_step = not must_read_first and steps.has_only_one_step
             await reader.wait(wait_s)
-            if reader.unread_messages and not reader.must_release_run:
-                last_active_s = trio.current_time()
+            self._is_waiting_for_only_step = False
+            if self._end_with_step is not None:
+                return None
+            if reader.unread_messages or reader.is_behind:
                 if not await self._apply_new_records():
                     break
+                last_active_s = trio.current_time()
         return []
+
+    async def _write_result(self, result: Record) -> None:
+        """Write a function's result. If the run ends with it, write the end in the same append."""
+        if not self._may_apply_early(result):
+            await self._writer.write(result)
+            return
+        self.reader.expect(self._writer.stamp(result))
+        await self._replay_new_records()
+        end = self._end_with_step = self._plain_end()
+        self._is_end_reported = end is None
+        try:
+            await self._writer.write(result, *filter(None, [end]))
+        except ClientError as error:
+            self.reader.error = error
+            raise
+
+    def _may_apply_early(self, result: Record) -> bool:
+        """Return whether the code should get a result before it is stored, to see if the run ends.
+
+        If another record is stored first, this costs a replay. So runs with signals don't try it.
+        """
+        reader = self.reader
+        return (
+            self._is_waiting_for_only_step
+            and self._lock.ownership is not None
+            and len(result.body) <= SMALL_RESULT_BYTES_MAX
+            and not (reader.unread_messages or reader.is_behind or reader.must_release_run)
+            and not (reader.has_signals or self._history.forced_cancel or self.replays_every_step)
+        )
+
+    def _plain_end(self) -> Record | None:
+        """Return the record of a successful end that needs no other record and misses no signal."""
+        replay, outcome = self._replay, self._replay.scheduler.outcome
+        has_records = replay.unstored_versions or replay.warnings or self._pause_error
+        if isinstance(outcome, Value) and not (has_records or replay.scheduler.has_had_handlers):
+            with suppress(*UNSTORABLE_ERRORS):
+                end = self._end_record(TaskMeta("", states.SUCCESS, outcome.value))
+                return end if len(end.body) <= SMALL_RESULT_BYTES_MAX else None
+        return None
 
     async def _store_replay_records(self) -> None:
         """Write the version records and the new warnings that the replay has produced."""
         replay = self._replay
-        while replay.unstored_versions and not self.reader.has_lost_lock:
-            # If it came late, the next worker might have begun the steps of the old code.
-            await self._writer.write_under_lock(
-                replay.unstored_versions.pop(0),
-                self.reader.channel,
-                lambda: self.reader.has_lost_lock,
-            )
+        while replay.unstored_versions:
+            await self._writer.write_version(replay.unstored_versions.pop(0))
         while replay.warnings:
             warning = replay.warnings.pop(0)
             if warning.place not in self._history.warnings:
@@ -381,9 +456,17 @@ class WorkflowActivation:
 
     async def _apply_new_records(self) -> bool:
         """Apply the history records that have arrived. Return False if a new replay is needed."""
-        has_progressed = False
-        while self.reader.unread_messages:
-            has_progressed |= self.reader.read_next().record.kind in _PROGRESS_RECORD_KINDS
+        reader, has_progressed = self.reader, False
+        while not reader.must_release_run and (reader.unread_messages or reader.is_behind):
+            if reader.unread_messages:
+                has_progressed |= reader.read_next().kind in _PROGRESS_RECORD_KINDS
+            else:
+                with trio.move_on_after(OWN_RECORD_TIMEOUT_S) as silence:
+                    await reader.wait()
+                if silence.cancelled_caught and self._lock.is_held and not reader.unread_messages:
+                    return False  # the records may have been purged
+        if reader.must_release_run:
+            return False
         if self._history.epoch != self._writer.epoch or self._history.end_record is not None:
             return False
         await self._replay_new_records()
@@ -414,7 +497,8 @@ class WorkflowActivation:
         """
         if len(self._wakeups) < 2:
             return
-        kept = next((one for one in self._wakeups if not one.message.redelivered), None)
+        held = (one for one in self._wakeups if not one.message.is_stale)
+        kept = next((one for one in held if not one.message.redelivered), None)
         spare = [
             one
             for one in self._wakeups
@@ -430,7 +514,7 @@ class WorkflowActivation:
         for wakeup in spare:
             if kept is None or not kept.message.is_stale:
                 self._wakeups.remove(wakeup)
-                await wakeup.ack()
+                await self.ack_wakeup(wakeup)
 
     async def _answer_queries(self) -> None:
         while self.reader.queries:
@@ -464,17 +548,18 @@ class WorkflowActivation:
         """Remove the bindings through which the run is listed in these states."""
         for state in old_states:
             exchange = records.listing_exchange_name(self._workflow.name, state)
-            await self.reader.channel.unbind_queue(self._history_queue, exchange)
+            unbind = spec.QueueUnbind(queue=self._history_queue, exchange=exchange)
+            await self._lock.start_request(unbind, spec.QueueUnbindOk)()
 
     def _start_listing(self, state: str) -> Callable[[], Awaitable[object]]:
         """Bind the run to the list of `state`. Return a function that waits for the broker."""
-        channel, queue = self.reader.channel, self._history_queue
         exchange = records.listing_exchange_name(self._workflow.name, state)
-        bind = channel._core.call(spec.QueueBind(queue=queue, exchange=exchange), spec.QueueBindOk)
-        topology = channel._core.topology
-        # Otherwise the client would bind the queue again after each reconnect.
-        bind.on_done = lambda _: topology.forget_queue(queue)
-        return partial(channel._run_call, lambda: bind)
+        bind = spec.QueueBind(queue=self._history_queue, exchange=exchange)
+        return self._lock.start_request(bind, spec.QueueBindOk)
+
+    async def _delete_history(self) -> None:
+        delete = spec.QueueDelete(queue=self._history_queue)
+        await self._lock.start_request(delete, spec.QueueDeleteOk)()
 
     async def _pause(self, error: BaseException) -> list[DeliveredRecord]:
         """Pause the run, record why, and schedule a retry in case the code gets fixed."""
@@ -523,12 +608,14 @@ class WorkflowActivation:
             return await self._pause(Mismatch(lost))
         handled_wakeups = list(self._wakeups)
         if self._wakeups_of_kind(records.CANCEL) and not self._wakeups_of_kind(records.START):
-            await self.reader.channel.delete_queue(self._history_queue)
+            await self._delete_history()
         return handled_wakeups
 
     async def _finish_run(self, outcome: Outcome[Any]) -> list[DeliveredRecord]:
         """Write the run's result to the history, and send it to the waiting callers."""
         handled_wakeups, self._is_end_reported = list(self._wakeups), False
+        if self._end_with_step is not None and self.reader.error is not None:
+            raise self.reader.error  # the end may not be stored
         history, forced = self._history, self._history.forced_cancel
         if forced is not None:
             await self._stop_abandoned_work(forced)
@@ -559,25 +646,45 @@ class WorkflowActivation:
             if first.position < forced.position and not has_ended:
                 await self._writer.stop_work(first, history.step_key(step_id), is_forced=True)
 
-    async def _write_end(self, meta: TaskMeta, *, is_cancelled: bool = False) -> None:
+    def _end_record(self, meta: TaskMeta, *, is_cancelled: bool = False) -> Record:
         end = Record(records.ENDED, name=meta.status, after=self._history.reopen_count)
         end.step = records.CANCEL if is_cancelled else ""
-        messages.set_record_value(end, meta.to_wire(), self._workflow.app.conf.result_serializer)
-        await self._writer.write(end)
+        serializer = self._workflow.app.conf.result_serializer
+        return messages.set_record_value(end, meta.to_wire(), serializer)
+
+    async def _write_end(self, meta: TaskMeta, *, is_cancelled: bool = False) -> None:
+        end = self._end_with_step
+        if end is None:
+            await self._writer.write(end := self._end_record(meta, is_cancelled=is_cancelled))
         self._history.add(end)
 
     async def _report_end(self, meta: TaskMeta) -> None:
-        history = self._history
-        assert history.start is not None
+        history, start, end = self._history, self._history.start, self._history.end_record
+        assert start is not None
+        first = self._wakeups[0]
+        if first.record.id == start.id and end and len(end.body) <= SMALL_RESULT_BYTES_MAX:
+            self._writer.reply_directly(first, meta)
         wait_until_listed = self._start_listing(history.state)  # shares a sync with the result
-        for request in list(history.pending_requests.values()):
-            await self._reply_with_outcome(request, meta)
         self._worker.leave_batch(self._history_queue)  # the caller may start its next run now
+        expiry = Record(
+            records.EXPIRE, epoch=history.epoch, request=start.id, after=history.reopen_count
+        )
+        keep_ms = int(self._workflow.keep_s * 1000)
+        expiry.due_ms = messages.now_ms() + keep_ms
+        requests = list(history.pending_requests.values())
+        # The expiry must not delete a history whose result was lost, unless that expires, too.
+        if requests == [start] and start.reply_to == RESULT_STREAM and self._outlives_results():
+            wakeup = messages.wakeup_message(expiry, self._history_queue, keep_ms)
+            await self._writer.reply(start, meta, wakeup)
+        else:
+            for request in requests:
+                await self._reply_with_outcome(request, meta)
+            await self._writer.wake_at(expiry, expiry.due_ms)
         await wait_until_listed()
-        expiry = Record(records.EXPIRE, epoch=history.epoch, request=history.start.id)
-        expiry.after = history.reopen_count
-        await self._writer.wake_at(expiry, messages.now_ms() + int(self._workflow.keep_s * 1000))
         self._is_end_reported = True
+
+    def _outlives_results(self) -> bool:
+        return 0 < (self._workflow.app.conf.result_expires or 0) <= self._workflow.keep_s
 
     async def _reply_with_outcome(self, request: Record, meta: TaskMeta) -> None:
         if request.kind == records.SIGNAL:
@@ -595,9 +702,9 @@ class WorkflowActivation:
             meta = TaskMeta.from_wire(self._replay.decode_body(end))
         except Exception as error:  # noqa: BLE001 - the app may accept other content by now
             meta = to_task_meta(error)
-        # Report the end again if a worker may have died before reporting it. Such a worker leaves a
-        # marker record, or an unacknowledged start wake-up if it was the run's first worker.
-        if self.reader.other_workers_markers or self._has_first_wakeup():
+        # Report the end again if a worker may have died before reporting it. Without owners,
+        # a run's first worker leaves only the wake-up of the start behind.
+        if self.reader.follows_crash or self._has_first_wakeup():
             self._is_end_reported = False
             await self._report_end(meta)
         else:
@@ -608,5 +715,5 @@ class WorkflowActivation:
             await self._replay_new_records()
         await self._answer_queries()
         if any((one.epoch, one.request, one.after) == current for one in expiries):
-            await self.reader.channel.delete_queue(self._history_queue)
+            await self._delete_history()
         return handled_wakeups

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import threading
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
@@ -37,14 +38,27 @@ ThreadRunner = Callable[[Callable[[], Any]], Awaitable[Any]]
 class Attempt:
     """One call of a step's function.
 
+    may_begin: returns whether the worker still has the run. The function's thread calls it.
     may_skip: don't begin the function if the step is cancelled while it waits for a thread.
     """
 
     def __init__(
-        self, step: Step, key: str, writer: RunWriter, in_thread: ThreadRunner, *, may_skip: bool
+        self,
+        step: Step,
+        key: str,
+        writer: RunWriter,
+        in_thread: ThreadRunner,
+        *,
+        may_begin: Callable[[], bool],
+        may_skip: bool,
     ) -> None:
         assert step.call is not None
         self.is_abandoned = False
+        self.is_withdrawn = False
+        """Whether the function was kept from beginning, so that the attempt doesn't count."""
+        self._has_begun = False
+        self._begin_lock = threading.Lock()
+        self._may_begin = may_begin
         self._step = step
         self._call = step.call
         self._app = writer.app
@@ -74,11 +88,18 @@ class Attempt:
         self._should_stop = self.is_abandoned = True
         self._scope.cancel()
 
+    def withdraw(self) -> None:
+        """End the attempt if its function still waits for a thread."""
+        with self._begin_lock:
+            self.is_withdrawn = not self._has_begun
+        if self.is_withdrawn:
+            self._scope.cancel()
+
     async def run(self) -> object:
         """Return the function's result, or raise its exception.
 
         Raises:
-            TimedOut: a time-out has expired, or the attempt was abandoned.
+            TimedOut: a time-out has expired, or the attempt was abandoned or withdrawn.
         """
         if isinstance(self._call.func, Signature):
             raise TypeError(
@@ -131,9 +152,7 @@ class Attempt:
 
         Django's clean-up and log formats rely on these. The block adds its result to the list.
         """
-        if self._should_stop and self._may_skip:
-            raise Cancelled(CANCELLED_MESSAGE)
-        self._may_skip = False
+        self._begin()
         options, context, call = self._step.options, self._context, self._call
         if options.timeout_s is not None or options.heartbeat_timeout_s is not None:
             self._call_on_trio(self._start_timeouts)
@@ -154,6 +173,15 @@ class Attempt:
             signals.task_postrun.send(task, **fields, retval=results[0], state=state)
             running_function.reset(step_token)
             current_call.reset(call_token)
+
+    def _begin(self) -> None:
+        """Raise Cancelled if the function must not begin, after it has waited for its turn."""
+        with self._begin_lock:
+            if not self._has_begun:
+                self.is_withdrawn |= not self._may_begin()
+                if self.is_withdrawn or (self._should_stop and self._may_skip):
+                    raise Cancelled(CANCELLED_MESSAGE)
+                self._has_begun = True
 
     def _call_on_trio(self, function: Callable[[], None]) -> None:
         with suppress(trio.RunFinishedError):

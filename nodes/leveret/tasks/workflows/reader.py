@@ -1,123 +1,101 @@
-"""Locks a workflow run for one worker, and reads the run's history.
+"""Reads the history of a workflow run, for the worker that has locked the run.
 
-The worker is the exclusive consumer of the history queue. It doesn't acknowledge the valid records,
-so they all return to the queue when it releases the run. It begins by writing a marker record: when
-the marker is delivered back, the worker has read the whole history. The first worker of a run needs
-no marker, because no worker has written anything yet, and because it keeps the start's wake-up
-message until it releases the run.
+The worker doesn't acknowledge the valid records, so they all return to the queue when it releases
+the run.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
-from typing import Final, NamedTuple
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from operator import attrgetter
+from typing import Final
 
 import trio
 
-from leveret.client import AlreadySettled, Channel, ClientError, Connection, Message, lowlevel
-from leveret.client.deliveries import Deliveries
+from leveret.client import ClientError, Message
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
-from leveret.task_protocol.ids import new_id
 
 from . import messages
+from .delivered import DeliveredRecord
+from .lock import RunLock
+from .markers import Markers
 from .writer import RunWriter
 
-NO_TIMEOUT_CONSUMER_ARGUMENTS: Final = {"x-consumer-timeout": 0}
-"""Turns off the consumer timeout, because a worker holds a run for as long as its steps take."""
 RECORDS_PER_CHECKPOINT: Final = 500
 """The number of records after which a replay yields to the event loop."""
-START_RECORD_TIMEOUT_S: Final = 0.05
-"""How long a worker waits for a new run's start record. After that, it reads the history the slower
-way, by writing a marker."""
+NEXT_RECORD_TIMEOUT_S: Final = 0.05
+"""How long a worker waits for a record that should be in the history, but may have been purged.
+After that, it finds the end of the history the slower way, by writing a marker."""
 STRAY_OUTCOME_TTL_MS: Final = 600_000
 """How long to keep an outcome record that belongs to no step. Nodes read the replies to their own
 requests from such records."""
-CRASH_WINDOW_MS: Final = 600_000
-"""The maximum age of a leftover marker record that counts as a worker crash. Older markers are
-ignored, because nodes and networks fail occasionally."""
-
-
-class DeliveredRecord(NamedTuple):
-    """A history record or wake-up, together with the broker message that delivered it."""
-
-    record: Record
-    message: Message
-
-    @classmethod
-    def from_message(cls, message: Message) -> DeliveredRecord:
-        """Parse the record in a message."""
-        return cls(Record.from_message(message.properties, message.body), message)
-
-    async def ack(self) -> None:
-        """Remove the message from its queue."""
-        with suppress(AlreadySettled):
-            await self.message.ack()
+_identity: Final = attrgetter("kind", "id", "epoch", "place", "name", "request", "at_ms")
+"""The fields by which a record is recognized when it is delivered again."""
 
 
 class HistoryReader:
     """Reads a run's queue into `history`. The event `stop` is set when the worker stops."""
 
-    channel: Channel
     nursery: trio.Nursery
 
-    def __init__(self, stop: trio.Event) -> None:
+    def __init__(self, lock: RunLock, stop: trio.Event) -> None:
+        self.lock = lock
         self.history = History()
         self.history.delivered_position = -1
         self.error: ClientError | None = None
         self.unread_messages: deque[Message] = deque()
         self.queries: list[DeliveredRecord] = []
-        self.other_workers_markers: list[DeliveredRecord] = []
-        """The marker records left by other workers that died or lost their connections."""
-        self.is_loaded = False
+        self.markers = Markers()
+        self.is_loaded = self.has_signals = False
         self.has_unrecorded_work = False
         """Whether this worker may have begun a function whose outcome it couldn't record."""
+        self.follows_crash = False
+        """Whether an earlier worker has left the run without releasing it."""
         self.recent_crash_count = 0
-        """The number of workers that have died recently since the run last made progress."""
+        """The number of workers that have died since the run last made progress."""
+        self.expected_record: Record | None = None
+        """A record of this worker that is in `history`, but hasn't been delivered yet."""
+        self.is_outdated = False
+        """Whether `history` differs from the queue, because that record didn't come next."""
         self.stop = stop
-        self._marker_record = Record(records.WORKER_MARKER, new_id())
-        self._own_marker: DeliveredRecord | None = None
-        self._channel_probe: Message | None = None
-        """A message received on this reader's channel. It becomes stale if the channel is lost,
-        which shows that the run's lock is gone."""
+        self._read_records: list[DeliveredRecord] = []
+        self._repeats: Counter[object] = Counter()
+        """The records that were read before a reconnect, and haven't come again yet."""
+        self._delivery_count: float = 0
+        """The number of messages since the last reconnect, or infinite if all have arrived."""
         self._wakeup = trio.Event()
 
     @asynccontextmanager
-    async def lock_run(self, connection: Connection, run: str) -> AsyncIterator[None]:
-        """Consume the run's history exclusively for the duration of the block.
+    async def lock_run(self) -> AsyncIterator[None]:
+        """Lock the run, and receive its records for the duration of the block.
 
         Raises:
             AccessRefused: another worker has the run. NotFound: the run doesn't exist.
         """
-        self.channel = connection.channel(confirms=False)
-        lowlevel.open_nowait(self.channel)  # shares a round trip with the consume
-        try:
-            deliveries = self.channel.consume(
-                run, prefetch=0, exclusive=True, arguments=NO_TIMEOUT_CONSUMER_ARGUMENTS
-            )
-            await lowlevel.start_consumer(deliveries)
-            async with trio.open_nursery() as self.nursery:
-                self.nursery.start_soon(self._receive_records, deliveries)
-                yield
-                self.nursery.cancel_scope.cancel()
-        finally:
-            # Close the channel without cancelling the consumer first. Otherwise the next worker
-            # would miss the records that this channel still holds.
-            await self.channel.close()
-
-    @property
-    def has_lost_lock(self) -> bool:
-        """Whether another worker may have the run by now."""
-        return self._channel_probe is not None and self._channel_probe.is_stale
+        async with self.lock.hold(), trio.open_nursery() as self.nursery:
+            self.nursery.start_soon(self._receive_records)
+            yield
+            self.nursery.cancel_scope.cancel()
 
     @property
     def must_release_run(self) -> bool:
-        """Whether the run must be released, because the worker is stopping or lost the lock."""
-        return self.has_lost_lock or self.error is not None or self.stop.is_set()
+        """Whether this worker is stopping, or can't continue the run. Any thread may ask."""
+        return self.lock.is_lost or self.error is not None or self.is_outdated or self.stop.is_set()
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the run must wait for a reconnect, or for records that are known to come."""
+        return not (self.lock.is_held and self._has_all_records() and self.expected_record is None)
+
+    def _has_all_records(self) -> bool:
+        """Return whether the records that the broker has counted for an owner have arrived."""
+        ownership = self.lock.ownership
+        return self._delivery_count >= max(ownership.message_count if ownership else 0, 1)
 
     def notify(self) -> None:
         """Wake up a pending `wait`."""
@@ -134,96 +112,107 @@ class HistoryReader:
 
     async def load(self, writer: RunWriter, wakeups: list[DeliveredRecord]) -> bool:
         """Read the whole history. Return False if the worker must release the run before that."""
-        if await self._is_first_worker(wakeups):
-            while self.unread_messages:
-                self.read_next()
-            self.is_loaded = not self.must_release_run
-            return self.is_loaded
-        starts = (message for record, message in wakeups if record.kind == records.START)
-        self._marker_record.after = int(any(message.redelivered for message in starts))
-        await writer.write(self._marker_record)
-        read_records: list[DeliveredRecord] = []
-        while self._own_marker is None:
-            if self.must_release_run:
-                return False
-            if self.unread_messages:
-                read_records.append(self.read_next())
-                if not len(read_records) % RECORDS_PER_CHECKPOINT:
-                    await trio.lowlevel.checkpoint()
-            else:
-                await self.wait()
+        markers, is_owner = self.markers, self.lock.ownership is not None
+        if is_owner or _is_new_start(wakeups):
+            await self._read_until(self._has_all_records, NEXT_RECORD_TIMEOUT_S)
+        is_first = self._is_first_worker(wakeups)
+        is_complete = is_owner and self._has_all_records()
+        is_marked = is_complete and (markers.share(writer.versions) or self.history.end_record)
+        if not (is_first or is_marked or self.must_release_run):
+            await writer.write(markers.create(wakeups, is_shared=is_owner))
+            await self._read_until(lambda: markers.own_id in markers.delivered)
+            self._delivery_count = math.inf
         if self.must_release_run:
             return False
-        self._channel_probe = self._own_marker.message
-        since_ms = messages.now_ms() - CRASH_WINDOW_MS
-        for record, _ in reversed(read_records[:-1]):
-            if record.epoch or record.place:
-                break
-            self.recent_crash_count += (
-                record.kind == records.WORKER_MARKER and record.at_ms > since_ms
-            )
-        else:  # the earliest mark says whether the run's first worker has died before it
-            self.recent_crash_count += (
-                next(one for one, _ in read_records if one.kind == records.WORKER_MARKER).after > 0
-            )
-        self.history.lost_workers = self._find_lost_workers()
-        await self._delete_obsolete_records(read_records)
+        if not is_first:
+            self._find_lost_workers()
+            await self._delete_obsolete_records()
         self.is_loaded = True
         return True
 
-    def _find_lost_workers(self) -> list[Record]:
-        lost = [marker.record for marker in self.other_workers_markers]
-        if self.history.released_position is None:  # the first worker leaves no marker
-            lost.append(next((one for one in self.history.events if one.epoch), Record("")))
-        return lost
+    async def _read_until(self, is_done: Callable[[], bool], silence_s: float = math.inf) -> None:
+        deadline = trio.current_time() + silence_s
+        while not self.must_release_run:
+            if self.unread_messages:
+                self.read_next()
+                if not len(self._read_records) % RECORDS_PER_CHECKPOINT:
+                    await trio.lowlevel.checkpoint()
+                deadline = trio.current_time() + silence_s
+            elif is_done() or (remaining_s := deadline - trio.current_time()) <= 0:
+                return
+            else:
+                await self.wait(remaining_s)
 
-    async def _is_first_worker(self, wakeups: list[DeliveredRecord]) -> bool:
+    def _find_lost_workers(self) -> None:
+        history, ownership = self.history, self.lock.ownership
+        has_owner_died = ownership is not None and ownership.takeovers > 0
+        history.lost_workers = self.markers.of_lost_workers(has_owner_died=has_owner_died)
+        self.follows_crash = has_owner_died or bool(history.lost_workers)
+        if history.released_position is None:  # the first worker leaves no marker
+            written = (one for one in history.events if one.epoch)
+            history.lost_workers.append(next(written, Record("")))
+        self.recent_crash_count = self.markers.count_crashes(self._read_records)
+        if ownership is not None:  # a marker is a write, but no progress
+            has_progress = any(one.epoch for one, _ in self._read_records)
+            self.recent_crash_count += (
+                ownership.takeovers_since_write if has_progress else ownership.takeovers
+            )
+
+    def _is_first_worker(self, wakeups: list[DeliveredRecord]) -> bool:
         """Return whether no other worker has had this run yet.
 
         This is so if neither the start record nor its wake-up message has been delivered before.
         """
-        start, wakeup = wakeups[0]
-        if len(wakeups) > 1 or start.kind != records.START or wakeup.redelivered or start.tries:
+        if not _is_new_start(wakeups) or not self._has_all_records() or not self._read_records:
             return False
-        if not self.unread_messages:
-            await self.wait(START_RECORD_TIMEOUT_S)
-        if not self.unread_messages or self.unread_messages[0].redelivered:
-            return False
-        return self.unread_messages[0].properties.message_id == start.id
+        start, message = self._read_records[0]
+        return start.id == wakeups[0].record.id and not message.redelivered
 
-    def read_next(self) -> DeliveredRecord:
-        """Add the next record that has arrived to the history, and return it."""
+    def read_next(self) -> Record:
+        """Add the next record that has arrived to the history, unless it is there. Return it."""
         delivered = DeliveredRecord.from_message(self.unread_messages.popleft())
-        record = delivered.record
-        if record.id == self._marker_record.id:
-            self._own_marker = delivered
-        elif record.kind == records.WORKER_MARKER:
-            self.other_workers_markers.append(delivered)
-        elif self.history.add(record) and record.kind == records.QUERY:
-            self.queries.append(delivered)
-        if delivered.message.redelivered:
+        record, expected = delivered.record, self.expected_record
+        if record.kind == records.WORKER_MARKER:
+            self.markers.delivered[record.id] = delivered
+        if self._repeats and self._repeats[_identity(record)]:
+            self._repeats[_identity(record)] -= 1
+            return record
+        self._read_records.append(delivered)
+        self.has_signals |= record.kind == records.SIGNAL
+        if expected is not None and _identity(record) == _identity(expected):
+            self.expected_record = None
+        elif self.history.add(record):
+            if record.kind == records.QUERY:
+                self.queries.append(delivered)
+            elif expected is not None and record.kind not in {records.WATCH, records.START}:
+                self.is_outdated = True
+        if delivered.message.redelivered and not self.is_loaded:
             self.history.mark_as_delivered()
-        return delivered
+        return record
 
-    async def remove_markers(self) -> None:
-        """Remove all marker records, to show that this worker released the run cleanly."""
-        for mark in (*self.other_workers_markers, self._own_marker):
-            if mark is not None:
-                await mark.ack()
+    def expect(self, record: Record) -> None:
+        """Add a record to the history that this worker is about to write."""
+        self.history.add(record)
+        self.expected_record = record
 
-    async def _receive_records(self, deliveries: Deliveries) -> None:
+    async def _receive_records(self) -> None:
         def on_message(message: Message) -> None:
-            self._channel_probe = self._channel_probe or message
+            self._delivery_count += 1
             self.unread_messages.append(message)
             self._wakeup.set()
 
+        def on_resumed() -> None:
+            self._delivery_count = 0
+            self.unread_messages.clear()
+            self._repeats = Counter(_identity(one.record) for one in self._read_records)
+
         try:
-            await deliveries.hand_to(on_message)
+            await self.lock.receive(on_message, on_resumed)
         except ClientError as error:
             self.error = error
             self.notify()
 
-    async def _delete_obsolete_records(self, read_records: list[DeliveredRecord]) -> None:
+    async def _delete_obsolete_records(self) -> None:
         """Delete the history records that are no longer needed.
 
         These are expired requests for the result, old outcomes that belong to no step, and records
@@ -231,7 +220,7 @@ class HistoryReader:
         """
         history, now_ms = self.history, messages.now_ms()
         needed = history.needed_records() if history.restart_count else None
-        for one in read_records:
+        for one in self._read_records:
             record = one.record
             if record is history.latest_start and record is not history.start:
                 needed = None
@@ -240,6 +229,15 @@ class HistoryReader:
                 history.pending_requests.pop(record.id, None)
                 await one.ack()
             elif (is_stray and record.at_ms < now_ms - STRAY_OUTCOME_TTL_MS) or (
-                needed is not None and record not in needed and record.kind != records.QUERY
+                needed is not None
+                and record not in needed
+                and record.kind not in {records.QUERY, records.WORKER_MARKER}
             ):
                 await one.ack()
+
+
+def _is_new_start(wakeups: list[DeliveredRecord]) -> bool:
+    """Return whether the only wake-up is that of a start, and no worker has had it before."""
+    start, message = wakeups[0]
+    is_repeated = message.redelivered or start.tries
+    return len(wakeups) == 1 and start.kind == records.START and not is_repeated

@@ -175,6 +175,7 @@ class BranchScheduler:
         self._deferred_names: set[str] = set()
         """The names whose unread signals are wanted, but wait until older ones had their turn."""
         self.signal_handlers: dict[str, SignalHandler] = {}
+        self.has_had_handlers = False
         self.handler_branches: dict[Branch, None] = {}
         """The branches that handle a signal or an update."""
         self._handled_counts: Counter[str] = Counter()
@@ -269,7 +270,7 @@ class BranchScheduler:
 
     def add_signal_handler(self, name: str, handler: SignalHandler) -> None:
         """Handle each signal of this name in a branch of its own, starting with the unread ones."""
-        self.signal_handlers[name] = handler
+        self.signal_handlers[name], self.has_had_handlers = handler, True
         unread = self.unread_signals
         if 0 < unread.count(name) < len(unread) and self.follows_rule(SIGNAL_RULE):
             self._deferred_names.add(name)

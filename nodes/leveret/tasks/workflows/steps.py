@@ -49,11 +49,23 @@ class StepExecutor:
     """Executes the open steps of a workflow run, and writes their history records.
 
     It wakes the history reader when no action is running, or when another step can begin.
+
+    write_result: writes the record of a function that has succeeded.
+    on_retry: gets the number and the error of each failed attempt that is followed by another.
     """
 
     def __init__(
-        self, replay: Replay, reader: HistoryReader, writer: RunWriter, in_thread: ThreadRunner
+        self,
+        replay: Replay,
+        reader: HistoryReader,
+        writer: RunWriter,
+        in_thread: ThreadRunner,
+        *,
+        write_result: Callable[[Record], Awaitable[None]],
+        on_retry: Callable[[int, BaseException], None],
     ) -> None:
+        self._write_result = write_result
+        self._on_retry = on_retry
         self._history = replay.history
         self._scheduler = replay.scheduler
         self.reader = reader
@@ -93,6 +105,13 @@ class StepExecutor:
     def running_function_count(self) -> int:
         """The number of step functions that are executing now."""
         return len(self._attempts)
+
+    @property
+    def has_only_one_step(self) -> bool:
+        """Whether the run does nothing but call one function, outside any nursery."""
+        scheduler = self._scheduler
+        is_alone = self.running_action_count == len(self._busy_steps) == len(scheduler.open_steps)
+        return is_alone and self.running_action_count == 1 and not scheduler.has_branches
 
     @property
     def is_cleaning_up(self) -> bool:
@@ -141,6 +160,11 @@ class StepExecutor:
         """Stop waiting for the step functions that are running."""
         for attempt in self._attempts.values():
             attempt.abandon()
+
+    def withdraw_waiting_functions(self) -> None:
+        """Leave the functions that still wait for a thread to the run's next worker."""
+        for attempt in self._attempts.values():
+            attempt.withdraw()
 
     def _notify_attempts(self) -> None:
         for step, attempt in self._attempts.items():
@@ -252,8 +276,12 @@ class StepExecutor:
 
     def _new_attempt(self, step: Step) -> Attempt:
         key, may_skip = self._key(step), step not in self._interrupted_steps
-        self._interrupted_steps.discard(step)
-        return Attempt(step, key, self._writer, self._in_thread, may_skip=may_skip)
+        return Attempt(
+            step, key, self._writer, self._in_thread, may_begin=self._may_begin, may_skip=may_skip
+        )
+
+    def _may_begin(self) -> bool:
+        return self.reader.lock.is_held and not self.reader.must_release_run
 
     async def _run_function(self, step: Step) -> None:
         attempt = self._attempts[step]
@@ -261,9 +289,11 @@ class StepExecutor:
             with self._span(step):
                 value = await attempt.run()
         except (Exception, SystemExit) as raised:  # noqa: BLE001 - raised by the user's function
-            if not attempt.is_abandoned:
-                error = original_error(raised)
-                await self._record_failure(step, error, self._retry_time_ms(step, error))
+            if attempt.is_withdrawn:  # it begins later if this worker keeps the run
+                del self._last_action[step]
+                self._acting_steps[step] = True
+            elif not attempt.is_abandoned:
+                await self._record_failed_attempt(step, original_error(raised))
         else:
             try:
                 await self.record_outcome(step, TaskMeta("", states.SUCCESS, value))
@@ -273,6 +303,15 @@ class StepExecutor:
                 )
         finally:
             del self._attempts[step]
+
+    async def _record_failed_attempt(self, step: Step, error: BaseException) -> None:
+        self._interrupted_steps.discard(step)
+        count, retry_at_ms = step.failed_attempts + 1, self._retry_time_ms(step, error)
+        await self._record_failure(step, error, retry_at_ms)
+        if retry_at_ms:
+            self._on_retry(count, error)
+            if retry_at_ms <= messages.now_ms():  # no timer follows, but retries count by wake-ups
+                await self._writer.wake_at(Record(records.TIMER), retry_at_ms)
 
     def _retry_time_ms(self, step: Step, error: BaseException) -> int:
         """Return when to call a function again after this error, or 0 if the step has failed."""
@@ -397,7 +436,7 @@ class StepExecutor:
                 call.func.start_message(key, run_id or key, arguments, reply_to)
             )
         else:
-            await self._writer.send(self._task_message(step))
+            await self._writer.send_task(self._task_message(step))
 
     async def _reopen_child(self, child: Run[Any], key: str) -> None:
         """Continue a child. If it has expired, fail, because a new one would repeat its steps."""
@@ -460,7 +499,10 @@ class StepExecutor:
         elif kind == records.STEP_FAILED and step.kind == "function" and step.call is not None:
             record.reason = "" if calls.accepts_arguments(step.call) else records.NOT_CALLED
         messages.set_record_value(record, meta.to_wire(), self._conf.result_serializer)
-        await self._writer.write(record)
+        if kind == records.STEP_DONE and step.kind == "function":
+            await self._write_result(record)
+        else:
+            await self._writer.write(record)
 
     async def _record_failure(self, step: Step, error: BaseException, retry_at_ms: int = 0) -> None:
         try:

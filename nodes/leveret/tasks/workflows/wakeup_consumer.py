@@ -21,8 +21,9 @@ from leveret.tasks.routing import Queue
 from . import messages
 from .activation import WorkflowActivation, WorkflowWorkerContext
 from .attempt import ThreadRunner
+from .delivered import DeliveredRecord
 from .errors import UnknownRun
-from .reader import NO_TIMEOUT_CONSUMER_ARGUMENTS, DeliveredRecord
+from .lock import NO_TIMEOUT_CONSUMER_ARGUMENTS
 from .signal_sources import forward_as_signals
 from .writer import RunWriter, publish_confirmed
 
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("leveret.tasks.workflows")
 
+_Ack = Callable[[DeliveredRecord], Awaitable[None]]
 WAKEUP_PREFETCH: Final = 200
 """The prefetch count for a workflow's wake-up messages. Each run in memory holds one wake-up and
 one channel."""
@@ -253,7 +255,10 @@ class WakeupConsumer:
                 return
             else:
                 await self._settle_wakeups(
-                    wakeups, handled_wakeups, partial(_repeat_delay_ms, activation)
+                    wakeups,
+                    handled_wakeups,
+                    partial(_repeat_delay_ms, activation),
+                    activation.ack_wakeup,
                 )
                 if not handled_wakeups:
                     await self._yield_to_other_runs(wakeups)
@@ -284,6 +289,7 @@ class WakeupConsumer:
         wakeups: list[DeliveredRecord],
         chosen: list[DeliveredRecord],
         delay_ms: Callable[[records.Record], int | None],
+        ack: _Ack = DeliveredRecord.ack,
     ) -> None:
         """Acknowledge the `chosen` wake-up messages.
 
@@ -292,10 +298,12 @@ class WakeupConsumer:
         for wakeup in chosen:
             if wakeup in wakeups:
                 after_ms = delay_ms(wakeup.record)
-                await (wakeup.ack() if after_ms is None else self._postpone(wakeup, after_ms))
+                await (ack(wakeup) if after_ms is None else self._postpone(wakeup, after_ms, ack))
                 wakeups.remove(wakeup)
 
-    async def _postpone(self, wakeup: DeliveredRecord, after_ms: int) -> None:
+    async def _postpone(
+        self, wakeup: DeliveredRecord, after_ms: int, ack: _Ack = DeliveredRecord.ack
+    ) -> None:
         while not wakeup.message.is_stale and not self._stop.is_set():
             try:
                 await publish_confirmed(
@@ -306,7 +314,7 @@ class WakeupConsumer:
                 log.warning("could not postpone the workflow run %s: %s", wakeup.record.run, error)
                 await trio.sleep(RETRY_DELAY_S)
             else:
-                await wakeup.ack()
+                await ack(wakeup)
                 return
 
 

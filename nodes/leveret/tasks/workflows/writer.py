@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
+from contextlib import suppress
 from traceback import format_exception
 from typing import Final
 
-from leveret.client import Channel, MessageTooLarge, Properties
+from leveret.client import ClientError, MessageTooLarge, Ownership, Properties
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.names import (
@@ -18,14 +19,19 @@ from leveret.task_protocol.results import TASK_NAME_HEADER, TaskMeta
 from leveret.tasks import states
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.endpoint.direct_reply import was_called_recently
 from leveret.tasks.endpoint.operations import Operation
 from leveret.tasks.endpoint.result_cache import ABORTED, state_message
+from leveret.tasks.endpoint.result_queue import DIRECT_REPLY_QUEUE
 from leveret.tasks.execution.step_errors import step_error_to_dict
+from leveret.tasks.protocol.message import DIRECT_REPLY_HEADER
 from leveret.tasks.routing import Queue
 from leveret.tasks.signature import SignatureApp
 
 from . import messages
+from .delivered import DeliveredRecord
 from .errors import NoAnswer
+from .lock import RunLock
 
 UNSTORABLE_ERRORS: Final = (TypeError, ValueError, RecursionError, MessageTooLarge)
 """The errors that are raised when a value can't be serialized or is too large to store."""
@@ -50,15 +56,20 @@ def child_cancel_id(key: str, name: str = "") -> str:
     return f"{key}/{name or 'cancel'}"
 
 
-async def publish_confirmed(transport: AsyncTransport, *outgoing: OutgoingMessage) -> None:
+async def publish_confirmed(
+    transport: AsyncTransport, *outgoing: OutgoingMessage, owner: Ownership | None = None
+) -> None:
     """Publish messages, and wait until the broker has stored them."""
     batch = OutgoingBatch()
     batch.messages += outgoing
-    await transport.send(batch)
+    await transport.send(batch, owner=owner)
 
 
 class RunWriter:
     """Publishes the messages of one run.
+
+    Whatever changes a run or starts work raises `OwnershipLost` in a former owner. Wake-ups and
+    replies don't, because they only report what the history says.
 
     run: the name of its history queue.
     versions: the names with which this worker's code is known to call `flow.version`.
@@ -70,41 +81,62 @@ class RunWriter:
         self._versions = versions
         self.app = app
         self.run = run
+        self.lock = RunLock(transport.connection, run)
         self._transport = transport
         self.epoch = ""
         """The history's epoch when this worker took over the run. The records that it writes are
         valid only in that epoch."""
 
+    @property
+    def versions(self) -> str:
+        """The `versions` of the records that this worker writes."""
+        return "\n".join(sorted(self._versions))
+
     async def send(self, *outgoing: OutgoingMessage) -> None:
-        """Publish messages, and wait until the broker has stored them."""
-        await publish_confirmed(self._transport, *outgoing)
+        """Publish messages as the run's owner, and wait until the broker has stored them."""
+        await publish_confirmed(self._transport, *outgoing, owner=self.lock.ownership)
 
-    async def write(self, record: Record) -> None:
-        """Append a record to the history."""
-        await self._transport.channel.publish(
-            record.body, self.run, properties=self._properties(record), mandatory=True
-        )
+    async def send_task(self, task: OutgoingMessage) -> None:
+        """Like `send`, but the broker checks the owner only after a reconnect, which saves a sync.
 
-    async def write_under_lock(
-        self, record: Record, lock: Channel, is_lost: Callable[[], bool]
-    ) -> None:
-        """Append a record through the channel that locks the run, without waiting for a confirm.
-
-        Unlike `write`, this doesn't send the record after a reconnect, when the lock is gone.
+        The next owner sends the same task in any case, with the same ID.
         """
-        await lock._publish_unless(
-            record.body, self.run, properties=self._properties(record), is_late=is_lost
+        owner = self.lock.ownership
+        if owner is not None and self.lock.is_held:
+            owner = owner._replace(delivery=self.lock.first_delivery)
+        await publish_confirmed(self._transport, task, owner=owner)
+
+    async def write(self, *written: Record) -> None:
+        """Append records to the history, with one sync."""
+        errors = await self._transport.channel.publish_all(
+            [("", self.run, self._properties(one), one.body, True) for one in written],
+            owner=self.lock.ownership,
         )
+        for error in filter(None, errors):
+            raise error
+
+    async def write_version(self, record: Record) -> None:
+        """Append a record that must not arrive once another worker has the run. It may get lost."""
+        if self.lock.ownership is None:
+            self.lock.try_publish(record.body, self.run, self._properties(record))
+        else:
+            await self.write(record)
+
+    def stamp(self, record: Record) -> Record:
+        """Fill in the fields that say when, and by which code, a record was written."""
+        if not record.at_ms:
+            record.at_ms, record.epoch = messages.now_ms(), self.epoch
+            record.format, record.versions = records.RECORD_FORMAT, self.versions
+        return record
 
     def _properties(self, record: Record) -> Properties:
-        record.epoch, record.format = self.epoch, records.RECORD_FORMAT
-        record.versions = "\n".join(self._versions)
-        return record.properties(messages.now_ms())
+        return self.stamp(record).properties(record.at_ms)
 
     async def wake_at(self, wakeup: Record, due_ms: int) -> None:
         """Publish a wake-up message that the broker delivers at `due_ms`."""
         wakeup.due_ms = due_ms
-        await self.send(messages.wakeup_message(wakeup, self.run, due_ms - messages.now_ms()))
+        message = messages.wakeup_message(wakeup, self.run, due_ms - messages.now_ms())
+        await publish_confirmed(self._transport, message)
 
     async def run_operation(self, operation: Operation[None]) -> None:
         """Run a multi-step operation on the broker."""
@@ -128,29 +160,46 @@ class RunWriter:
             child = records.history_queue_name(step.name, step.child or key)
             await self.send(messages.history_and_wakeup_message(cancel, child))
 
-    async def reply(self, request: Record, value: object) -> None:
-        """Send a value, an exception or a `TaskMeta` to a request's sender, if it wants a reply."""
+    async def reply(self, request: Record, value: object, *others: OutgoingMessage) -> None:
+        """Send a value, an exception or a `TaskMeta` to a request's sender, if it wants a reply.
+
+        others: wake-ups that share its round trip.
+        """
+        meta = value if isinstance(value, TaskMeta) else to_task_meta(value)
         try:
-            await self._send_reply(
-                request, value if isinstance(value, TaskMeta) else to_task_meta(value)
-            )
+            await publish_confirmed(self._transport, *self._replies(request, meta), *others)
         except UNSTORABLE_ERRORS as error:
-            await self._send_reply(request, to_task_meta(error))
+            replies = self._replies(request, to_task_meta(error))
+            await publish_confirmed(self._transport, *replies, *others)
 
     async def refuse(self, request: Record, reason: str) -> None:
         """Reply to a request with a `NoAnswer` error that gives `reason`."""
         workflow, id_ = records.split_history_queue_name(self.run)
         await self.reply(request, NoAnswer(f"run {id_} of {workflow} {reason}"))
 
-    async def _send_reply(self, request: Record, meta: TaskMeta) -> None:
-        if request.reply_to:
-            result = state_message(
-                TaskMeta(request.id, meta.status, meta.result, meta.traceback),
-                request.reply_to,
-                request.request or request.id,
-                self.app.conf.result_serializer,
-                run_headers={TASK_NAME_HEADER: records.split_history_queue_name(self.run)[0]},
-            )
-            await self.send(
-                *messages.convert_result_for_destination(result, request.id, meta.status)
-            )
+    def reply_directly(self, start: DeliveredRecord, meta: TaskMeta) -> None:
+        """Send the result of a short run to its caller, ahead of the copy that `reply` stores."""
+        address = str(start.message.headers.get(DIRECT_REPLY_HEADER))
+        if (
+            address.startswith(f"{DIRECT_REPLY_QUEUE}.")
+            and was_called_recently(start.record.id)
+            and not self._transport.connection.is_on_reserve
+        ):
+            with suppress(ClientError, *UNSTORABLE_ERRORS):
+                result = self._result_message(start.record, meta)
+                self.lock.try_publish(result.body, address, result.properties)
+
+    def _replies(self, request: Record, meta: TaskMeta) -> list[OutgoingMessage]:
+        if not request.reply_to:
+            return []
+        result = self._result_message(request, meta)
+        return messages.convert_result_for_destination(result, request.id, meta.status)
+
+    def _result_message(self, request: Record, meta: TaskMeta) -> OutgoingMessage:
+        return state_message(
+            TaskMeta(request.id, meta.status, meta.result, meta.traceback),
+            request.reply_to or "",
+            request.request or request.id,
+            self.app.conf.result_serializer,
+            run_headers={TASK_NAME_HEADER: records.split_history_queue_name(self.run)[0]},
+        )

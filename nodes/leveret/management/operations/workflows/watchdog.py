@@ -1,7 +1,7 @@
 """Finds the workflow runs that nothing will wake up any more, and wakes or pauses them.
 
 Each node watches the histories that it leads. It reads a history once, when the history has stopped
-changing. After that, a sleeping run costs only a comparison of two numbers in each sweep.
+changing. After that, a sleeping run costs only a comparison of three numbers in each sweep.
 
 Both remedies are harmless if the run wasn't stuck after all: a worker ignores a needless wake-up,
 and it resumes a paused run as soon as the awaited outcome arrives.
@@ -21,6 +21,7 @@ import trio
 from leveret.actors import paced
 from leveret.amqp.fields import encode_table
 from leveret.broker.queues.messages import GetCounts
+from leveret.broker.queues.replicated.owners import Owner
 from leveret.catalog.commands import Bind, DeclareExchange, Unbind
 from leveret.catalog.model import Binding, Queue
 from leveret.management.operations.catalog_access import change_catalog_batch, read_catalog
@@ -83,12 +84,19 @@ class _Wakeup(NamedTuple):
     last_sequence: int
 
 
+class _Version(NamedTuple):
+    """The numbers that change when a history does, or when a worker takes its run."""
+
+    next_sequence: int = 1
+    live_count: int = 0
+    owner_number: int = 0
+
+
 @dataclass(slots=True)
 class _Watch:
     """What the watchdog knows about one run."""
 
-    next_sequence: int
-    live_count: int
+    version: _Version
     wakeup: _Wakeup | None
     is_read: bool = False
     last_sequence: int = 0
@@ -153,15 +161,15 @@ class RunWatchdog:
             if not services.logs.is_leader_of(queue):
                 continue
             watch, version = self._watches.get(uid), self._version_of(queue)
-            watches[uid] = watch or _Watch(*version, None)
+            watches[uid] = watch or _Watch(version, None)
             if watch is None or services.directory.unacked_count(uid):
                 continue  # The run is new, or a worker has it.
-            if (watch.next_sequence, watch.live_count) != version:
-                old, watch = watch, _Watch(*version, watch.wakeup)
+            if watch.version != version:
+                old, watch = watch, _Watch(version, watch.wakeup)
                 watches[uid] = watch
                 # Queries must not keep a run from being checked. They leave no records.
                 watch.missing_since_ms, watch.lost_task = old.missing_since_ms, old.lost_task
-                if watch.live_count != old.live_count:
+                if version.live_count != old.version.live_count:
                     continue
             if not watch.is_read and trio.current_time() < read_until_s:
                 await self._read(queue, watch)
@@ -170,12 +178,15 @@ class RunWatchdog:
         self._watches = watches
         return active
 
-    def _version_of(self, queue: Queue) -> tuple[int, int]:
+    def _version_of(self, queue: Queue) -> _Version:
         state = self._services.logs.state(queue)
-        return (1, 0) if state is None else (state.next_sequence, state.live_count)
+        if state is None:
+            return _Version()
+        owner_number = state.owners.of_queue.number if state.owners else 0
+        return _Version(state.next_sequence, state.live_count, owner_number)
 
     def _is_unchanged(self, queue: Queue, watch: _Watch) -> bool:
-        return self._version_of(queue) == (watch.next_sequence, watch.live_count)
+        return self._version_of(queue) == watch.version
 
     async def _read(self, queue: Queue, watch: _Watch) -> None:
         """Read a history, without starting its queue's actor."""
@@ -183,25 +194,30 @@ class RunWatchdog:
         if listed == records.SUCCESS and not self._is_listed_as_paused(queue):
             watch.is_read = True
             return
-        history, last, has_marker = History(), Record(""), False
         state = self._services.logs.state(queue)
+        owner = state.owners.of_queue if state is not None and state.owners else Owner()
+        history, last, is_visited = History(), Record(""), False
+        has_lost_worker = bool(owner.name)
         async for sequence, location in paced([] if state is None else list(state.live_from(1))):
             if not self._is_unchanged(queue, watch):
                 return
             record = read_local_record(self._context, queue, location)
-            last = last if record.kind == records.RELEASED else record
-            has_marker |= record.kind == records.WORKER_MARKER
             watch.last_sequence = sequence
-            history.add(record)
+            is_marker = record.kind == records.WORKER_MARKER
+            if not (is_marker and record.name == records.SHARED_MARKER):
+                last = last if record.kind == records.RELEASED else record
+                has_lost_worker |= is_marker
+                is_visited = sequence < owner.claimed_sequence
+                history.add(record)
         watch.epoch = history.epoch
         is_paused = history.state == records.STATE_PAUSED
-        # A worker adds a marker and removes it again, which uses up a sequence number.
-        is_visited = watch.last_sequence < watch.next_sequence - 1
+        # A worker that is no owner adds a marker and removes it, which uses up a sequence number.
+        is_visited |= watch.last_sequence < watch.version.next_sequence - 1
         if history.end_record is not None:
-            waits = Waits((0,)) if has_marker or listed == records.STATE_RUNNING else NO_WAITS
+            waits = Waits((0,)) if has_lost_worker or listed == records.STATE_RUNNING else NO_WAITS
         elif history.start is not None:
             waits = waits_of(history, last, is_visited=is_visited)
-            if has_marker and not is_paused:
+            if has_lost_worker and not is_paused:
                 waits = waits._replace(wakeup_times_ms=(0,))
         else:
             waits = NO_WAITS
@@ -218,7 +234,7 @@ class RunWatchdog:
     def _on_missing_start(self, queue: Queue, watch: _Watch) -> None:
         now_ms = self._services.now_ms()
         watch.missing_since_ms = watch.missing_since_ms or now_ms
-        if watch.next_sequence > 1:
+        if watch.version.next_sequence > 1:
             self._to_pause[queue] = _PURGED
         elif now_ms >= watch.missing_since_ms + MISSING_GRACE_MS:
             self._to_pause[queue] = _NEVER_STARTED

@@ -1,0 +1,26 @@
+"""A history record or wake-up, together with the broker message that delivered it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import NamedTuple
+
+from leveret.client import AlreadySettled, Message
+from leveret.task_protocol.histories.records import Record
+
+
+class DeliveredRecord(NamedTuple):
+    """A record and its message."""
+
+    record: Record
+    message: Message
+
+    @classmethod
+    def from_message(cls, message: Message) -> DeliveredRecord:
+        """Parse the record in a message."""
+        return cls(Record.from_message(message.properties, message.body), message)
+
+    async def ack(self) -> None:
+        """Remove the message from its queue."""
+        with suppress(AlreadySettled):
+            await self.message.ack()

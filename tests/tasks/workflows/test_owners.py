@@ -1,0 +1,257 @@
+"""Only a run's owner changes it, and an owner that is back at once keeps it."""
+
+import threading
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from leveret.tasks.workflows import Cancelled, current_step
+from leveret.tasks.workflows.attempt import Attempt
+from leveret.tasks.workflows.writer import RunWriter
+from tests.support.http_api import managed
+from tests.tasks.workflows.lives import Life, at_each_write
+
+pytestmark = pytest.mark.usefixtures("_virtual_time")
+
+
+@asynccontextmanager
+async def workers(app):
+    """Run a node. Yield a function that starts a worker, and the HTTP API."""
+
+    async def start_worker():
+        await nursery.start((life := Life(app)).run)
+        return life
+
+    async with managed() as here:
+        app.conf.broker_url = here.cluster.url
+        async with app.open(), trio.open_nursery() as nursery:
+            with trio.fail_after(300):
+                yield start_worker, here.api
+            nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def holding_first_write(kind):
+    """Hold up a worker before it first publishes this kind of message, until the event is set."""
+    go_on, test, held = trio.Event(), trio.lowlevel.current_task(), []
+
+    async def reach(point):
+        is_worker = trio.lowlevel.current_task() is not test
+        if is_worker and point.split()[0:3:2] == ["before", kind] and not held:
+            held.append(point)
+            await go_on.wait()
+
+    with at_each_write(reach):
+        yield go_on
+    assert held
+
+
+async def test_a_worker_that_is_back_at_once_keeps_its_step_and_reads_each_record_once(app, done):
+    async def step():
+        done.append(current_step().attempt)
+        if current_step().attempt < 3:
+            await trio.sleep(20)
+            raise ConnectionError
+
+    @app.workflow
+    async def main(flow):
+        notes = []
+        flow.on_signal(name="note")(lambda text: notes.append(text))  # noqa: PLW0108
+        await flow.with_options(retries=2, backoff=0).call(step)
+        return notes
+
+    async with workers(app) as (start_worker, _):
+        first, run = await start_worker(), await main.send()
+        await run.signal_async("note", "before")
+        await trio.sleep(25)
+        await start_worker()
+        come_back = first.cut_off()
+        await run.signal_async("note", "meanwhile")
+        await trio.sleep(1)
+        come_back()
+        with trio.fail_after(5):  # while the step still runs
+            assert "RUNNING" == await run.status_async()
+        assert ["before", "meanwhile"] == await run
+
+    assert [1, 2, 3] == done
+
+
+@pytest.mark.parametrize("is_id_reused", [False, True])
+async def test_a_former_owner_cannot_fail_a_step(app, done, is_id_reused):
+    is_back = trio.Event()
+
+    async def ship():
+        done.append("ship")
+        if len(done) == 1:
+            await is_back.wait()
+            raise ConnectionError
+        await trio.sleep(20)
+        return "shipped"
+
+    @app.workflow(keep=0)
+    async def main(flow):
+        return await flow.call(ship)
+
+    async with workers(app) as (start_worker, _):
+        first, run = await start_worker(), await main.start_async("order")
+        await trio.sleep(1)
+        come_back = first.cut_off()
+        await start_worker()
+        if is_id_reused:
+            await run
+            await trio.sleep(5)
+            run = await main.start_async("order")
+        await trio.sleep(10)
+        come_back()
+        is_back.set()
+        assert "shipped" == await run
+
+    assert 2 + is_id_reused == len(done)
+
+
+@pytest.mark.parametrize("kind", ["start", "None", "ended", "paused", "cancel"])
+async def test_a_late_message_of_a_former_owner_has_no_effect(app, done, kind):
+    """It is a child's start, a task, the end, a pause or a time-out; the run's ID is used again."""
+
+    @app.task
+    async def task():
+        done.append("task")
+
+    async def step():
+        done.append("child")
+
+    @app.workflow(keep=0)
+    async def child(flow):
+        await flow.call(step)
+
+    @app.workflow(keep=0, timeout=30)
+    async def main(flow, is_first):
+        if not is_first:
+            return await flow.wait_for("end")
+        await flow.call(child)
+        await flow.call(task)
+        if kind == "paused":
+            await flow.call(threading.Lock)  # its result can't be stored
+        return await flow.wait_for("never")
+
+    async with holding_first_write(kind) as go_on, workers(app) as (start_worker, api):
+        first = await start_worker()
+        await main.start_async("order", is_first=True)
+        await trio.sleep(35 if kind in {"ended", "cancel"} else 1)
+        come_back = first.cut_off()
+        await start_worker()
+        await trio.sleep(45)
+        run = await main.start_async("order", is_first=False)
+        come_back()
+        go_on.set()
+        await trio.sleep(10)
+        assert "RUNNING" == (await api.get(f"/api/workflow-runs/%2F/{main.name}/order"))["state"]
+        await run.signal_async("end", "well")
+        assert "well" == await run
+
+    assert ["child", "task"] == done
+
+
+@pytest.mark.parametrize("event", ["stop", "takeover", "reconnect"])
+async def test_a_step_that_waits_for_a_thread_begins_only_in_a_working_owner(
+    app, done, event, monkeypatch
+):
+    has_thread, call, attempts = trio.Event(), Attempt._call_function, []
+
+    async def wait_for_thread(attempt):
+        attempts.append(attempt)
+        if len(attempts) == 1:
+            await has_thread.wait()
+        return await call(attempt)
+
+    async def step():
+        done.append(current_step().attempt)
+
+    @app.workflow
+    async def main(flow):
+        await flow.call(step)
+
+    monkeypatch.setattr(Attempt, "_call_function", wait_for_thread)
+    async with workers(app) as (start_worker, _):
+        first, run = await start_worker(), await main.send()
+        await trio.sleep(1)
+        come_back = first.stop() if event == "stop" else first.cut_off()
+        await trio.sleep(0.1)
+        has_thread.set()
+        await trio.sleep(1)
+        assert [] == done
+        if event == "reconnect":
+            come_back()
+        else:
+            await start_worker()
+        await run
+
+    assert [1] == done
+
+
+async def test_a_cancel_that_is_stored_just_before_a_result_stops_the_next_step(app, done):
+    async def step(number):
+        done.append(number)
+
+    @app.workflow
+    async def main(flow):
+        await flow.call(step, 1)
+        await flow.call(step, 2)
+
+    async with holding_first_write("done") as go_on, workers(app) as (start_worker, _):
+        await start_worker()
+        run = await main.send()
+        await trio.sleep(1)
+        await run.cancel_async()
+        go_on.set()
+        with pytest.raises(Cancelled):
+            await run
+
+    assert [1] == done
+
+
+async def test_owners_share_one_marker_however_often_they_take_a_run(app, done, monkeypatch):
+    write = RunWriter.write
+
+    async def note(writer, *records):
+        done.extend(record.kind for record in records)
+        await write(writer, *records)
+
+    @app.workflow
+    async def main(flow):
+        for _ in range(3):
+            await flow.sleep(5)
+
+    monkeypatch.setattr(RunWriter, "write", note)
+    async with workers(app) as (start_worker, _):
+        await start_worker()
+        run = await main.send()
+        await run
+        await run.status_async()
+
+    assert 1 == done.count("mark")
+
+
+@pytest.mark.parametrize("backoff_s", [0, 0.5, 2])
+async def test_a_step_that_only_retries_shows_in_the_balance_and_as_a_problem(app, done, backoff_s):
+    async def save():
+        await trio.sleep(2)
+        done.append("failed")
+        raise ConnectionError("the database is down")
+
+    @app.workflow(name="order")
+    async def order(flow):
+        await flow.with_options(retries=1000, backoff=backoff_s, backoff_factor=1).call(save)
+
+    async with workers(app) as (start_worker, api):
+        await start_worker()
+        await order.send()
+        await trio.sleep(75)
+        removed = (await api.get("/api/queues/%2F/workflow.order"))["balance"]["removed"]
+        problems = str(await api.get("/api/problems"))
+
+    assert not removed.get("acknowledged")
+    assert len(done) - 3 <= removed["retried"] <= len(done)
+    assert '"order"' in problems
+    assert "the database is down" in problems
