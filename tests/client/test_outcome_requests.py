@@ -13,7 +13,9 @@ from leveret.client import ChannelClosed, Consumer, Properties, Retry, connect
 from leveret.protocols.amqp091.handshake import CAPABILITIES
 from leveret.task_protocol.failures import failed_queue_name
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE, Answer
+from leveret.tasks import App
 from leveret.testing.disk import MemoryDisk
+from leveret.testing.tasks import worker
 from leveret.transport.formats import NEWEST_FORMAT, Format
 from tests.support.http_api import managed
 
@@ -42,9 +44,9 @@ async def channel(here):
         yield opened
 
 
-async def restricted_url(here, write=""):
+async def restricted_url(here, write="", configure=""):
     await here.api.call("PUT", "/api/users/billing", {"password": "billing", "tags": ""})
-    rights = {"configure": "", "write": write, "read": ".*"}
+    rights = {"configure": configure, "write": write, "read": ".*"}
     await here.api.call("PUT", "/api/permissions/%2F/billing", rights)
     return here.cluster.url.replace("guest:guest", "billing:billing")
 
@@ -174,3 +176,37 @@ async def test_the_log_tells_a_handler_how_to_get_bytes(here, channel, caplog):
         await trio.sleep(3)
 
     assert caplog.text.count("annotate its first parameter with `bytes`") == 1
+
+
+async def test_a_retry_waits_in_its_queue_and_needs_no_permission(here, channel):
+    async def handle(value, message):
+        seen.append((message.headers.get("x-leveret-attempts", 0), message.properties.user_id))
+        raise ConnectionError
+
+    seen, url = [], await restricted_url(here)
+    await channel.declare_queue("q")
+    for _ in range(3):
+        await channel.publish(b"", "q", properties=Properties(user_id="guest"))
+    for expected in [0, 0, 0], [], [1, 1, 1]:  # The consumer restarts every 4 s.
+        seen.clear()
+        async with consuming(url, handle, concurrency=1, held_max=0, retry=Retry(5, 10, jitter=0)):
+            await trio.sleep(4)
+        assert seen == [(attempts, "guest") for attempts in expected]
+
+
+async def test_a_restricted_worker_repeats_no_failed_task_on_rabbitmq(here, channel, monkeypatch):
+    for capability in "outcomes", "dead_letter_query":
+        monkeypatch.delitem(CAPABILITIES, capability)
+    url = await restricted_url(here, write=".*", configure="^(?!celery.failed)")
+    app, runs = App("shop", set_as_current=False), []
+
+    @app.task(shared=False, ignore_result=True)
+    async def fail():
+        runs.append(1)
+        raise ConnectionError
+
+    async with worker(app, url):
+        await fail.send()
+        await trio.sleep(5)
+
+    assert (len(runs), await count(channel, "celery")) == (1, 0)
