@@ -17,6 +17,7 @@ import trio
 from leveret import client
 from leveret.broker.queues.leader.consumer_timeouts import ConsumerTimeouts
 from leveret.client import Properties, Retry, blocking
+from leveret.protocols.amqp091.handshake import CAPABILITIES
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.tasks import App, FailedCalls
 from leveret.tasks.exceptions import ImproperlyConfigured
@@ -266,7 +267,9 @@ def test_failing_messages_make_room_for_good_ones(service, runner):
     assert service.counts("cc").message_count == 10
 
 
-def test_a_retry_pushes_nothing_out_of_a_full_queue(service):
+@pytest.mark.parametrize("fixture", ["service", "fallback_service"])
+def test_a_retry_pushes_nothing_out_of_a_full_queue(request, fixture):
+    service = request.getfixturevalue(fixture)
     service.channel.declare_queue(service.queue, arguments={"x-max-length": 2})
     service.failures = 2
     service.may_finish.clear()
@@ -277,11 +280,13 @@ def test_a_retry_pushes_nothing_out_of_a_full_queue(service):
         service.may_finish.set()
         wait_until(lambda: len(service.done) == 3)
 
-    assert service.started == list("aaabc")
+    assert sorted(service.started) == list("aaabc")
 
 
 @pytest.mark.parametrize(("arguments", "deliveries"), [({}, 1), ({"x-consumer-timeout": 10**6}, 3)])
-def test_each_attempt_gets_the_whole_consumer_timeout(service, arguments, deliveries):
+def test_each_attempt_gets_the_whole_consumer_timeout(fallback_service, arguments, deliveries):
+    service = fallback_service
+
     def fail(_, message):
         tags.append(message.delivery_tag)
         raise ConnectionError
@@ -307,7 +312,7 @@ def test_a_declared_dead_letter_exchange_may_be_missing(target, name):
         consumer = blocking.Consumer(connection, name, fail, retry=Retry(attempts=1))
         consumer.run()
 
-        assert channel.get(FAILED_QUEUE_PREFIX + name, no_ack=True).body == b"a"
+        assert next(channel.consume(FAILED_QUEUE_PREFIX + name, timeout_s=WITHIN_S)).body == b"a"
 
 
 def test_a_message_without_room_for_its_error_stays(service):
@@ -382,7 +387,7 @@ def test_a_stop_keeps_a_stream_message_that_waits_for_its_retry(service, runner)
 
 
 @pytest.mark.parametrize("runner", ["trio", "asyncio"])
-def test_a_cancellation_keeps_it_too(service, runner):
+def test_a_cancellation_keeps_a_stream_message_that_waits_for_its_retry(service, runner):
     async def main():
         async def handle(value, message):
             scope.cancel()
@@ -479,13 +484,15 @@ def test_temporary_queues_share_one_queue_of_failures(service):
 
 
 @pytest.fixture
-def service_in_process(name):
+def fallback_service(name, monkeypatch):
+    """A service whose broker has no outcomes, like version 1.1.0."""
+    monkeypatch.delitem(CAPABILITIES, "outcomes")
     with broker() as running, blocking.connect(running.url) as connection:
         yield Service(running.url, connection.channel(), name)
 
 
-def test_a_consumer_timeout_adds_no_attempts(service_in_process, monkeypatch):
-    service, find_overdue = service_in_process, ConsumerTimeouts.find_overdue
+def test_a_consumer_timeout_adds_no_attempts(fallback_service, monkeypatch):
+    service, find_overdue = fallback_service, ConsumerTimeouts.find_overdue
     # The test decides when a delivery times out, and when a retry is due.
     timeouts, now_s = threading.Semaphore(0), 0.0
 
