@@ -10,6 +10,7 @@ from chaos.model.runner import run_script
 from chaos.model.steps import REQUESTS, Consume, Publish, Script, Settle, Wait
 from leveret.amqp.fields import encode_table
 from leveret.broker.queues import protocol
+from leveret.broker.queues.actions.peek import peek_message
 from leveret.broker.queues.features import GroupSettings, QueueFeatures
 from leveret.broker.queues.leader.outcomes import KEEP_RETRY_DELAY_MS
 from leveret.broker.queues.move_batch import FailedCopy
@@ -97,6 +98,16 @@ def test_a_queue_needs_no_timers_after_its_last_retry():
     wait(lab, 1000)
 
     assert (lab.delivered, lab.lead.is_drained) == ([1, 1], True)
+
+
+def test_an_operator_sees_the_attempts_of_a_waiting_retry():
+    lab = filled(1)
+    retry(lab, attempts=4)
+
+    seen = peek_message(lab.lead, 0, 1, 10)
+
+    assert seen.status == "delayed"
+    assert Properties.decode(seen.header).headers == {"x-leveret-attempts": 4}
 
 
 def test_only_the_holder_decides_the_outcome():

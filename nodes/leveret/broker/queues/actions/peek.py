@@ -123,7 +123,9 @@ def peek_message(
         status = "delayed"
     elif messages.is_ready(sequence):
         status = "ready"
-    record = Record(leader.read_record(location))
+    record = Record(stored := leader.read_record(location))
+    if sequence in state.retries:
+        record = Record(leader.settler.annotations.merge_into(state, sequence, stored))
     return describe_record(position, sequence, status, record, body_bytes)._replace(
         redelivered=messages.ready.is_redelivered(sequence),
         returns=state.requeue_counts.get(sequence, 0),
