@@ -106,7 +106,7 @@ def test_an_operator_sees_the_attempts_of_a_waiting_retry():
 
     seen = peek_message(lab.lead, 0, 1, 10)
 
-    assert seen.status == "delayed"
+    assert seen.place == "delayed"
     assert Properties.decode(seen.header).headers == {"x-leveret-attempts": 4}
 
 

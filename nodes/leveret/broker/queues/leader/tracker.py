@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
 
 class MessageState(Enum):
-    """What a live message is waiting for."""
+    """The state of a live message."""
 
     READY = auto()
     """It may be delivered (see `ready`)."""

@@ -115,7 +115,7 @@ class ProvisionalDeadline(NamedTuple):
 
 
 class RetryState(NamedTuple):
-    """What a message's next delivery says about its earlier attempts. See `protocol.Retry`."""
+    """The values for the headers of a retried message. See `protocol.Retry`."""
 
     attempts: int
     eta: str
