@@ -31,6 +31,7 @@ from leveret.task_protocol.outcomes import (
 )
 
 from .any_client import AnyChannel, AnyConnection, completed, own_channel
+from .core.owners import Claim
 from .errors import AccessRefused, ChannelClosed, ClientError, NotFound, Unroutable
 
 if TYPE_CHECKING:
@@ -67,12 +68,17 @@ class Unconfirmed(Exception):
 # Copies
 
 
-def publish_on(connection: AnyConnection, publisher: tuple[str, int] | None = None) -> Publish:
+def publish_on(
+    connection: AnyConnection, publisher: tuple[str, int] | None = None, owner: Claim | None = None
+) -> Publish:
     """Return the function that publishes copies on `connection`, and waits during an alarm."""
+    options = {} if owner is None else {"owner": owner}  # only the async client has owners
 
     async def publish(queue: str, body: bytes, properties: Properties) -> None:
         async with own_channel(connection, publisher) as channel:
-            await completed(channel.publish(body, queue, properties=properties, mandatory=True))
+            await completed(
+                channel.publish(body, queue, properties=properties, mandatory=True, **options)
+            )
 
     return publish
 

@@ -24,6 +24,7 @@ from . import fallback
 from .any_client import AnyChannel, AnyConnection, completed
 from .core import outcome_requests
 from .core.message import BaseMessage
+from .core.owners import Claim
 from .errors import AccessRefused
 
 TEXT_LENGTH_MAX: Final = 500
@@ -190,9 +191,13 @@ async def keep_failed(
     failure: str,
     *,
     publisher: tuple[str, int] | None = None,
+    owner: Claim | None = None,
 ) -> None:
     """Like `fail`, for a call that has no delivery any more."""
-    keep_in, publish = failed_queues(connection, queue), fallback.publish_on(connection, publisher)
+    keep_in, publish = (
+        failed_queues(connection, queue),
+        fallback.publish_on(connection, publisher, owner),
+    )
     properties = _with_failure(properties, failure)
     await fallback.store_copy(connection, keep_in, body, properties, publish)
 

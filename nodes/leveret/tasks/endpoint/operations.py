@@ -12,7 +12,16 @@ from datetime import datetime
 from typing import TypeAlias, TypeVar
 
 from leveret.amqp.fields import Value
-from leveret.client import Channel, Deliveries, Message, Properties, Queue, blocking, lowlevel
+from leveret.client import (
+    Channel,
+    Claim,
+    Deliveries,
+    Message,
+    Properties,
+    Queue,
+    blocking,
+    lowlevel,
+)
 from leveret.client.any_client import completed
 from leveret.client.loops import current_loop
 
@@ -23,10 +32,14 @@ AnyDeliveries: TypeAlias = Deliveries | blocking.Deliveries
 
 
 class OperationChannel:
-    """An async or a blocking channel. The arguments and errors are those of the client."""
+    """An async or a blocking channel. The arguments and errors are those of the client.
 
-    def __init__(self, channel: Channel | blocking.Channel) -> None:
-        self._channel = channel
+    owner: on an async channel, the claim under which it publishes.
+    """
+
+    def __init__(self, channel: Channel | blocking.Channel, owner: Claim | None = None) -> None:
+        assert owner is None or isinstance(channel, Channel)
+        self._channel, self._owner = channel, owner
 
     async def declare_queue(
         self,
@@ -75,9 +88,12 @@ class OperationChannel:
     async def publish(
         self, body: bytes, queue: str, *, properties: Properties, mandatory: bool = False
     ) -> None:
-        await completed(
+        if isinstance(self._channel, Channel):
+            await self._channel.publish(
+                body, queue, properties=properties, mandatory=mandatory, owner=self._owner
+            )
+        else:
             self._channel.publish(body, queue, properties=properties, mandatory=mandatory)
-        )
 
     async def get(self, queue: str) -> AnyMessage | None:
         if isinstance(self._channel, Channel):

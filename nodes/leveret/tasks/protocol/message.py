@@ -223,6 +223,8 @@ class Request:
     _saved_context = cast("Context | None", None)
     task_context = cast("Any", None)
     """In a worker, what builds the task's follow-ups: see `worker/task_context.py`."""
+    _receipt = cast("Any", None)
+    """In a worker, how it got this attempt: see `worker/ownership.py`."""
     earlier_retries = cast("list[Retry] | None", None)
     """The retries that the task has asked for before `next_attempt`."""
 
@@ -244,7 +246,8 @@ class Request:
     @property
     def request_dict(self) -> dict[str, Any]:
         """The attributes and the custom headers, for handlers of `task_received`."""
-        return {**vars(self), **self.headers}
+        attributes = {name: one for name, one in vars(self).items() if name != "_receipt"}
+        return {**attributes, **self.headers}
 
     _request_dict = request_dict  # pretix uses Celery's private name
 

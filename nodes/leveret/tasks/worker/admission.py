@@ -23,6 +23,7 @@ from .decisions import (
 from .delays import overflow_delay_s, postpone
 from .duplicates import REMEMBERED_TASKS_MAX, DuplicateFilter, attempt_key, is_generated_id
 from .held_messages import HeldMessages, RequeueMessage
+from .ownership import TaskOwnership
 from .permits import WAITING_TASKS_MAX, ClusterLimiter
 
 if TYPE_CHECKING:
@@ -58,6 +59,7 @@ class Admission:
         *,
         held_messages: HeldMessages,
         leases: Leases,
+        ownership: TaskOwnership,
         duplicates: DuplicateFilter,
         cluster_limiter: ClusterLimiter,
         journal: CrashJournal | None,
@@ -65,6 +67,7 @@ class Admission:
         self._worker, self._app, self._pools = worker, worker.app, worker.pools
         self._transport = transport
         self._held_messages = held_messages
+        self._ownership = ownership
         self._leases = leases
         self._duplicates = duplicates
         self._cluster_limiter = cluster_limiter
@@ -95,6 +98,7 @@ class Admission:
             "redelivered": delivery.redelivered or is_resent,
         }
         task = self._app.tasks.find(request.task)
+        self._ownership.record_delivery(request, delivery, can_run=task is not None)
         if task is None:
             raise UnknownTask(request)
         acks_late = self._app.conf.task_acks_late if task.acks_late is None else task.acks_late
@@ -107,6 +111,7 @@ class Admission:
             and (task.acks_late is not None or self._is_acks_late_set),
             is_redelivered=delivery.redelivered,
             is_resent=is_resent,
+            needs_claim=request.delivery_info["redelivered"],
             can_isolate=self._can_isolate,
         )
         claim = StartClaim(request, delivery, self._journal)
@@ -138,7 +143,7 @@ class Admission:
         return action
 
     async def gather_facts(self, attempt: Attempt, action: Action) -> bool:
-        """Wait, look up or postpone. Return whether the attempt is still in this worker.
+        """Wait, look up, claim or postpone. Return whether the attempt is still in this worker.
 
         Raises:
             RequeueMessage: the worker is shutting down.
@@ -153,6 +158,11 @@ class Admission:
             ) or await self._duplicates.is_duplicate(request)
             if not delivery.is_stale:
                 self._held_redeliveries.pop(attempt_key(request), None)
+        elif action is Action.CLAIM:
+            if await self._ownership.take_over(request):
+                facts.needs_claim = False
+            else:
+                facts.has_finished = None  # its owner may have finished it meanwhile
         elif await postpone(self._transport, request, delivery, facts.delay_s):
             return False
         else:

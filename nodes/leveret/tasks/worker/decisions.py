@@ -30,6 +30,8 @@ class Action(Enum):
     """Acknowledge the message, because the attempt has finished."""
     POSTPONE = auto()
     """Return the message to the broker with a delay."""
+    CLAIM = auto()
+    """Become the attempt's owner, then decide again."""
     REVOKE = auto()
     """Report the task as revoked or expired."""
     FAIL = auto()
@@ -64,6 +66,8 @@ class DeliveryFacts:
     has_waited: bool = False
     has_finished: bool | None = None
     """Whether this attempt has finished on any worker, or None before the lookup."""
+    needs_claim: bool = False
+    """Whether another worker may still own the attempt."""
 
 
 def decide_action(facts: DeliveryFacts) -> Action:
@@ -79,6 +83,8 @@ def decide_action(facts: DeliveryFacts) -> Action:
         return Action.SKIP
     if facts.delay_s >= POSTPONE_MIN_S and not facts.is_revoked:
         return Action.POSTPONE
+    if facts.needs_claim:
+        return Action.CLAIM
     if facts.is_revoked or facts.is_expired:
         return Action.REVOKE
     if not facts.can_isolate:

@@ -33,6 +33,7 @@ from .events import REASON_EXPIRED, REASON_TERMINATED
 from .failed_calls import CHANNELS_MAX
 from .finalizer import TaskFinalizer, is_plain_success
 from .held_messages import HeldMessages, RequeueMessage
+from .ownership import TaskOwnership
 from .permits import ClusterLimiter
 from .poison_tasks import SuspectReporter
 from .pools import TimeLimits, fail_abandoned_task, thread_pool
@@ -75,6 +76,7 @@ class TaskExecutor:
         nursery: trio.Nursery,
         *,
         held_messages: HeldMessages,
+        ownership: TaskOwnership,
         finalizer: TaskFinalizer,
         reporter: OutcomeReporter,
         unique_keys: UniqueKeyManager,
@@ -88,6 +90,7 @@ class TaskExecutor:
         self._nursery = nursery
         self._trio_token = trio.lowlevel.current_trio_token()
         self._held_messages = held_messages
+        self._ownership = ownership
         self._finalizer = finalizer
         self._reporter = reporter
         self._unique_keys = unique_keys
@@ -246,7 +249,10 @@ class TaskExecutor:
             finally:
                 if not has_slot:
                     slots.release()
-            if not is_plain_success(request, outcome):  # A mere result needn't wait for the disk.
+            # A mere result needn't wait for the disk.
+            if attempt.early_ack is not None and (
+                not is_plain_success(request, outcome) or self._ownership.is_in_doubt(request)
+            ):
                 await self._reporter.finish_early_ack(attempt)
         if is_isolated:
             error = outcome.value.reason if isinstance(outcome.value, Reject) else outcome.value
@@ -362,6 +368,7 @@ class TaskExecutor:
             )
         if not may_start:
             raise RequeueMessage
+        self._ownership.make_permanent(request)
 
     async def _wait_until_due(self, attempt: Attempt) -> None:
         """Wait for a task's ETA, its unique key and its rate limit.

@@ -10,7 +10,7 @@ from zlib import crc32
 
 import trio
 
-from leveret.client import ChannelClosed, ClientError, Properties, lowlevel
+from leveret.client import ChannelClosed, ClientError, OwnershipLost, Properties, lowlevel
 from leveret.client.fallback import is_dead_lettered
 from leveret.client.outcomes import describe_failure, keep_failed
 from leveret.task_protocol import clock
@@ -21,6 +21,7 @@ from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol import message
 
 from .duplicates import attempt_key, is_generated_id
+from .ownership import TaskOwnership
 
 if TYPE_CHECKING:
     from leveret.client import Channel, Message
@@ -48,10 +49,13 @@ _OBSOLETE_HEADERS: Final = frozenset(
 class FailedCallKeeper:
     """Copies failed calls to the system queue that belongs to their queue."""
 
-    def __init__(self, app: App, task_channel: Channel, held_messages: HeldMessages) -> None:
+    def __init__(
+        self, app: App, task_channel: Channel, held_messages: HeldMessages, ownership: TaskOwnership
+    ) -> None:
         self._app = app
         self._task_channel, self._connection = task_channel, lowlevel.connection_of(task_channel)
         self._held_messages = held_messages
+        self._ownership = ownership
         self._channels = trio.Semaphore(CHANNELS_MAX)
 
     async def keep(
@@ -139,6 +143,8 @@ class FailedCallKeeper:
                 properties, body = message.encode(request, serializer=serializer, now=clock.now())
             async with self._channels:
                 await self._store(request, outcome, properties, body)
+        except OwnershipLost:
+            raise
         except (ClientError, TypeError, ValueError) as error:
             is_permanent = isinstance(error, ChannelClosed | TypeError | ValueError)
             if not (is_permanent or delivery is None or delivery.is_settled):
@@ -170,6 +176,7 @@ class FailedCallKeeper:
             properties,
             failure,
             publisher=publisher if self._deduplicates else None,
+            owner=self._ownership.claim_for(request),
         )
 
 

@@ -15,6 +15,7 @@ from leveret.client import (
     AccessRefused,
     ClientError,
     MessageTooLarge,
+    OwnershipLost,
     PreconditionFailed,
     PublishRefused,
 )
@@ -62,6 +63,7 @@ from . import follow_ups
 from .delays import limit_blocking_delay
 from .duplicates import attempt_number
 from .held_messages import HeldMessages, RequeueMessage
+from .ownership import TaskOwnership
 from .pools import thread_pool
 
 if TYPE_CHECKING:
@@ -102,10 +104,12 @@ class TaskFinalizer:
         transport: AsyncTransport,
         held_messages: HeldMessages,
         direct_replies: DirectReplySender,
+        ownership: TaskOwnership,
     ) -> None:
         self._app = app
         self._transport = transport
         self._held_messages = held_messages
+        self._ownership = ownership
         self._direct_replies = direct_replies
 
     def state_messages(
@@ -120,15 +124,16 @@ class TaskFinalizer:
         self._add_result(batch, request, task, state, meta, is_explicit=state != states.STARTED)
         return batch.messages
 
-    async def send_states(self, messages: list[OutgoingMessage]) -> None:
+    async def send_states(self, request: Request, messages: list[OutgoingMessage]) -> None:
         """Publish intermediate states. A failure is only logged, so that the task continues."""
         batch = OutgoingBatch()
         batch.messages += messages
         try:
-            await self._transport.send(batch)
+            await self._transport.send(batch, owner=self._ownership.claim_for(request))
+        except OwnershipLost:
+            pass  # it is logged once, when the task ends
         except Exception as error:  # noqa: BLE001 - the task's result is still reported
-            task_id = messages[0].properties.correlation_id
-            log.warning("could not report a state of task %s: %s", task_id, error)
+            log.warning("could not report a state of task %s: %s", request.id, error)
 
     def reply_from_thread(
         self, request: Request, task: Task[..., Any, Any], outcome: TaskOutcome, claim: StartClaim
@@ -138,7 +143,11 @@ class TaskFinalizer:
         This runs in the task's thread, which saves a trip through the event loop.
         """
         # A task with a `unique_key` must release the key before its caller sees the result.
-        if is_plain_success(request, outcome) and KEY_HEADER not in request.headers:
+        if (
+            is_plain_success(request, outcome)
+            and KEY_HEADER not in request.headers
+            and not self._ownership.is_in_doubt(request)
+        ):
             batch = OutgoingBatch()
             details = outcome.state, outcome.value
             self._add_result(
@@ -262,17 +271,18 @@ class TaskFinalizer:
             and result.messages
             and outcome.state != states.RETRY
             and not (claim and claim.has_replied)  # then the thread pool has delayed it
+            and not self._ownership.is_in_doubt(request)
         ):
             await self._direct_replies.reply_and_await_store_time(request, result.messages[0])
         try:
-            await self._send_with_retry(result)
+            await self._send_with_retry(request, result)
         except MessageTooLarge as error:
             result.messages.clear()
             reply_to = request.reply_to if outcome.state == states.SUCCESS else None
             add_final_state(
                 states.FAILURE, exception_to_dict(unstorable_result_error(error, reply_to))
             )
-            await self._send_with_retry(result)
+            await self._send_with_retry(request, result)
 
     async def prepare_follow_ups(
         self, request: Request, task: Task[..., Any, Any] | None, outcome: TaskOutcome
@@ -329,10 +339,10 @@ class TaskFinalizer:
                 if headers is not None and "task" in headers:
                     headers[message.RESENT_HEADER] = True
         add_sent_events(self._app, batch)
-        await self._send_with_retry(batch, request.task_context)
+        await self._send_with_retry(request, batch, request.task_context)
 
     async def _send_with_retry(
-        self, batch: OutgoingBatch, context: TaskContext | None = None
+        self, request: Request, batch: OutgoingBatch, context: TaskContext | None = None
     ) -> None:
         """Send a batch, and retry only the refused messages, with backoff.
 
@@ -343,7 +353,7 @@ class TaskFinalizer:
         wait_s, waited_s = RETRY_DELAY_S, 0.0
         while True:
             try:
-                await self._transport.send(batch)
+                await self._transport.send(batch, owner=self._ownership.claim_for(request))
             except PublishRefused as error:
                 destination = ", ".join(sorted({one.routing_key for one in batch.messages}))
                 log.warning(
@@ -371,7 +381,7 @@ class TaskFinalizer:
         fail_body = partial(self._fail_chord_body, OutgoingBatch(), request)
         body = request.chord
         await ChordQueue(self._transport, str(request.group)).submit(
-            OperationChannel(self._transport.channel),
+            OperationChannel(self._transport.channel, self._ownership.claim_for(request)),
             part,
             body,
             partial(self._send_chord_body, request, outcome),
@@ -487,6 +497,8 @@ class TaskFinalizer:
 
         chord_body: the request that has these errbacks, if they aren't the task's own.
         """
+        if errbacks or chord_body:  # the broker can't refuse a call, or the end of a chord
+            await self._ownership.confirm(request)
         for errback in errbacks:
             call = signature(errback, app=self._app)
             with follow_ups.logging_errback_error(call, request):

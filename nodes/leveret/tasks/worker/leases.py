@@ -38,6 +38,7 @@ log = logging.getLogger("leveret.tasks.worker")
 POLL_INTERVAL_S: Final = 5.0
 """The interval between checks for long-running tasks. A task that is running at two consecutive
 checks gets a lease."""
+LEASED_WITHIN_S: Final = 2 * POLL_INTERVAL_S
 LEASE_EXPIRY_S: Final = 10.0
 """How long leases outlive a lost worker. This is much longer than a reconnect takes."""
 FINISHED_RETENTION_S: Final = 600.0

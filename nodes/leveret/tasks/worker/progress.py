@@ -92,7 +92,9 @@ class ProgressReporter:
 
     async def _send(self, sent: trio.Event) -> None:
         while unsent := self._unsent:
-            await self._finalizer.send_states([unsent.popleft() for _ in range(len(unsent))])
+            await self._finalizer.send_states(
+                self._request, [unsent.popleft() for _ in range(len(unsent))]
+            )
         self._sent = None
         sent.set()
 

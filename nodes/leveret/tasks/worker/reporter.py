@@ -12,7 +12,7 @@ import signal
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from leveret.client import AlreadySettled, ClientError, ConnectionClosed, Message
+from leveret.client import AlreadySettled, ClientError, ConnectionClosed, Message, OwnershipLost
 from leveret.task_protocol import clock
 from leveret.tasks import signals, states
 from leveret.tasks.app import trace
@@ -37,6 +37,8 @@ from .events import REASON_EXPIRED, REASON_TERMINATED
 from .failed_calls import NOT_A_TASK, FailedCallKeeper
 from .finalizer import TaskFinalizer
 from .held_messages import HeldMessages, RequeueMessage
+from .leases import LEASED_WITHIN_S
+from .ownership import TaskOwnership
 from .pools import fail_abandoned_task
 from .unique_keys import UniqueKeyManager
 from .unknown_tasks import UnknownTasks
@@ -67,10 +69,12 @@ class OutcomeReporter:
         failed_calls: FailedCallKeeper,
         unique_keys: UniqueKeyManager,
         leases: Leases,
+        ownership: TaskOwnership,
     ) -> None:
         self._app, self._registry, self._events = worker.app, worker.registry, worker.events
         self._finalizer = finalizer
         self._held_messages = held_messages
+        self._ownership = ownership
         self._failed_calls = failed_calls
         self._unique_keys = unique_keys
         self._leases = leases
@@ -121,7 +125,7 @@ class OutcomeReporter:
             await delivery.release()
             return
         try:
-            await self._unique_keys.release(headers, headers.get("id"))
+            await self._unique_keys.release(unread.copy(headers=dict(headers)))
             await self._finalizer.report_unreadable(delivery.properties, error)
         except (ClientError, TypeError, ValueError) as reason:  # its headers are untrusted
             log.warning("could not tell a caller that its task has failed: %s", reason)
@@ -167,7 +171,7 @@ class OutcomeReporter:
             task_label(request),
         )
         is_kept = await self._failed_calls.keep(request, failed, delivery)
-        await self._unique_keys.release(request.headers, request.id)
+        await self._unique_keys.release(request)
         await self._finalizer.finalize(request, None, failed, is_rejected=True)
         queue = request.delivery_info["queue"]
         await self._failed_calls.remove_original(queue, delivery, is_kept=is_kept)
@@ -197,6 +201,18 @@ class OutcomeReporter:
                 signum=attempt.terminate_signal,
                 claim=attempt.claim,
             )
+        except OwnershipLost:
+            log.warning(
+                "another worker has taken over task %s, so this run's outcome (%s) is discarded",
+                task_label(request),
+                outcome.state,
+            )
+            if not (delivery.is_stale or delivery.is_settled):
+                # It may be a second copy of the message. Until the new owner has a lease, the next
+                # worker would take the task over again, and so on without end.
+                with suppress(RequeueMessage):
+                    await self._held_messages.hold_for(LEASED_WITHIN_S)
+            settlement = Settlement.REQUEUE
         except ClientError as error:
             log.warning(
                 "could not report that task %s has ended, so the task may run again. Reason: %s",
@@ -219,7 +235,13 @@ class OutcomeReporter:
     async def finish_early_ack(self, attempt: Attempt) -> None:
         """Wait for the acknowledgement of a task that has run without waiting for it."""
         early_ack, attempt.early_ack = attempt.early_ack, None
-        if early_ack is not None and not await early_ack():
+        if early_ack is None:
+            return
+        if await early_ack():
+            self._ownership.make_permanent(attempt.request)
+            return
+        with suppress(ClientError):  # a former owner must not make others skip the task
+            await self._ownership.confirm(attempt.request)
             self._leases.acquire(attempt.request)
             await self._leases.announce_finished(attempt.request)
 
@@ -249,6 +271,8 @@ class OutcomeReporter:
             RequeueMessage: the worker began to shut down first.
         """
         trace.log_outcome(request, task, outcome)
+        if self._ownership.is_interrupted(request):
+            await self._ownership.confirm(request)  # before monitors hear of the outcome
         if outcome.state == states.FAILURE:  # before the result, which ends all redeliveries
             await self._failed_calls.keep(
                 request, outcome, delivery, has_run=True, is_rejected=is_rejected

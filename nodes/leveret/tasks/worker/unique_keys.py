@@ -6,14 +6,13 @@ The worker verifies a task's unique key before the task runs, and releases the k
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final
 
 import trio
 
-from leveret.client import ClientError, ConnectionClosed
+from leveret.client import ClientError, ConnectionClosed, OwnershipLost
 from leveret.task_protocol import clock
 from leveret.tasks import states
 from leveret.tasks.endpoint.async_transport import AsyncTransport
@@ -30,6 +29,7 @@ from leveret.tasks.execution.runner import REPLACED, TaskOutcome
 from leveret.tasks.protocol.message import Request
 
 from .held_messages import HeldMessages, RequeueMessage
+from .ownership import TaskOwnership
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -47,10 +47,15 @@ class UniqueKeyManager:
     """Verifies, renews and releases the keys of the unique tasks in one worker."""
 
     def __init__(
-        self, transport: AsyncTransport, held_messages: HeldMessages, nursery: trio.Nursery
+        self,
+        transport: AsyncTransport,
+        held_messages: HeldMessages,
+        nursery: trio.Nursery,
+        ownership: TaskOwnership,
     ) -> None:
         self._transport = transport
         self._held_messages = held_messages
+        self._ownership = ownership
         self._nursery = nursery
         self._renewal_scopes: dict[int, trio.CancelScope] = {}
         """By the `id()` of the request, because retries share a task ID."""
@@ -83,13 +88,13 @@ class UniqueKeyManager:
                 wait_s = min(2 * wait_s, RETRY_DELAY_MAX_S)
             if acks_early:
                 was_marked = await self._transport.channel.purge_queue(key) > 0
-                await self._transport.send(marker_batch(key, request.id, RENEWED_KEY_TTL_MS))
+                await self._mark(request, RENEWED_KEY_TTL_MS)
                 scope = self._renewal_scopes[id(request)] = trio.CancelScope()
                 self._nursery.start_soon(
-                    partial(self._renew_periodically, key, request.id, scope, was_marked=was_marked)
+                    partial(self._renew_periodically, key, request, scope, was_marked=was_marked)
                 )
             else:
-                await self._transport.send(marker_batch(key, request.id, _key_ttl_ms(request)))
+                await self._mark(request, _key_ttl_ms(request))
         except ClientError as error:
             log.warning(
                 "could not check whether task %s is a duplicate, so the task goes back to its "
@@ -101,25 +106,31 @@ class UniqueKeyManager:
                 await self._held_messages.hold_for(RETRY_DELAY_MAX_S)
             raise RequeueMessage from error
 
+    async def _mark(self, request: Request, ttl_ms: int) -> None:
+        marker = marker_batch(str(request.headers[KEY_HEADER]), request.id, ttl_ms)
+        await self._transport.send(marker, owner=self._ownership.claim_for(request))
+
     async def _renew_periodically(
-        self, key: str, id_: str, scope: trio.CancelScope, *, was_marked: bool
+        self, key: str, request: Request, scope: trio.CancelScope, *, was_marked: bool
     ) -> None:
         with scope:
             if not was_marked:
                 await trio.sleep(LATE_MARKER_DELAY_S)
                 with suppress(ClientError):  # then the key lasts for `unique_for` after a crash
-                    await self._transport.send(marker_batch(key, id_, RENEWED_KEY_TTL_MS))
+                    await self._mark(request, RENEWED_KEY_TTL_MS)
                     await self._transport.run_operation(
-                        lambda channel: remove_late_marker(channel, key, id_, RENEWED_KEY_TTL_MS)
+                        lambda channel: remove_late_marker(
+                            channel, key, request.id, RENEWED_KEY_TTL_MS
+                        )
                     )
             while True:
                 await trio.sleep(RENEWED_KEY_TTL_MS / 3000)
                 try:
-                    await self._transport.send(marker_batch(key, id_, RENEWED_KEY_TTL_MS))
+                    await self._mark(request, RENEWED_KEY_TTL_MS)
                 except ClientError as error:
                     log.info(
                         "could not renew the lock of the unique task %s; trying again. Reason: %s",
-                        id_,
+                        request.id,
                         error,
                     )
 
@@ -137,9 +148,7 @@ class UniqueKeyManager:
             delay_s = 0.0 if eta is None else (eta - clock.now()).total_seconds()
             ttl_ms = _key_ttl_ms(request) + max(int(delay_s * 1000), 0)
             try:
-                await self._transport.send(
-                    marker_batch(str(request.headers[KEY_HEADER]), request.id, ttl_ms)
-                )
+                await self._mark(request, ttl_ms)
             except ClientError as error:
                 log.info(
                     "a duplicate of task %s might run, because the worker could not renew the "
@@ -148,20 +157,27 @@ class UniqueKeyManager:
                     error,
                 )
         elif not (outcome.state == states.REJECTED and outcome.value.requeue):
-            await self.release(request.headers, request.id)
+            await self.release(request)
 
-    async def release(self, headers: Mapping[str, object], id_: object) -> None:
-        """Release the key that a task's headers name, if any."""
-        if KEY_HEADER in headers:
+    async def release(self, request: Request) -> None:
+        """Release a task's key, if it has one.
+
+        Raises:
+            OwnershipLost: another worker runs the task, and so holds the key.
+        """
+        if KEY_HEADER in request.headers:
+            key = str(request.headers[KEY_HEADER])
             try:
-                await self._transport.run_operation(
-                    lambda channel: release_key(channel, str(headers[KEY_HEADER]), str(id_))
+                await self._ownership.run_as_owner(
+                    request, lambda channel: release_key(channel, key, request.id)
                 )
+            except OwnershipLost:
+                raise
             except ClientError as error:
                 log.warning(
                     "could not release the lock of the unique task %s, so duplicates are skipped "
                     "until the lock expires. Reason: %s",
-                    id_,
+                    request.id,
                     error,
                 )
 

@@ -61,6 +61,7 @@ from .garbage import GarbageCollectorTuner
 from .held_messages import HeldMessages
 from .leases import Leases
 from .mailbox import Delivered, DeliveriesLost, WorkerMailbox
+from .ownership import TaskOwnership
 from .poison_tasks import publish_crash_report
 from .pools import PROCESSES, SOLO, THREADS, ExecutionPools, thread_pool
 from .pools.processes import ProcessPool
@@ -322,8 +323,9 @@ class Worker(WorkerState):
         duplicates: DuplicateFilter,
         direct_replies: DirectReplySender,
     ) -> Pipeline:
-        finalizer = TaskFinalizer(self.app, transport, held_messages, direct_replies)
-        unique_keys = UniqueKeyManager(transport, held_messages, nursery)
+        ownership = TaskOwnership(transport)
+        finalizer = TaskFinalizer(self.app, transport, held_messages, direct_replies, ownership)
+        unique_keys = UniqueKeyManager(transport, held_messages, nursery, ownership)
         limiter = permits.ClusterLimiter(
             transport, held_messages, nursery, self.pools.slot_limiter()
         )
@@ -331,6 +333,7 @@ class Worker(WorkerState):
             self,
             transport,
             held_messages=held_messages,
+            ownership=ownership,
             leases=leases,
             duplicates=duplicates,
             cluster_limiter=limiter,
@@ -341,7 +344,8 @@ class Worker(WorkerState):
             transport,
             finalizer=finalizer,
             held_messages=held_messages,
-            failed_calls=FailedCallKeeper(self.app, task_channel, held_messages),
+            ownership=ownership,
+            failed_calls=FailedCallKeeper(self.app, task_channel, held_messages, ownership),
             unique_keys=unique_keys,
             leases=leases,
         )
@@ -350,6 +354,7 @@ class Worker(WorkerState):
             transport,
             nursery,
             held_messages=held_messages,
+            ownership=ownership,
             finalizer=finalizer,
             reporter=reporter,
             unique_keys=unique_keys,

@@ -1,0 +1,229 @@
+"""A worker whose task was taken over changes nothing, and the task is never lost."""
+
+from collections import defaultdict
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+
+import pytest
+import trio
+
+from leveret.client import Claim, NotFound, connect, sockets
+from leveret.task_protocol.failures import failed_queue_name
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import STATE_HEADER
+from leveret.tasks import App, chord
+from leveret.testing.tasks import worker
+
+TAKEOVER_S = 15
+RECONNECT_S = 15
+
+
+class Network:
+    """A worker's network. The broker notices a cut at once, and the worker when it is mended."""
+
+    def __init__(self):
+        self.mended = trio.Event()
+        self.mended.set()
+        self.cuts_at = None
+        """Bytes that cut the network instead of being sent."""
+
+    async def dial(self, *address):
+        await self.mended.wait()
+        self._stream = await sockets.dial(*address)
+        return self
+
+    def cut(self):
+        self.mended, self.cuts_at = trio.Event(), None
+        self.close()
+
+    async def send_all(self, data):
+        if self.cuts_at and self.cuts_at in data:
+            self.cut()
+        await self.mended.wait()
+        await self._stream.send_all(data)
+
+    async def receive(self, size_max):
+        try:
+            return await self._stream.receive(size_max)
+        finally:
+            await self.mended.wait()
+
+    def close(self):
+        self._stream.close()
+
+
+class Shop:
+    """Workers whose runs of the task `ship` end when and how a test says."""
+
+    def __init__(self, url):
+        self.url, self.runs, self.notes, self.endings = url, [], [], {}
+        self.networks, self._may_end = defaultdict(Network), defaultdict(trio.Event)
+        self.app = self._make_app("caller")
+        self.ship, self.note, self.refund = (
+            self.app.tasks[one] for one in ("ship", "note", "refund")
+        )
+
+    def _make_app(self, name):
+        app = App("shop", broker=self.url, backend="rpc://", set_as_current=False)
+
+        @app.task(name="ship", bind=True, shared=False)
+        async def ship(task):
+            self.runs.append(name)
+            await self._may_end[name].wait()
+            match self.endings[name]:
+                case "fails":
+                    raise ConnectionError(name)
+                case "retries":
+                    raise task.retry(countdown=0)
+                case "reports progress":
+                    task.update_state(state="PACKING")
+            return name
+
+        @app.task(name="note", shared=False)
+        async def note(value):
+            self.notes.append(value)
+
+        @app.task(name="refund", shared=False)
+        async def refund(request, error, traceback):
+            self.notes.append("refund")
+
+        return app
+
+    def worker(self, name):
+        connect_to = partial(connect, dial=self.networks[name].dial)
+        return worker(
+            self._make_app(name), self.url, hostname=f"{name}@host", connect_to=connect_to
+        )
+
+    async def end(self, name, ending="succeeds"):
+        self.endings[name] = ending
+        self._may_end[name].set()
+        await trio.sleep(0.2)
+
+    async def mend(self, name):
+        self.networks[name].mended.set()
+        await trio.sleep(RECONNECT_S)
+
+    @asynccontextmanager
+    async def running(self, call):
+        """Yield the result of a call that runs on the first of two workers."""
+        await trio.sleep(5)  # until the node has agreed on its format
+        with trio.fail_after(300):
+            async with self.app.open(), self.worker("first"):
+                result = await self.app.call_async(call)
+                await trio.sleep(0.1)
+                async with self.worker("second"):
+                    yield result
+
+    async def count_failed_calls(self):
+        async with connect(self.url) as connection, connection.channel() as channel:
+            with suppress(NotFound):
+                queue = await channel.declare_queue(failed_queue_name("celery"), passive=True)
+                return queue.message_count
+        return 0
+
+    async def stored_states(self, id_):
+        async with connect(self.url) as connection, connection.channel() as channel:
+            return [
+                one.headers[STATE_HEADER] for one in await channel.read_keys(RESULT_STREAM, id_)
+            ]
+
+
+@pytest.fixture
+def shop(leveret_broker, autojump_clock):
+    return Shop(leveret_broker.url)
+
+
+@pytest.mark.parametrize("ends_while_cut_off", [False, True])
+@pytest.mark.parametrize(
+    ("shape", "ending"),
+    [
+        ("callback", "reports progress"),
+        ("callback", "fails"),
+        ("callback", "retries"),
+        ("own ID", "succeeds"),
+        ("chain", "succeeds"),
+        ("chord", "succeeds"),
+        ("chord", "fails"),
+    ],
+)
+async def test_only_the_new_owners_outcome_counts(shop, shape, ending, ends_while_cut_off):
+    id_ = "order-7" if shape == "own ID" else new_id()
+    call = shop.ship.s().set(task_id=id_, link_error=[shop.refund.s()])
+    if shape == "chain":
+        call |= shop.note.s()
+    elif shape == "chord":
+        call = chord([call], shop.note.s())
+    else:
+        call.link(shop.note.s())
+    async with shop.running(call):
+        shop.networks["first"].cut()
+        if ends_while_cut_off:
+            await shop.end("first", ending)
+        await trio.sleep(TAKEOVER_S)
+        await shop.mend("first")
+        await shop.end("first", ending)
+        assert ([], []) == (shop.notes, await shop.stored_states(id_))
+        await shop.end("second")
+
+        assert ["first", "second"] == shop.runs
+        assert [["second"] if shape == "chord" else "second"] == shop.notes
+        assert ["SUCCESS"] == await shop.stored_states(id_)
+        assert 0 == await shop.count_failed_calls()
+
+
+@pytest.mark.parametrize(
+    "method", [b"\x00\x32\x00\x0a", b"\x00\x32\x00\x28"], ids=["declare", "delete"]
+)
+async def test_an_interrupted_release_leaves_the_unique_key_to_the_new_owner(shop, method):
+    def call():
+        return shop.ship.s().set(unique_key="order")
+
+    async with shop.running(call()) as result:
+        shop.networks["first"].cuts_at = method
+        await shop.end("first")
+        await trio.sleep(TAKEOVER_S)
+        await shop.mend("first")
+
+        assert result.id == (await shop.app.call_async(call())).id
+        await shop.end("second")
+        assert "second" == await result
+        assert result.id != (await shop.app.call_async(call())).id
+
+
+async def test_a_worker_that_is_back_at_once_keeps_its_task(shop):
+    async with shop.running(shop.ship.s()) as result:
+        shop.networks["first"].cut()
+        await shop.mend("first")
+        await shop.end("first")
+        await trio.sleep(TAKEOVER_S)
+
+        assert ("first", ["first"]) == (await result, shop.runs)
+
+
+async def test_a_refused_task_runs_again_if_its_new_owner_is_lost_too(shop):
+    async with shop.running(shop.ship.s()) as result:
+        shop.networks["first"].cut()
+        await trio.sleep(TAKEOVER_S)
+        await shop.mend("first")
+        await shop.end("first")
+        shop.networks["second"].cut()
+
+        assert ("first", ["first", "second", "first"]) == (await result, shop.runs)
+        await shop.mend("second")
+        await shop.end("second", "fails")
+        assert ["SUCCESS"] == await shop.stored_states(result.id)
+
+
+async def test_a_former_owner_that_stayed_connected_is_refused_and_requeues(shop):
+    async with shop.running(shop.ship.s().set(link_error=[shop.refund.s()])) as result:
+        await trio.sleep(3)
+        async with connect(shop.url) as connection, connection.channel() as channel:
+            await channel.claim(Claim("celery", f"{result.id}.0", "a worker that then dies"))
+        await shop.end("first", "fails")
+        await shop.end("first")
+        await shop.end("second")
+
+        assert await result == shop.runs[1]
+        assert ([], 0) == (shop.notes, await shop.count_failed_calls())
