@@ -128,6 +128,18 @@ async def test_an_owner_keeps_its_queue_through_a_rolling_restart():
         assert a.deliveries.ownership.number == 1
 
 
+async def test_a_returning_owner_waits_for_another_consumer_to_leave():
+    async with two_clients() as (a, b, _):
+        owner = await a.take()
+        async with a.away():
+            visitor = await b.channel.consume("q").__aenter__()
+        await trio.sleep(10)
+        await visitor.cancel()
+
+        assert [None] == await a.send(owner, "q", body=b"still mine")
+        assert (await anext(a.deliveries)).body == b"still mine"
+
+
 async def test_a_released_queue_is_free_at_once():
     async with two_clients() as (a, b, _):
         owner = await a.take()

@@ -8,7 +8,6 @@ from datetime import datetime
 from typing import Final
 
 from leveret.amqp import Delivery, spec
-from leveret.amqp.errors import IN_EXCLUSIVE_USE
 from leveret.amqp.failover import STREAM_ID_ARGUMENT, split_stream_start
 from leveret.amqp.fields import Table, Value
 from leveret.amqp.owners import HAS_ANOTHER_OWNER, OWNER, RESUME_ARGUMENT, split_grant
@@ -130,7 +129,7 @@ class ConsumerCore:
     def on_refused(self, error: ClientError) -> None:
         """End the consumer, because the broker has refused to start or resume it."""
         text = error.reply_text if isinstance(error, ChannelClosed) else ""
-        if self.ownership is not None and text.endswith((HAS_ANOTHER_OWNER, IN_EXCLUSIVE_USE)):
+        if self.ownership is not None and text.endswith(HAS_ANOTHER_OWNER):
             error = OwnershipLost(f"another consumer has taken over the queue {self.queue!r}")
         self.finish(error)
 

@@ -5,7 +5,7 @@ Spec: docs/decisions/0038-owners-get-their-numbers-from-the-log.md.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.actors import Latch, current_turn
 from leveret.amqp import errors
@@ -37,6 +37,9 @@ if TYPE_CHECKING:
     from leveret.broker.channels.state import ChannelState
     from leveret.broker.queues.messages import LocalConsumer
     from leveret.catalog.model import Queue
+
+RESUME_ATTEMPTS_MAX: Final = 10
+"""How often a returning owner waits for other consumers, such as its own old one, to leave."""
 
 
 class QueueClaim(NamedTuple):
@@ -137,11 +140,17 @@ async def _resume(
     channel: ChannelState, queue: Queue, fence: Fence, attach: Callable[[], Awaitable[None]]
 ) -> _Answer:
     renewal = machine.renew_owner(queue.uid, fence.number)
-    if fence.queue_id == queue.uid and (await _Request(channel, queue, renewal).answer()).number:
-        await attach()
+    for _ in range(RESUME_ATTEMPTS_MAX if fence.queue_id == queue.uid else 0):
+        if not (await _Request(channel, queue, renewal).answer()).number:
+            break
+        try:
+            await attach()
+        except ExclusiveUseConflict:
+            continue
         # A contender may have been attached in between.
         if (answer := await _Request(channel, queue, renewal).answer()).number:
             return answer
+        break
     raise errors.resource_locked(f"{_describe(queue)} {HAS_ANOTHER_OWNER}")
 
 
