@@ -215,9 +215,12 @@ class ConnectionIO(BaseConnection):
             )
             try:
                 self._thread.start()
-            except BaseException:  # it is unknown whether the thread runs
+            except BaseException as error:  # it is unknown whether the thread runs
                 self._core.close_with_error(ConnectionLost("connecting was interrupted"))
                 self._thread = None
+                # An interruption inside `threading.Event.wait` is hidden by this second error.
+                if error.args == ("release unlocked lock",) and error.__context__:
+                    raise error.__context__ from None
                 raise
 
     def _connect_loop(self) -> None:
