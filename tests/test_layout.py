@@ -230,19 +230,17 @@ def private_names(tree: ast.AST) -> Iterator[str]:
 
 def test_tasks_use_no_private_name_of_the_client() -> None:
     # Elsewhere, ruff's SLF001 forbids this. It is off in `tasks`, whose modules share private
-    # names with each other. What they need of the client belongs in `client/lowlevel.py`.
+    # names with each other. For the client, they use `client/lowlevel.py`.
     client, tasks = (
         {path: ast.parse(path.read_text()) for path in PRODUCT if module(path).startswith(package)}
         for package in ("leveret.client", "leveret.tasks")
     )
     also_in_tasks = {"_parents", "_source", "_task", "_unread", "_waiting"}
     forbidden = {one for tree in client.values() for one in private_names(tree)} - also_in_tasks
-    tolerated = {"activation.py", "writer.py"}
 
     assert [] == [
         f"{name(path)}:{node.lineno}: {node.attr}"
         for path, tree in tasks.items()
-        if path.name not in tolerated
         for node in ast.walk(tree)
         if isinstance(node, ast.Attribute)
         and node.attr in forbidden

@@ -1,4 +1,4 @@
-"""What Leveret's own packages need beyond the client's public interface.
+"""Functions below the client's public interface, for Leveret's own packages.
 
 Tasks and links use these functions instead of the client's private names. They aren't for
 applications, and may change in any release.

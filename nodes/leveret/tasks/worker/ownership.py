@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from leveret.client import Message
+    from leveret.client.core.outcome import Outcome
     from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.endpoint.operations import Operation
     from leveret.tasks.protocol.message import Request
@@ -52,10 +53,12 @@ class Receipt:
     """How a worker got an attempt.
 
     recoveries: how often the worker had reconnected by then.
+    interrupted: done once that connection breaks. An acknowledged message never turns stale.
     """
 
     delivery: Message
     recoveries: int
+    interrupted: Outcome[None]
     unchecked_until: float
     is_claimed: bool = False
 
@@ -65,6 +68,7 @@ class TaskOwnership:
 
     def __init__(self, transport: AsyncTransport) -> None:
         self._transport, self._connection = transport, transport.connection
+        self._core = lowlevel.connection_core(transport.connection)
         self._worker_id = new_id()
         self._now = trio.lowlevel.current_clock().current_time
         self._channels = trio.Semaphore(CHANNELS_MAX)
@@ -72,7 +76,7 @@ class TaskOwnership:
     def record_delivery(self, request: Request, delivery: Message, *, can_run: bool) -> None:
         """Give a request its receipt. A worker that can't run a task never takes it over."""
         until = self._now() + UNCHECKED_S if can_run else inf
-        request._receipt = Receipt(delivery, self._connection.recoveries, until)
+        request._receipt = Receipt(delivery, self._core.recoveries, self._core.interrupted, until)
 
     def make_permanent(self, request: Request) -> None:
         """Stop checking an attempt, because the broker has confirmed its early acknowledgement."""
@@ -102,16 +106,7 @@ class TaskOwnership:
     def is_interrupted(self, request: Request) -> bool:
         """Return whether the worker has lost the channel on which it got an attempt."""
         receipt: Receipt | None = request._receipt
-        return receipt is not None and (
-            receipt.delivery.is_stale
-            or (
-                receipt.delivery.is_settled  # such a message never turns stale
-                and (
-                    receipt.recoveries != self._connection.recoveries
-                    or not self._connection.is_connected
-                )
-            )
-        )
+        return receipt is not None and (receipt.interrupted.is_done or receipt.delivery.is_stale)
 
     def claim_for(self, request: Request) -> Claim | None:
         """Return the `owner` for what an attempt publishes now."""
@@ -174,10 +169,7 @@ class TaskOwnership:
     @contextmanager
     def _cancel_on_interruption(self) -> Iterator[None]:
         """End the block if the connection breaks, or the client would repeat its request later."""
-        interrupted, scope = (
-            lowlevel.connection_core(self._connection).interrupted,
-            trio.CancelScope(),
-        )
+        interrupted, scope = self._core.interrupted, trio.CancelScope()
 
         def cancel(_: object) -> None:
             scope.cancel()
