@@ -18,7 +18,7 @@ import pytest
 from tests.support.nodes import free_port
 from tests.support.programs import Program
 from tests.support.tasks.commands import run
-from tests.support.tasks.projects import CANVAS, CANVAS_NAMES, canvas_notes
+from tests.support.tasks.projects import CANVAS_FORMS, CANVAS_NAMES, canvas_notes
 
 ROOT = Path(__file__).parents[2]
 DJANGO_APP = """
@@ -39,6 +39,11 @@ get = django.test.Client().get
 @pytest.fixture
 def project(celery_project):
     return celery_project
+
+
+@pytest.fixture(params=CANVAS_FORMS)
+def canvas(request):
+    return CANVAS_FORMS[request.param]
 
 
 @pytest.fixture
@@ -86,7 +91,7 @@ def test_the_guide_names_exactly_the_add_ons_that_have_a_test():
 
 
 @pytest.mark.addon("django-guid", "django-structlog")
-def test_the_id_of_a_web_request_reaches_all_its_tasks(project):
+def test_the_id_of_a_web_request_reaches_all_its_tasks(project, canvas):
     project.write(
         "settings.py",
         SETTINGS,
@@ -113,7 +118,7 @@ def test_the_id_of_a_web_request_reaches_all_its_tasks(project):
     )
     project.define(
         DJANGO_APP,
-        CANVAS,
+        canvas,
         """
         from django_guid import get_guid
         from django_structlog.celery.steps import DjangoStructLogInitStep
@@ -167,15 +172,16 @@ def test_every_deferred_mail_is_sent(project):
 
 
 @pytest.mark.addon("celery-progress")
-def test_a_progress_bar_shows_the_last_report_and_then_the_result(project):
+@pytest.mark.parametrize("keyword", ["def", "async def"])
+def test_a_progress_bar_shows_the_last_report_and_then_the_result(project, keyword):
     project.write("settings.py", SETTINGS, 'ROOT_URLCONF = "celery_progress.urls"')
     project.define(
         DJANGO_APP,
-        """
+        f"""
         from celery_progress.backend import ProgressRecorder
 
         @app.task(bind=True, time_limit=100)
-        def export(self):
+        {keyword} export(self):
             for row in range(1, 101):
                 ProgressRecorder(self).set_progress(row, 200)
             while not os.path.exists("seen"):
@@ -219,10 +225,12 @@ def sentry():
 
 
 @pytest.mark.addon("Sentry")
-def test_sentry_gets_one_trace_with_its_errors_and_the_runs_of_periodic_tasks(sentry, project):
+def test_sentry_gets_one_trace_with_its_errors_and_the_runs_of_periodic_tasks(
+    sentry, project, canvas
+):
     dsn, documents = sentry
     project.define(
-        CANVAS,
+        canvas,
         f"""
         import sentry_sdk
         from sentry_sdk.integrations.celery import CeleryIntegration
@@ -273,9 +281,9 @@ def test_sentry_gets_one_trace_with_its_errors_and_the_runs_of_periodic_tasks(se
 
 
 @pytest.mark.addon("OpenTelemetry")
-def test_opentelemetry_follows_a_trace_and_ends_each_span(project):
+def test_opentelemetry_follows_a_trace_and_ends_each_span(project, canvas):
     project.define(
-        CANVAS,
+        canvas,
         """
         from opentelemetry import trace
         from opentelemetry.instrumentation.celery import CeleryInstrumentor
@@ -376,7 +384,7 @@ def test_redbeat_sends_its_entries_and_another_scheduler_takes_over(redis_url, p
 @pytest.mark.soak
 @pytest.mark.addon("tenant-schemas-celery")
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
-def test_each_task_queries_the_schema_of_its_tenant(postgres_socket_folder, project, pool):
+def test_each_task_queries_the_schema_of_its_tenant(postgres_socket_folder, project, pool, canvas):
     project.write(
         "settings.py",
         SETTINGS,
@@ -403,7 +411,7 @@ def test_each_task_queries_the_schema_of_its_tenant(postgres_socket_folder, proj
     project.define(
         "from tenant_schemas_celery.app import CeleryApp as Celery",
         DJANGO_APP,
-        CANVAS,
+        canvas,
         """
         def observe():
             from django.db import connection
@@ -425,3 +433,43 @@ def test_each_task_queries_the_schema_of_its_tenant(postgres_socket_folder, proj
     project.start("worker", "-P", pool, "-c", "2")
 
     assert canvas_notes("north", "south") == project.notes(2 * len(CANVAS_NAMES))
+
+
+@pytest.mark.soak
+def test_djangos_test_runner_ends_cleanly_after_calls_through_the_outbox(
+    postgres_socket_folder, project
+):
+    project.write(
+        "settings.py",
+        SETTINGS,
+        f"""
+        INSTALLED_APPS = ["leveret.tasks.django"]
+        DATABASES = dict(default=dict(
+            ENGINE="django.db.backends.postgresql", NAME="postgres", USER="hare",
+            HOST={postgres_socket_folder!r},
+        ))
+        """,
+    )
+    project.define(DJANGO_APP, 'remind = app.task(name="remind")(note)')
+    project.write(
+        "test_shop.py",
+        """
+        from django.test import TestCase, TransactionTestCase
+        from proj import remind
+
+        class Captured(TestCase):
+            def test(self):
+                with self.captureOnCommitCallbacks(execute=True):
+                    remind.delay_on_commit("captured")
+                remind.delay_on_commit("rolled back")
+
+        class Committed(TransactionTestCase):
+            def test(self):
+                remind.delay_on_commit("committed")
+        """,
+    )
+    project.call(BROWSER + "django.core.management.call_command('test', interactive=False)")
+    project.start("worker", "-c", "1")
+
+    assert [["captured"], ["committed"]] == project.notes(2)
+    assert "outbox" not in (project.folder / "0.log").read_text()

@@ -2,6 +2,7 @@
 
 import asyncio
 import importlib
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -14,7 +15,9 @@ from django.db import connections, transaction
 from django.test import override_settings
 from django.utils import timezone
 
+from leveret.client.blocking import connect
 from leveret.task_protocol.ids import new_id
+from leveret.tasks.runtime import hook_thread
 from tests.support.waiting import WITHIN_S
 
 settings.configure(
@@ -34,9 +37,11 @@ django.setup()
 try:
     from django.tasks import task, task_backends
     from django.tasks.exceptions import TaskResultDoesNotExist
+    from django.tasks.signals import task_finished
 except ImportError:
     from django_tasks import task, task_backends
     from django_tasks.exceptions import TaskResultDoesNotExist
+    from django_tasks.signals import task_finished
 
 
 @task
@@ -114,6 +119,34 @@ async def test_functions_with_djangos_decorator_run_in_our_workers(leveret_worke
             await in_thread(add.get_result, new_id())
 
 
+async def test_task_finished_has_the_value_or_the_error(leveret_worker, database):
+    seen = []
+
+    def note(task_result, **_):
+        seen.append([one.exception_class for one in task_result.errors] or task_result.return_value)
+
+    task_finished.connect(note)
+    async with leveret_worker(task_backends["default"].app):
+        await finished(await in_thread(add.enqueue, 2, 3))
+        await finished(await in_thread(fail.enqueue))
+
+    assert [5, [LookupError]] == seen
+
+
+@pytest.mark.parametrize(("levels", "expected"), [(200, [150, 101, 100, 99]), (10, [7, 5, 5, 4])])
+def test_priorities_use_all_levels_of_the_queue(leveret_blocking_broker, levels, expected):
+    backend = type(task_backends["default"])(
+        f"levels {levels}", {"OPTIONS": {"broker": leveret_blocking_broker.url}}
+    )
+    with connect(leveret_blocking_broker.url) as connection, closing(backend.app):
+        channel = connection.channel()
+        channel.declare_queue("default", arguments={"x-max-priority": levels})
+        for priority in -1, 0, 1, 50:
+            backend.enqueue(add.using(priority=priority), (1, 1), {})
+
+        assert expected == [channel.get("default").properties.priority for _ in expected]
+
+
 def test_a_project_without_time_zones_means_its_own(monkeypatch):
     called = {}
     app = task_backends["default"].app
@@ -186,6 +219,8 @@ def test_a_project_without_an_app_has_one():
 
 def test_modules_with_tasks_are_found_in_all_installed_apps(app, monkeypatch):
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
+    monkeypatch.setattr(hook_thread, "database", hook_thread.database)
+    monkeypatch.setattr("leveret.tasks.signals.worker_ready.receivers", ())
     app.autodiscover_tasks(related_name="outbox")
     imported = []
     import_module = importlib.import_module

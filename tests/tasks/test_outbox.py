@@ -8,8 +8,9 @@ import trio
 from sqlalchemy import create_engine, func, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from leveret.tasks.calls.outbox import OutboxRelay
+from leveret.tasks.calls.outbox import OutboxRelay, send_stored_call, serialize_call
 from leveret.tasks.exceptions import DuplicateTaskError, ImproperlyConfigured, OperationalError
+from leveret.tasks.protocol import message
 from leveret.tasks.sqlalchemy import Outbox
 
 
@@ -30,6 +31,11 @@ def shop(app, tmp_path):
     yield engine, Order, outbox
     outbox.close()
     engine.dispose()
+
+
+def requests_in(batch):
+    accept = frozenset({"application/json"})
+    return [message.decode(one.properties, one.body, accept) for one in batch.messages]
 
 
 def left(engine, outbox):
@@ -64,9 +70,7 @@ async def test_a_task_runs_if_its_transaction_commits_and_else_not(app, leveret_
     assert [2] == packed
 
 
-async def test_who_calls_a_unique_task_a_second_time_hears_that_it_does_not_run(
-    app, leveret_worker, shop
-):
+async def test_a_duplicate_of_a_unique_task_ends_with_an_error(app, leveret_worker, shop):
     engine, _, outbox = shop
     answered = trio.Event()
 
@@ -84,7 +88,7 @@ async def test_who_calls_a_unique_task_a_second_time_hears_that_it_does_not_run(
         answered.set()
 
 
-async def test_what_a_process_left_behind_is_sent_by_the_next_one(app, leveret_worker, shop):
+async def test_calls_left_by_a_crash_are_sent_by_the_next_process(app, leveret_worker, shop):
     engine, _, outbox = shop
 
     @app.task
@@ -114,15 +118,16 @@ def test_a_call_stays_until_the_broker_has_it(app, shop, monkeypatch):
     with Session(engine) as session:
         outbox.call(session, app.signature("pack", (1,)))
         session.commit()
-    monkeypatch.setattr(app, "call", away)
+    monkeypatch.setattr(app, "reply_to", lambda: "replies")
+    monkeypatch.setattr(app, "_send", away)
     with pytest.raises(OperationalError):
         outbox.send_one()
     assert 1 == left(engine, outbox)
 
-    monkeypatch.setattr(app, "call", sent.append)
+    monkeypatch.setattr(app, "_send", lambda batch: sent.extend(requests_in(batch)))
     assert outbox.send_one()
     assert not outbox.send_one()
-    assert [("pack", (1,))] == [(one.task, one.args) for one in sent]
+    assert [("pack", (1,))] == [(one.task, tuple(one.args)) for one in sent]
 
 
 def test_a_call_that_can_never_be_made_does_not_hold_up_the_others(app, shop, monkeypatch, caplog):
@@ -130,12 +135,14 @@ def test_a_call_that_can_never_be_made_does_not_hold_up_the_others(app, shop, mo
     outbox.engine, outbox._on_commit = engine, lambda session: None
     sent = []
 
-    def pick(task):
+    def pick(batch):
+        [task] = requests_in(batch)
         if task.task == "bad":
             raise ValueError("never")
         sent.append(task.task)
 
-    monkeypatch.setattr(app, "call", pick)
+    monkeypatch.setattr(app, "reply_to", lambda: "replies")
+    monkeypatch.setattr(app, "_send", pick)
     with Session(engine) as session:
         for name in ("bad", "good"):
             outbox.call(session, app.signature(name))
@@ -151,7 +158,7 @@ def test_a_call_that_can_never_be_made_does_not_hold_up_the_others(app, shop, mo
         ).scalars().all()
 
 
-def test_what_is_wrong_is_told_where_the_call_is_made(app, shop):
+def test_invalid_arguments_and_options_raise_in_the_caller(app, shop):
     engine, _, outbox = shop
 
     @app.task
@@ -167,6 +174,27 @@ def test_what_is_wrong_is_told_where_the_call_is_made(app, shop):
             outbox.call(session, pack.s(1), priority="high")
         with pytest.raises(ImproperlyConfigured, match="does not know which database to use"):
             outbox.start()
+
+
+def test_a_row_of_1_1_is_sent(app, monkeypatch):
+    sent = []
+    monkeypatch.setattr(app, "reply_to", lambda: "replies")
+    monkeypatch.setattr(app, "_send", lambda batch: sent.extend(requests_in(batch)))
+
+    assert not send_stored_call(app, '{"task": "pack", "args": [1], "options": {"task_id": "7"}}')
+
+    assert [("pack", "7", "replies")] == [(one.task, one.id, one.reply_to) for one in sent]
+
+
+def test_a_chain_gets_the_senders_reply_queue_if_the_broker_has_no_result_stream(app, monkeypatch):
+    sent = []
+    _, text = serialize_call(app, app.signature("pack") | app.signature("ship"))
+    monkeypatch.setattr(app, "reply_to", lambda: "replies")
+    monkeypatch.setattr(app, "_send", lambda batch: sent.extend(requests_in(batch)))
+
+    assert not send_stored_call(app, text)
+
+    assert "replies" == sent[0].reply_to == sent[0].chain[0]["options"]["reply_to"]
 
 
 def test_a_closed_outbox_is_done_with_its_database() -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, cast
 
+from . import signals
 from .calls.outbox import OUTBOX_TABLE_NAME, OutboxRelay, send_stored_call, serialize_call
 from .exceptions import ImproperlyConfigured
 
@@ -66,6 +67,7 @@ class Outbox:
         self._row_class: Any = type("OutboxCall", (), {})
         registry(metadata=metadata).map_imperatively(self._row_class, self.table)
         self._relay = OutboxRelay(self.send_one)
+        signals.worker_ready.connect(self._on_worker_ready)
 
     def delay(
         self, session: Session | AsyncSession, task: Task[..., Any, Any], *args: Any, **kwargs: Any
@@ -114,6 +116,10 @@ class Outbox:
     def _on_commit(self, _session: Session) -> None:
         self._relay.wake()
 
+    def _on_worker_ready(self, sender: Any, **_: object) -> None:
+        if self.engine is not None and sender.app is self.app:
+            self.start()
+
     def start(self) -> None:
         """Start the sending thread, which first sends any calls left by earlier processes."""
         if self.engine is None:
@@ -124,7 +130,7 @@ class Outbox:
         self._relay.wake()
 
     def close(self) -> None:
-        """Stop sending. The next process that uses the table sends any remaining calls."""
+        """Send the committed calls if the broker takes them, and stop. The exit does this too."""
         self._relay.close()
 
     def send_one(self) -> bool:

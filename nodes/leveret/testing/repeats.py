@@ -61,7 +61,15 @@ def _losing_first_acks() -> AbstractContextManager[object]:
 
 
 def _repeating_tasks() -> AbstractContextManager[object]:
-    run, run_async = runner.tracers[0], runner._run_in_current_loop
+    find_tracer, run_async = runner.tracer_finders[0], runner._run_in_current_loop
+
+    def run(task: RunnableTask[..., Any, Any], request: Request) -> runner.TaskOutcome:
+        if tracer := find_tracer(task):
+            return tracer(request.id, request.args, request.kwargs, request)
+        return runner.run_untraced(task, request)
+
+    def find_repeater(task: RunnableTask[..., Any, Any]) -> object:
+        return find_tracer(task) if task.is_async else lambda *call: run_twice(task, call[-1])
 
     def deliveries(request: Request) -> Iterator[None]:
         """Prepare the request for each run. The first one may change its arguments."""
@@ -90,4 +98,6 @@ def _repeating_tasks() -> AbstractContextManager[object]:
                 break
         return outcome
 
-    return patch.multiple(runner, tracers=[run_twice], _run_in_current_loop=run_async_twice)
+    return patch.multiple(
+        runner, tracer_finders=[find_repeater], _run_in_current_loop=run_async_twice
+    )

@@ -50,6 +50,36 @@ CANVAS_NAMES = (
 )
 
 
+ASYNC_CANVAS = "import asyncio\nfrom asgiref.sync import sync_to_async\n" + CANVAS.replace(
+    "def job(self, name):", "async def job(self, name):\n    await asyncio.sleep(0.01)"
+).replace("observe()", "await sync_to_async(observe)()", 1)
+OUTBOX_CANVAS = (
+    CANVAS.partition("def send_canvas")[0]
+    + """
+def send_canvas():
+    from sqlalchemy import MetaData, create_engine
+    from sqlalchemy.orm import Session
+    from leveret.tasks.sqlalchemy import Outbox
+
+    outbox, engine = Outbox(app, MetaData()), create_engine(f"sqlite:///{time.time_ns()}.db")
+    outbox.table.create(engine)
+    with Session(engine) as session:
+        for call in (
+            job.si("first") | job.si("second"),
+            job.si("linked").set(link=job.si("callback")),
+            chord([job.si("part 1"), job.si("part 2")], job.si("body")),
+            job.si("retry"),
+            job.si("replaced"),
+            job.si("failure").set(link_error=[errback.s("errback"), job.si("errback task")]),
+            chord([job.si("failure")], job.si("never").on_error(errback.s("chord errback"))),
+        ):
+            outbox.call(session, call)
+        session.commit()
+"""
+)
+CANVAS_FORMS = {"def": CANVAS, "async def": ASYNC_CANVAS, "outbox": OUTBOX_CANVAS}
+
+
 def canvas_notes(*values):
     """Return the notes of one `send_canvas()` for each value."""
     return sorted(([name, value] for name in CANVAS_NAMES for value in values), key=str)

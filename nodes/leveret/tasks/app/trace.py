@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import states
-from leveret.tasks.execution.runner import TaskOutcome, run_untraced, tracers
+from leveret.tasks.execution.runner import BlockingTask, TaskOutcome, run_untraced, tracer_finders
 from leveret.tasks.protocol.message import Request
 
 __all__ = ["build_tracer", "task_has_custom"]
@@ -105,6 +105,8 @@ def build_tracer(name: str, task: Any, *_: Any, **__: Any) -> Tracer:
 
     def trace_task(uuid: str, args: Any, kwargs: Any, request: Any) -> TaskOutcome:
         del uuid, args, kwargs  # the request has them
+        if isinstance(task, BlockingTask):
+            return run_untraced(task.task, request, task)
         return run_untraced(task, request)
 
     return trace_task
@@ -116,13 +118,12 @@ _tracer_cache: Final[WeakKeyDictionary[Any, Tracer]] = WeakKeyDictionary()
 _default_build_tracer: Final = build_tracer
 
 
-def _run_traced(task: Any, request: Request) -> TaskOutcome:
+def _find_tracer(task: Any) -> Tracer | None:
     if build_tracer is _default_build_tracer:
-        return run_untraced(task, request)
+        return None
     if task not in _tracer_cache:
-        _tracer_cache[task] = build_tracer(task.name, task)
-    outcome: TaskOutcome = _tracer_cache[task](request.id, request.args, request.kwargs, request)
-    return outcome
+        _tracer_cache[task] = build_tracer(task.name, BlockingTask(task) if task.is_async else task)
+    return _tracer_cache[task]
 
 
-tracers.append(_run_traced)
+tracer_finders.append(_find_tracer)

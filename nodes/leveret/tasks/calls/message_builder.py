@@ -262,7 +262,7 @@ def after_publish_notifier(batch: OutgoingBatch) -> Callable[[], None]:
     # Copy the messages, because the transport removes them from the batch.
     return (
         partial(_send_after_publish, tuple(batch.messages))
-        if after_task_publish.receivers
+        if after_task_publish.receivers and not batch.is_announced
         else _do_nothing
     )
 

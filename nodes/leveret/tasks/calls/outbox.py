@@ -1,47 +1,65 @@
 """The transactional outbox: tasks are sent only if the database transaction commits.
 
-A call is inserted into a table of the program's database, as part of the transaction. After the
-commit, a thread sends the call to the broker and deletes the row. If the process crashes before
-sending, the next process that uses the table sends the call. If it crashes between the broker's
-confirm and the deletion, the call is sent twice with the same ID.
+A call's finished messages are inserted into a table of the program's database, as part of the
+transaction. After the commit, a thread sends them and deletes the row. If the process crashes
+before sending, a worker or the next caller does that. If it crashes between the broker's confirm
+and the deletion, the call is sent twice with the same ID.
+
+A row is a signature in JSON, which is all that 1.1.0 reads and writes, with two more keys.
 
 `leveret.tasks.sqlalchemy` and `leveret.tasks.django` share this code.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Final
 
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
+from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks import states
+from leveret.tasks.endpoint.batch import refresh_delays
 from leveret.tasks.exceptions import DuplicateTaskError, ImproperlyConfigured, OperationalError
 from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.protocol import serialization
 from leveret.tasks.runtime.current import current_call
 from leveret.tasks.signature import Signature, SignatureApp, signature
 
-from .message_builder import build_message
 from .planner import freeze
+from .producer import Producer
+from .stored_messages import decode_batch, encode_batch, with_reply_to
+from .unique import send_unique
 
 log = logging.getLogger("leveret.tasks.outbox")
 
 OUTBOX_TABLE_NAME: Final = "leveret_outbox"
 POLL_INTERVAL_S: Final = 10.0
 """How often a process checks for calls that another process has left unsent."""
-CLOSE_TIMEOUT_S: Final = 1.0
+IDLE_AFTER_S: Final = 1.0
+CLOSE_TIMEOUT_S: Final = 5.0
+"""How long a process that ends waits for each call that it still has to send."""
 RETRY_DELAY_S: Final = 2.0
 """The delay before retrying when the broker or the database is unavailable."""
+MESSAGES_KEY: Final = "leveret_messages"
+APP_KEY: Final = "leveret_app"
+
+
+def app_marker(app: SignatureApp) -> str:
+    """Return the text by which an app finds its rows. Another app may have another broker."""
+    return f'"{APP_KEY}": {json.dumps(app.main)}'
 
 
 def serialize_call(
-    app: SignatureApp,
+    app: Producer,
     task: Signature,
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
@@ -50,7 +68,7 @@ def serialize_call(
     """Return the call's result object and the call as JSON, without contacting the broker.
 
     Raises:
-        TypeError, ValueError: an argument can't be serialized as JSON, or an option is wrong.
+        TypeError, ValueError: an argument can't be serialized, or an option is wrong.
         ImproperlyConfigured: there is nothing to call.
     """
     call = deepcopy(task).clone(args, kwargs, **(options or {}))
@@ -63,39 +81,40 @@ def serialize_call(
     result = freeze(call, app, None)
     if result is None:
         raise ImproperlyConfigured("an empty chain cannot be called")
-    if call.subtask_type is None:
-        build_message(app, call, ())  # raise errors here, not in the relay's thread
-    encoded = serialization.encode(call, "json")
-    if types := serialization.type_headers(call, encoded):
-        encoded = serialization.encode({**call, **types}, "json")
-    return result, encoded.body.decode()
+    messages = encode_batch(*app.build_unsent(call))
+    try:
+        encoded = serialization.encode(call, "json")
+        if types := serialization.type_headers(call, encoded):
+            encoded = serialization.encode({**call, **types}, "json")
+        stored = json.loads(encoded.body)
+    except (TypeError, ValueError):  # the task has another serializer
+        stored = {}
+    return result, json.dumps({**stored, APP_KEY: app.main, MESSAGES_KEY: messages})
 
 
 def deserialize_call(text: str, app: SignatureApp) -> Signature:
     """Return the signature that `serialize_call` stored as `text`."""
     accept = serialization.content_types(["json"])
     call = serialization.decode(None, text.encode(), accept)
+    call.pop(APP_KEY, None)
+    call.pop(MESSAGES_KEY, None)
     if types := call.pop(TYPES_HEADER, None):
         call = serialization.decode(None, serialization.encode(call, "json").body, accept, types)
     return signature(call, app=app)
 
 
-def send_stored_call(app: SignatureApp, text: str) -> str | None:
+def send_stored_call(app: Producer, text: str) -> str | None:
     """Send a stored call. Return the error text if it can never be sent, otherwise None.
 
     Raises:
         OperationalError: the broker didn't confirm the call.
     """
     try:
-        call = deserialize_call(text, app)
-        if call.subtask_type is None:
-            call.options["raise_on_duplicate"] = True
-        app.call(call)
-    except OperationalError:
+        if (messages := json.loads(text).get(MESSAGES_KEY)) is None:
+            messages = encode_batch(*app.build_unsent(deserialize_call(text, app)))
+        _send_messages(app, messages)
+    except (OperationalError, RuntimeError):  # Python may refuse new threads while it exits
         raise
-    except DuplicateTaskError as error:
-        if app.has_results:  # the caller already holds a result for this ID
-            app.keep_result(str(call.id), exception_to_dict(error), states.REVOKED)
     except Exception as error:
         log.exception(
             "could not send a task from the outbox; the task stays in the outbox, and the error "
@@ -105,53 +124,90 @@ def send_stored_call(app: SignatureApp, text: str) -> str | None:
     return None
 
 
+def _send_messages(app: Producer, text: str) -> None:
+    batch, key = decode_batch(text)
+    batch.is_announced = True
+    needs_address = any(one.properties.reply_to == RESULT_STREAM for one in batch.messages)
+    if needs_address and (reply_to := app.reply_to()) and reply_to != RESULT_STREAM:
+        batch.messages = [with_reply_to(one, reply_to) for one in batch.messages]
+    refresh_delays(batch.messages)
+    if key is None:
+        app._send(batch)
+        return
+    try:
+        send_unique(app, batch, replace(key, raise_on_duplicate=True), app.AsyncResult(key.task_id))
+    except DuplicateTaskError as error:
+        if app.has_results:  # the caller already holds a result for this ID
+            app.keep_result(key.task_id, exception_to_dict(error), states.REVOKED)
+
+
 class OutboxRelay:
-    """Sends the outbox's calls from a background thread after each commit.
+    """Sends the outbox's calls from a background thread after each commit, and before the exit.
 
     send_one: sends one pending call, and returns False if there is none.
+    on_idle: called in the thread after an error, and when no further call follows.
     """
 
-    def __init__(self, send_one: Callable[[], bool]) -> None:
-        self._send_one = send_one
+    def __init__(
+        self, send_one: Callable[[], bool], on_idle: Callable[[], None] = lambda: None
+    ) -> None:
+        self._send_one, self._on_idle = send_one, on_idle
         self._lock = threading.Lock()
         self._wakeup = threading.Event()
         self._pid: int | None = None
         self._thread: threading.Thread | None = None
-        self._is_closed = False
+        self._is_closed = self._has_new_calls = self._has_failed = False
+        self._sent_count = 0
 
     def wake(self) -> None:
         """Make the thread check the outbox, and start the thread if necessary."""
         with self._lock:
+            self._has_new_calls = True
             if self._pid != os.getpid():  # a forked child has none of its parent's threads
                 self._pid, self._wakeup = os.getpid(), threading.Event()
                 self._thread = threading.Thread(
                     target=self._run, name="leveret outbox", daemon=True
                 )
                 self._thread.start()
+                # `atexit` is too late: from Python 3.12 on, a connection can't start its thread.
+                with suppress(RuntimeError):
+                    threading._register_atexit(self.close)  # type: ignore[attr-defined]  # as concurrent.futures does
         self._wakeup.set()
 
     def close(self) -> None:
-        """Stop sending. The next process sends any remaining calls.
-
-        Waits briefly for a send in progress, so that its database connection isn't still in use
-        when the caller closes the database.
-        """
+        """Send the committed calls, for as long as that makes progress, and then stop."""
         self._is_closed = True
         self._wakeup.set()
-        if self._thread is not None and self._pid == os.getpid():
-            self._thread.join(CLOSE_TIMEOUT_S)
+        thread, self._thread, sent_count = self._thread, None, -1
+        if thread is None or self._pid != os.getpid():
+            return
+        while sent_count < (sent_count := self._sent_count):
+            thread.join(CLOSE_TIMEOUT_S)
+        if thread.is_alive():
+            log.warning("some tasks stay in the outbox, until a worker or a caller can send them")
 
-    def _run(self) -> None:
-        wait_s = 0.0
-        while not self._is_closed:
-            self._wakeup.wait(wait_s)
-            self._wakeup.clear()
-            wait_s = POLL_INTERVAL_S
-            try:
-                while not self._is_closed and self._send_one():
-                    pass
-            except Exception as error:  # noqa: BLE001 - the broker or the database; both come back
+    def send_all(self) -> None:
+        """Send the pending calls from the current thread. An error is only logged."""
+        try:
+            while self._send_one():
+                self._sent_count += 1
+        except Exception as error:  # noqa: BLE001 - the broker or the database; both come back
+            if not self._has_failed:
                 log.warning(
                     "could not send the tasks in the outbox; trying again later. Reason: %s", error
                 )
-                wait_s = RETRY_DELAY_S
+            self._has_failed = True
+        else:
+            self._has_failed = False
+
+    def _run(self) -> None:
+        while not self._is_closed or self._has_new_calls:
+            self._has_new_calls = False
+            self.send_all()
+            if not self._wakeup.wait(IDLE_AFTER_S) or self._has_failed:
+                self._on_idle()
+                self._wakeup.wait(RETRY_DELAY_S if self._has_failed else POLL_INTERVAL_S)
+            self._wakeup.clear()
+            if self._is_closed:
+                self._wakeup.set()
+        self._on_idle()

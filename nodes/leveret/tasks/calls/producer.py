@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import Any, Final, TypeVar, cast
 
+from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.calls.memory_broker import is_memory_url, memory_url
@@ -131,6 +132,7 @@ class Producer(SignatureApp):
         args: Sequence[Any],
         kwargs: Mapping[str, Any] | None,
         options: Mapping[str, Any],
+        reply_to: str | None = None,
     ) -> Resumable[tuple[Any, OutgoingBatch, UniqueKey | None]]:
         """Return a call's result, its messages, and the unique key to acquire before sending."""
         outer_batch, key = capturing_batch.get(), None
@@ -140,7 +142,8 @@ class Producer(SignatureApp):
         task.options.update({**validate_options(reject_misspelled(options)), **task.stamps})
         # A worker's child needs no connection for a follow-up, which has its address already.
         has_address = outer_batch is not None and task.is_through and "reply_to" in task.options
-        reply_to = None if has_address or task.options.get("ignore_result") else self.reply_to()
+        needs_address = not (has_address or task.options.get("ignore_result"))
+        reply_to = (reply_to or self.reply_to()) if needs_address else None
         result = yield from freeze_incrementally(task, self, reply_to)
         if result is not None:
             parent = _parent_request() if outer_batch is None else None
@@ -194,6 +197,19 @@ class Producer(SignatureApp):
         if parent is not None:
             _record_child_result(result, options)
         return result
+
+    def build_unsent(self, task: Signature) -> tuple[OutgoingBatch, UniqueKey | None]:
+        """Do all that `call` does in the caller's context, but don't contact the broker."""
+        known = self._consumed_result_queue()
+        reply_to = RESULT_STREAM if known is None else known.queue.name
+        token = capturing_batch.set(None)
+        try:
+            work = self._build_batch(task, (), None, {}, reply_to if self.has_results else None)
+            _, batch, key = run_to_end(work)
+        finally:
+            capturing_batch.reset(token)
+        after_publish_notifier(batch)()
+        return batch, key
 
     def frozen(self, task: Signature) -> Any:
         """Assign IDs to a signature's tasks without sending it, and return its result object."""

@@ -6,8 +6,11 @@ This needs Django 6, or the package django-tasks. Within a transaction, and with
 
 from __future__ import annotations
 
+import logging
 import threading
+import traceback
 from datetime import datetime
+from functools import cache
 from typing import Any, Final
 
 from django.db import connection, transaction
@@ -47,8 +50,12 @@ except ImportError:
     from django_tasks.signals import task_enqueued, task_finished, task_started
 from collections.abc import Mapping, Sequence
 
-QUEUE_PRIORITY_MAX: Final = 10
-"""Django's priorities, from -100 to 100, are mapped to this many queue priorities."""
+log = logging.getLogger("leveret.tasks")
+
+QUEUE_PRIORITY_MAX: Final = 200
+"""Django's priorities go from -100 to 100."""
+EARLIER_PRIORITY_MAX: Final = 10
+"""Up to 1.1.0, queues were declared with this."""
 _STATUS_BY_STATE: Final = {
     states.PENDING: TaskResultStatus.READY,
     states.RETRY: TaskResultStatus.READY,
@@ -100,7 +107,18 @@ class LeveretBackend(BaseTaskBackend):
             "task_queues": [Queue(name) for name in names],
             "task_queue_max_priority": QUEUE_PRIORITY_MAX,
         }
+        earlier = {**settings, "task_queue_max_priority": EARLIER_PRIORITY_MAX, **options}
+        routes = App("django", set_as_current=False, **earlier).routes
+        settings["task_queues"] = [Queue(name, fallback=routes.queue(name)) for name in names]
         return App("django", set_as_current=False, **{**settings, **options})
+
+    def _priority_of(self, task: Any) -> int:
+        """Map Django's priority to the levels of the task's queue."""
+        queue = self.app.routes.queue(self._queue_of(task) or self.app.conf.task_default_queue)
+        levels = int(queue.arguments.get("x-max-priority") or 0)
+        if task.priority and levels < QUEUE_PRIORITY_MAX:
+            _warn_of_few_levels(queue.name, levels)
+        return int(task.priority + 100) * (levels or EARLIER_PRIORITY_MAX) // QUEUE_PRIORITY_MAX
 
     def _queue_of(self, task: Any) -> str | None:
         """Return the task's queue name, or None for the app's default queue.
@@ -126,7 +144,7 @@ class LeveretBackend(BaseTaskBackend):
             "task_id": id_,
             "queue": self._queue_of(task),
             "eta": when,
-            "priority": (task.priority + 100) * QUEUE_PRIORITY_MAX // 200,
+            "priority": self._priority_of(task),
             "shadow": task.module_path,
             "track_called": True,
         }
@@ -204,16 +222,35 @@ def run_django_task(self: Any, path: str, args: Sequence[Any], kwargs: Mapping[s
     meta.extended = {"worker": request.hostname}
     result = backend._to_task_result(task, request.id, args, kwargs, meta=meta)
     task_started.send(type(backend), task_result=result)
-    status = TaskResultStatus.FAILED
-    try:
-        context = [TaskContext(task_result=result)] if task.takes_context else []
-        value = task.call(*context, *args, **kwargs)
-        status = TaskResultStatus.SUCCESSFUL
-    finally:
+
+    def finish(status: object) -> None:
         object.__setattr__(result, "status", status)
         object.__setattr__(result, "finished_at", _now())
         task_finished.send(type(backend), task_result=result)
+
+    try:
+        context = [TaskContext(task_result=result)] if task.takes_context else []
+        value = task.call(*context, *args, **kwargs)
+    except BaseException as error:
+        class_path = f"{type(error).__module__}.{type(error).__qualname__}"
+        text = "".join(traceback.format_exception(error))
+        result.errors.append(TaskError(exception_class_path=class_path, traceback=text))
+        finish(TaskResultStatus.FAILED)  # Django's own handler logs the current exception
+        raise
+    object.__setattr__(result, "_return_value", value)
+    finish(TaskResultStatus.SUCCESSFUL)
     return value
+
+
+@cache
+def _warn_of_few_levels(queue: str, levels: int) -> None:
+    log.warning(
+        "the queue %r has the maximum priority %d, so it can't tell all of Django's priorities "
+        "apart. Use a new queue with task_queue_max_priority=%d",
+        queue,
+        levels,
+        QUEUE_PRIORITY_MAX,
+    )
 
 
 def _now() -> datetime:

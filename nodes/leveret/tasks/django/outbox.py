@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
 from functools import cache, partial
 from typing import Any
 
 from django.apps import apps
-from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router, transaction
+from django.db.models import Q
 
 from leveret.tasks.calls.outbox import (
+    APP_KEY,
+    OUTBOX_TABLE_NAME,
     OutboxRelay,
+    app_marker,
     deserialize_call,
     send_stored_call,
     serialize_call,
 )
-from leveret.tasks.signature import Signature, SignatureApp
+from leveret.tasks.calls.producer import Producer
+from leveret.tasks.signature import Signature
 
 
 def is_installed() -> bool:
@@ -24,7 +30,7 @@ def is_installed() -> bool:
 
 
 def send_on_commit(
-    app: SignatureApp,
+    app: Producer,
     task: Signature,
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
@@ -41,12 +47,50 @@ def send_on_commit(
     using = using or DEFAULT_DB_ALIAS
     result, text = serialize_call(app, task, args, kwargs, options)
     OutboxCall.objects.using(using).create(call=text)
-    transaction.on_commit(get_relay(app, using).wake, using=using)
+    transaction.on_commit(partial(_on_commit, app, using), using=using)
     return result
 
 
+def _on_commit(app: Producer, using: str) -> None:
+    # In a test, another connection wouldn't see the rows, and would keep the database in use.
+    if _is_under_test() or connections[using].in_atomic_block:
+        get_relay(app, using).send_all()
+    else:
+        get_relay(app, using).wake()
+
+
+def _is_under_test() -> bool:
+    utils = sys.modules.get("django.test.utils")
+    return hasattr(getattr(utils, "_TestState", None), "saved_data")
+
+
+def send_left_calls(sender: Any, **_: object) -> None:
+    """Let a worker keep sending the calls that other processes have left in any database."""
+    for using in () if _is_under_test() else connections:
+        if connections.settings[using]["NAME"] and router.allow_migrate(using, "leveret"):
+            send = partial(_send_left_call, sender.app, using)
+            OutboxRelay(send, connections.close_all).wake()
+
+
+def _send_left_call(app: Producer, using: str) -> bool:
+    try:
+        has_calls = _pending_rows(app, using).exists()  # a replica allows no locks
+    except DatabaseError:
+        if OUTBOX_TABLE_NAME in connections[using].introspection.table_names():
+            raise
+        return False
+    return bool(has_calls) and send_one(app, using)
+
+
+def _pending_rows(app: Producer, using: str) -> Any:
+    from .models import OutboxCall  # noqa: PLC0415 - when Django is ready
+
+    is_own = Q(call__contains=app_marker(app)) | ~Q(call__contains=f'"{APP_KEY}": ')
+    return OutboxCall.objects.using(using).filter(is_own, error=None)
+
+
 def find_pending_call(
-    app: SignatureApp, task_id: str, using: str = DEFAULT_DB_ALIAS
+    app: Producer, task_id: str, using: str = DEFAULT_DB_ALIAS
 ) -> Signature | None:
     """Return the call with this task ID, if it is still in the outbox."""
     from .models import OutboxCall  # noqa: PLC0415 - when Django is ready
@@ -59,12 +103,12 @@ def find_pending_call(
 
 
 @cache
-def get_relay(app: SignatureApp, using: str) -> OutboxRelay:
+def get_relay(app: Producer, using: str) -> OutboxRelay:
     """Return the relay that sends the calls stored in the database `using`."""
-    return OutboxRelay(partial(send_one, app, using))
+    return OutboxRelay(partial(send_one, app, using), connections.close_all)
 
 
-def send_one(app: SignatureApp, using: str = DEFAULT_DB_ALIAS) -> bool:
+def send_one(app: Producer, using: str = DEFAULT_DB_ALIAS) -> bool:
     """Send the oldest pending call. Return False if there is none.
 
     Raises:
@@ -72,7 +116,7 @@ def send_one(app: SignatureApp, using: str = DEFAULT_DB_ALIAS) -> bool:
     """
     from .models import OutboxCall  # noqa: PLC0415 - when Django is ready
 
-    pending_rows = OutboxCall.objects.using(using).filter(error=None)
+    pending_rows = _pending_rows(app, using)
     if connections[using].features.has_select_for_update_skip_locked:
         pending_rows = pending_rows.select_for_update(skip_locked=True)
     with transaction.atomic(using=using):

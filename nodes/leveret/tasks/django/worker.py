@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
+from asgiref.sync import SyncToAsync
 from django.apps import apps
 from django.core.cache import close_caches
 from django.core.checks import run_checks
@@ -19,8 +20,10 @@ from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import signals, states
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.execution.runner import exception_to_dict
+from leveret.tasks.runtime import hook_thread
 
-from . import tables
+from . import outbox, tables
+from .async_connections import DjangoDatabase, close_broken_connections, submit_query
 from .tables import RESULTS_APP
 
 if TYPE_CHECKING:
@@ -32,9 +35,6 @@ log = logging.getLogger("leveret.tasks")
 
 SKIP_CHECKS_ENV_VARIABLE: Final = "CELERY_SKIP_CHECKS"
 """The environment variable that `--skip-checks` sets."""
-_background_writer: Final = ThreadPoolExecutor(1, "leveret.tasks django-db")
-"""A thread that writes results to the database for the worker's event loop, which must not
-block."""
 
 
 def prepare(app: App) -> None:
@@ -45,6 +45,10 @@ def prepare(app: App) -> None:
     for signal in (signals.task_prerun, signals.task_postrun):
         signal.connect(_close_stale_connections, dispatch_uid="leveret.tasks.django")
     signals.worker_before_create_process.connect(_close_before_fork)
+    if not hook_thread.database.is_used:
+        hook_thread.database = DjangoDatabase()
+    if outbox.is_installed():
+        signals.worker_ready.connect(outbox.send_left_calls)
     if external_backend(app.conf.result_backend) == DJANGO_DB:
         enable_result_tables(app)
 
@@ -74,6 +78,8 @@ def _close_before_fork(**_: object) -> None:
 
 def _close_stale_connections(sender: object, **_: object) -> None:
     """Close broken or expired database connections, before and after each task."""
+    if asyncio._get_running_loop():  # no query runs here
+        return
     request = getattr(sender, "request", None)
     if request is None or not request.is_eager:  # an eager task shares its caller's connection
         close_old_connections()
@@ -167,7 +173,15 @@ class _ResultTableWriter:
                 "worker": request.hostname,
                 "periodic_task_name": request.headers.get("periodic_task_name"),
             }
-        if trio.lowlevel.in_trio_run():
-            _background_writer.submit(tables.store_row, fields)
+        if trio.lowlevel.in_trio_run() or asyncio._get_running_loop():
+            submit_query(_store_row, fields)
+        elif hook_thread.is_current() and not connections.all(initialized_only=True):
+            # A connection for each async task would be too many.
+            SyncToAsync.single_thread_executor.submit(_store_row, fields).result()
         else:
             tables.store_row(fields)
+
+
+def _store_row(fields: dict[str, Any]) -> None:
+    tables.store_row(fields)
+    close_broken_connections()

@@ -43,11 +43,13 @@ class OutgoingMessage(NamedTuple):
 class OutgoingBatch:
     """The messages that one task call publishes, and the queues to declare only for that call."""
 
-    __slots__ = ("messages", "queues")
+    __slots__ = ("is_announced", "messages", "queues")
 
     def __init__(self) -> None:
         self.queues: list[Queue] = []
         self.messages: list[OutgoingMessage] = []
+        self.is_announced = False
+        """Whether `after_task_publish` has been sent already, in the caller's context."""
 
     def step_through_chunks(self) -> Iterator[None]:
         """Split the messages into chunks, and yield once per chunk with `messages` set to it.

@@ -32,7 +32,8 @@ from leveret.tasks.exceptions import (
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.results.join_guard import finishing_tasks, within_task
-from leveret.tasks.runtime.async_library import TRIO, explain_wrong_library, run_on
+from leveret.tasks.runtime import hook_thread
+from leveret.tasks.runtime.async_library import ASYNCIO, TRIO, explain_wrong_library, run_on
 from leveret.tasks.runtime.current import current_call
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature
@@ -136,18 +137,43 @@ def _before_run(task: RunnableTask[..., Any, Any], request: Request) -> None:
     task.before_start(request.id, request.args, request.kwargs)
 
 
-tracers: Final[list[Callable[[Any, Request], TaskOutcome]]] = []
-"""The registered wrappers around running a task. `run_task` calls the first one. `app.trace` adds a
-wrapper, so that tools such as Sentry can hook into task runs."""
+tracer_finders: Final[list[Callable[[Any], Callable[..., TaskOutcome] | None]]] = []
+"""`app.trace` adds a function that returns a task's tracer, if a tool such as Sentry has one."""
+
+
+class BlockingTask:
+    """An `async def` task as its hook thread and a tracer see it: `run` waits for the coroutine."""
+
+    def __init__(self, task: AnyTask) -> None:
+        self.task = task
+
+    def run(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Run the coroutine. A tracer may wrap this method."""
+        try:
+            return hook_thread.wait_for(self.task.entry, *args, **kwargs)
+        except Exception as error:
+            explain_wrong_library(error, ASYNCIO)
+            raise
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Call `run`."""
+        return self.run(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.task, name)
 
 
 def run_task(task: RunnableTask[..., Any, Any], request: Request) -> TaskOutcome:
-    """Run a synchronous task. Its exceptions are captured in the outcome."""
-    return (tracers[0] if tracers else run_untraced)(task, request)
+    """Run a task in the current thread. Its exceptions are captured in the outcome."""
+    if tracer_finders and (tracer := tracer_finders[0](task)):
+        return tracer(request.id, request.args, request.kwargs, request)
+    return run_untraced(task, request)
 
 
-def run_untraced(task: RunnableTask[..., Any, Any], request: Request) -> TaskOutcome:
-    """Run a synchronous task without any tracer, and return its outcome."""
+def run_untraced(
+    task: RunnableTask[..., Any, Any], request: Request, blocking: BlockingTask | None = None
+) -> TaskOutcome:
+    """Run a task in the current thread without any tracer. An async one needs `blocking`."""
     started_at, has_begun = time.perf_counter(), False
     with _CurrentTaskScope(task, request):
         try:
@@ -156,7 +182,7 @@ def run_untraced(task: RunnableTask[..., Any, Any], request: Request) -> TaskOut
             entry = task.entry
             request.is_called_by_worker = entry is task
             args, kwargs = task._convert_arguments(request.args, request.kwargs)
-            value = entry(*args, **kwargs)
+            value = (blocking or entry)(*args, **kwargs)
             if type(value) is CoroutineType and not request.is_eager:
                 _refuse_coroutine(value)
         except BaseException as error:
@@ -199,6 +225,10 @@ async def _run_in_current_loop(
 ) -> TaskOutcome:
     if on_start is not None:
         on_start()
+    is_traced = bool(tracer_finders and tracer_finders[0](task))
+    if not request.is_eager and hook_thread.is_needed(task, library, is_traced=is_traced):
+        run = run_task if is_traced else partial(run_untraced, blocking=BlockingTask(task))
+        return await hook_thread.run(partial(run, task, request))
     started_at, has_begun = time.perf_counter(), False
     with _CurrentTaskScope(task, request):
         try:
@@ -207,7 +237,8 @@ async def _run_in_current_loop(
             entry = task.entry
             request.is_called_by_worker = entry is task
             args, kwargs = task._convert_arguments(request.args, request.kwargs)
-            value = await entry(*args, **kwargs)
+            with hook_thread.database.shared():
+                value = await entry(*args, **kwargs)
         except BaseException as error:
             if _should_propagate(request, error):
                 raise
@@ -261,7 +292,8 @@ async def call_async_errback(task: AnyTask, error: BaseException, call: Callable
         try:
             raise error
         except type(error):
-            await call()
+            with hook_thread.database.shared():
+                await call()
 
     await run_on(task._choose_async_library(task.app.conf), handle)
 

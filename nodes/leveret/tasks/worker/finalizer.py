@@ -55,6 +55,7 @@ from leveret.tasks.execution.runner import (
 )
 from leveret.tasks.execution.step_errors import is_step, step_error_to_dict
 from leveret.tasks.protocol import message, serialization
+from leveret.tasks.runtime import hook_thread
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature, signature
 from leveret.tasks.workflows.messages import convert_result_for_destination
@@ -511,7 +512,9 @@ class TaskFinalizer:
     ) -> OutgoingBatch:
         task, context = self._app.tasks.find(call.task), request.task_context
         is_inline = task is not None and task.takes_failure(call)
-        if task is not None and is_inline and task.is_async:
+        # Only the failed task's thread has its tenant.
+        needs_thread = context and context.has_paused and hook_thread.database.tenant_of(request)
+        if task is not None and is_inline and task.is_async and not needs_thread:
             details = (chord_body or request, outcome.value, outcome.traceback, *call.args)
             await call_async_errback(task, outcome.value, task._bind(*details, **call.kwargs))
             return OutgoingBatch()

@@ -33,6 +33,7 @@ from leveret.tasks.execution.runner import Replaced, TaskOutcome
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.results.join_guard import within_task
+from leveret.tasks.runtime import hook_thread
 from leveret.tasks.signature import Signature, signature
 
 if TYPE_CHECKING:
@@ -182,7 +183,11 @@ def call_errback(
                 raise outcome.value  # noqa: TRY301 - makes it the current exception
             except BaseException as error:  # noqa: BLE001
                 error.__traceback__ = traceback
-                task._bind(request, error, outcome.traceback, *call.args, **call.kwargs)()
+                run = task._bind(request, error, outcome.traceback, *call.args, **call.kwargs)
+                if task.is_async:
+                    hook_thread.wait_for(run)
+                else:
+                    run()
             finally:
                 within_task.reset(token)
     return batch

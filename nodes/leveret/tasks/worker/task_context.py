@@ -16,6 +16,7 @@ import trio
 from outcome import acapture, capture
 
 from leveret.tasks.exceptions import WorkerLostError
+from leveret.tasks.runtime import hook_thread
 
 from . import follow_ups
 
@@ -50,7 +51,8 @@ class TaskContext:
 
     def pause(self, task: Any, request: Request, outcome: TaskOutcome) -> None:
         """Run the worker's calls, unless the task's context variables are all that they need."""
-        if task.is_async or not follow_ups.need_context(task.app, request, outcome):
+        is_on_loop = task.is_async and not hook_thread.is_current()
+        if is_on_loop or not follow_ups.need_context(task.app, request, outcome):
             return
         reply: object = outcome
         while call := self._next_call_from_thread(reply):

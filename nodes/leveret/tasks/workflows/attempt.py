@@ -16,6 +16,7 @@ import trio
 from leveret.task_protocol.histories import records
 from leveret.tasks import signals, states
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.runtime import hook_thread
 from leveret.tasks.runtime.async_library import (
     ASYNCIO,
     choose_library,
@@ -123,7 +124,7 @@ class Attempt:
     async def _call_function(self) -> object:
         if self._step.on_asyncio or inspect.iscoroutinefunction(self._call):
             return await self._run_async(self._call)
-        value = await self._in_thread(partial(copy_context().run, self._call_as_task))
+        value = await self._in_thread(partial(copy_context().run, self._call_as_task, self._call))
         # A lambda or a callable object may return a coroutine, too.
         return await self._run_async(lambda: value) if inspect.iscoroutine(value) else value
 
@@ -131,18 +132,21 @@ class Attempt:
         setting = ASYNCIO if self._step.on_asyncio else self._app.conf.task_async_library
         library = choose_library(self._call, setting)
         try:
+            if hook_thread.is_needed(Task, library):
+                call = partial(self._call_as_task, partial(hook_thread.wait_for, function))
+                return await run_on(library, partial(hook_thread.run, call))
             return await run_on(library, partial(self._await_as_task, function))
         except Exception as error:
             explain_wrong_library(error, library)
             raise
 
-    def _call_as_task(self) -> object:
+    def _call_as_task(self, function: Callable[[], object]) -> object:
         with self._as_task() as results:
-            results.append(self._call())
+            results.append(function())
         return results[0]
 
     async def _await_as_task(self, function: Callable[[], Awaitable[object]]) -> object:
-        with self._as_task() as results:
+        with self._as_task() as results, hook_thread.database.shared():
             results.append(await function())
         return results[0]
 

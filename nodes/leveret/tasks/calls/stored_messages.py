@@ -1,0 +1,107 @@
+"""The finished messages of a call, as text for an outbox's table."""
+
+from __future__ import annotations
+
+from base64 import b64decode, b64encode
+from dataclasses import asdict
+from typing import Any
+
+from leveret.amqp.fields import decode_table, encode_table
+from leveret.client import Properties
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.protocol import message, serialization
+from leveret.tasks.routing import Exchange, Queue, binding
+
+from .unique import UniqueKey
+
+
+def encode_batch(batch: OutgoingBatch, key: UniqueKey | None) -> str:
+    """Return the messages, their queues and the unique key as an AMQP table in Base64."""
+    messages = [
+        {
+            "exchange": one.exchange,
+            "routing_key": one.routing_key,
+            "properties": one.properties.encode(len(one.body)),
+            "body": one.body,
+            "queue": one.queue and _describe_queue(one.queue),
+            "declare": one.declare,
+        }
+        for one in batch.messages
+    ]
+    table: dict[str, Any] = {
+        "messages": messages,
+        "queues": [_describe_queue(one) for one in batch.queues],
+        "key": key and asdict(key),
+    }
+    return b64encode(encode_table(table)).decode()
+
+
+def decode_batch(text: str) -> tuple[OutgoingBatch, UniqueKey | None]:
+    """Return what `encode_batch` was given."""
+    table: dict[str, Any] = decode_table(b64decode(text), 0)[0]
+    batch = OutgoingBatch()
+    batch.queues = [_restore_queue(one) for one in table["queues"]]
+    for one in table["messages"]:
+        one["properties"] = Properties.decode(bytes(one["properties"])).copy()
+        one["body"] = bytes(one["body"])
+        one["queue"] = one["queue"] and _restore_queue(one["queue"])
+        batch.messages.append(OutgoingMessage(**one))
+    return batch, table["key"] and UniqueKey(**table["key"])
+
+
+def _describe_queue(queue: Queue) -> dict[str, Any]:
+    names = "name", "routing_key", "durable", "exclusive", "auto_delete", "alias", "no_declare"
+    return {name: getattr(queue, name) for name in names} | {
+        "queue_arguments": queue.arguments,
+        "binding_arguments": queue.binding_arguments,
+        "exchange": queue.exchange and _describe_exchange(queue.exchange),
+        "bindings": [
+            [_describe_exchange(one.exchange), one.routing_key, one.arguments]
+            for one in queue.bindings
+        ],
+        "fallback": queue.fallback and _describe_queue(queue.fallback),
+    }
+
+
+def _describe_exchange(exchange: Exchange) -> dict[str, Any]:
+    names = "name", "type", "durable", "auto_delete", "arguments", "no_declare"
+    return {name: getattr(exchange, name) for name in names}
+
+
+def _restore_queue(fields: dict[str, Any]) -> Queue:
+    fields["exchange"] = fields["exchange"] and Exchange(**fields["exchange"])
+    fields["bindings"] = [binding(Exchange(**one), *rest) for one, *rest in fields["bindings"]]
+    fields["fallback"] = fields["fallback"] and _restore_queue(fields["fallback"])
+    return Queue(**fields)
+
+
+def with_reply_to(outgoing: OutgoingMessage, reply_to: str) -> OutgoingMessage:
+    """Return a message whose results go to `reply_to` instead of the result stream.
+
+    A caller that hasn't connected yet assumes the stream, which RabbitMQ doesn't have.
+    """
+    properties, body = outgoing.properties, outgoing.body
+    if outgoing.routing_key == RESULT_STREAM:
+        return outgoing._replace(routing_key=reply_to)
+    if properties.reply_to == RESULT_STREAM:
+        properties.reply_to = reply_to
+    if "task" in (headers := properties.headers or {}):
+        content_type = properties.content_type or ""
+        request = message.decode(properties, body, frozenset({content_type}))
+        if request.has_follow_ups:
+            args, kwargs, follow_ups = message.body_of(request)
+            _replace_reply_to(follow_ups, reply_to)
+            body = serialization.encode([args, kwargs, follow_ups], content_type).body
+            if "compression" in headers:
+                body = serialization.compress(body, str(headers["compression"]))[1]
+    return outgoing._replace(body=body)
+
+
+def _replace_reply_to(value: object, reply_to: str) -> None:
+    if isinstance(value, dict):
+        if value.get("reply_to") == RESULT_STREAM:
+            value["reply_to"] = reply_to
+        value = list(value.values())
+    for part in value if isinstance(value, list | tuple) else ():
+        _replace_reply_to(part, reply_to)

@@ -1,0 +1,98 @@
+"""The database connections of `async def` tasks and steps.
+
+Django's async ORM runs all queries in one thread, with one connection. Tasks go on sharing it,
+because a hundred of them would exhaust the database's connections. Only a task whose hooks have set
+something up in its thread, such as a tenant, queries from that thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any, Final
+
+from asgiref.sync import AsyncToSync, SyncToAsync
+from django.conf import settings
+from django.db import close_old_connections, connections
+
+from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.runtime.current import current_call
+from leveret.tasks.runtime.hook_thread import Database
+
+TENANT_HEADER: Final = "_schema_name"
+"""Where tenant-schemas-celery puts the tenant."""
+
+
+def submit_query(function: Callable[..., object], *args: object) -> Future[object]:
+    """Call a function in the thread in which the current coroutine's queries run."""
+    thread = getattr(AsyncToSync.executors, "current", None) or SyncToAsync.single_thread_executor
+    return thread.submit(function, *args)
+
+
+class DjangoDatabase(Database):
+    """Replaces broken and expired connections around each task, as for plain tasks."""
+
+    is_used = True
+    own_receiver_count = 2
+
+    def __init__(self) -> None:
+        self._sharing_tasks: set[object] = set()
+
+    def tenant_of(self, request: Request) -> str | None:
+        tenant = request.headers.get(TENANT_HEADER)
+        return None if tenant == getattr(settings, "PUBLIC_SCHEMA_NAME", "public") else tenant
+
+    @contextmanager
+    def shared(self) -> Generator[None]:
+        if (call := current_call.get()) and (tenant := self.tenant_of(call[1])):
+            raise ImproperlyConfigured(
+                f"the schema {tenant!r} can't be selected for an async task that runs on trio, "
+                "with gevent or eventlet, or eagerly. Write the task with a plain def, or run it "
+                "on asyncio in a worker with the pool prefork or threads"
+            )
+        self._check_shared_connections()
+        self._sharing_tasks.add(token := object())
+        try:
+            yield
+        finally:
+            self._sharing_tasks.discard(token)
+            self._check_shared_connections()
+
+    def _check_shared_connections(self) -> None:
+        # Another task may be reading from a cursor. Later queries queue up behind the check.
+        check = close_broken_connections if self._sharing_tasks else close_old_connections
+        SyncToAsync.single_thread_executor.submit(check)
+
+    def for_hook_thread(self, *, has_locals: bool) -> AbstractContextManager[None]:
+        used = connections.all(initialized_only=True)
+        return _in_hook_thread(used) if used or has_locals else self._in_shared_thread()
+
+    @contextmanager
+    def _in_shared_thread(self) -> Generator[None]:
+        hook_thread, AsyncToSync.executors.current = AsyncToSync.executors.current, None
+        try:
+            with self.shared():
+                yield
+        finally:
+            AsyncToSync.executors.current = hook_thread
+
+    def close_in_thread(self) -> None:
+        connections.close_all()
+
+
+@contextmanager
+def _in_hook_thread(used: list[Any]) -> Generator[None]:
+    for one in used:  # A call of another task reads the tenant from `connection`.
+        connections[one.alias] = one
+    yield
+
+
+def close_broken_connections() -> None:
+    """Close this thread's connections that the database has ended."""
+    for one in connections.all(initialized_only=True):
+        if one.errors_occurred and one.connection is not None:
+            one.errors_occurred = False
+            if not one.is_usable():
+                one.close()

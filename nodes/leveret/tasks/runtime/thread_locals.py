@@ -1,0 +1,98 @@
+"""Carries the values of `threading.local` objects from a task's hooks into its coroutine.
+
+All coroutines share the loop's thread, so the values are there only while their own task runs.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Coroutine, Generator
+from contextvars import ContextVar
+from functools import cache, lru_cache
+from types import ModuleType, coroutine
+from typing import Any, Final, TypeAlias, TypeVar
+
+from outcome import Error, Outcome, Value
+
+T = TypeVar("T")
+Values: TypeAlias = list[tuple[threading.local, dict[str, Any]]]
+
+_RUNTIMES: Final = sys.stdlib_module_names | {"asgiref", "leveret", "sniffio", "trio"}
+"""Their thread-locals describe the thread itself."""
+_carried: Final[ContextVar[Values | None]] = ContextVar("carried", default=None)
+
+
+def current_values() -> Values:
+    """Return this thread's values in the thread-locals that modules and classes define."""
+    return [(one, vars(one)) for one in _find_all(len(sys.modules)) if getattr(one, "__dict__", 0)]
+
+
+@lru_cache(maxsize=1)
+def _find_all(_module_count: int) -> list[threading.local]:
+    modules = [one for one in list(sys.modules.values()) if type(one) is ModuleType]
+    return list({id(one): one for module in modules for one in _find_in(module)}.values())
+
+
+@cache
+def _find_in(module: ModuleType) -> list[threading.local]:
+    if module.__name__.partition(".")[0] in _RUNTIMES:
+        return []
+    values = list(vars(module).values())
+    for one in values[:]:  # `isinstance` would run the code of lazy objects
+        if issubclass(type(one), type) and vars(one).get("__module__") == module.__name__:
+            values += vars(one).values()
+    return [one for one in values if issubclass(type(one), threading.local)]
+
+
+async def run_with(values: Values, work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine on asyncio. It sees `values`, and so do the asyncio tasks that it starts."""
+    if not values:
+        return await work
+    _carried.set(values)
+    _install_task_factory(sys.modules["asyncio"].get_running_loop())
+    return await _step_with(values, work)
+
+
+@coroutine
+def _step_with(values: Values, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+    sent: Outcome[Any] = Value(None)
+    while True:
+        swapped = [(vars(local), dict(vars(local)), own, dict(own)) for local, own in values]
+        for visible, _, own, _ in swapped:
+            _replace(visible, own)
+        try:
+            awaited: object = sent.send(work)  # type: ignore[arg-type]  # a coroutine has the same methods
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        finally:
+            for visible, earlier, own, initial in swapped:
+                # The hook thread may be using `own`, so write only the changes.
+                own.update((k, v) for k, v in visible.items() if initial.get(k, own) is not v)
+                for name in initial.keys() - visible.keys():
+                    own.pop(name, None)
+                _replace(visible, earlier)
+        try:
+            sent = Value((yield awaited))
+        except BaseException as error:  # noqa: BLE001 - passed on
+            sent = Error(error)
+
+
+def _replace(target: dict[str, Any], values: dict[str, Any]) -> None:
+    target.clear()
+    target.update(values)
+
+
+@lru_cache(maxsize=1)
+def _install_task_factory(loop: Any) -> None:
+    earlier = loop.get_task_factory()
+
+    def create(loop: Any, work: Coroutine[Any, Any, Any], **options: Any) -> Any:
+        if values := _carried.get():
+            work = run_with(values, work)
+        if earlier is not None:
+            return earlier(loop, work, **options)
+        return sys.modules["asyncio"].Task(work, loop=loop, **options)
+
+    loop.set_task_factory(create)

@@ -1,0 +1,132 @@
+"""Async tasks and the outbox in a Django project with a real worker."""
+
+import pytest
+
+APP = """
+    os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+    import asyncio, threading, django
+    django.setup()
+    from asgiref.sync import sync_to_async
+    from django.db import connection, transaction
+    from django_celery_results.models import TaskResult
+    app = Celery("proj")
+"""
+
+
+@pytest.fixture
+def project(celery_project):
+    celery_project.write(
+        "settings.py",
+        """
+        SECRET_KEY, INSTALLED_APPS = "hare", ["leveret.tasks.django", "django_celery_results"]
+        DATABASES = {"default": {
+            "ENGINE": "django.db.backends.sqlite3", "NAME": "db",
+            "OPTIONS": {"transaction_mode": "IMMEDIATE", "timeout": 60},
+        }}
+        """,
+    )
+    celery_project.define(APP)
+    celery_project.call("import django.core.management as m; m.call_command('migrate')")
+    return celery_project
+
+
+@pytest.mark.parametrize("backend", ["rpc://", "django-db"])
+def test_async_tasks_share_a_connection_that_is_replaced_when_it_breaks(
+    project, monkeypatch, backend
+):
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", backend)
+    project.define(
+        APP,
+        """
+        barrier = asyncio.Barrier(20)
+
+        @app.task
+        async def query():
+            await TaskResult.objects.acount()
+            await barrier.wait()
+            return await sync_to_async(lambda: id(connection.connection))()
+
+        async def break_connection():
+            await TaskResult.objects.acount()
+            await sync_to_async(lambda: connection.connection.close())()
+
+        @app.workflow
+        async def outages(flow):
+            for _ in range(3):
+                await flow.call(break_connection)
+        """,
+    )
+    project.start("worker", "-P", "threads", "-c", "20")
+
+    assert ["1", "20" if backend == "django-db" else "0"] == project.call("""
+        outages.delay().result(50)
+        print(len(set(group(query.s() for _ in range(20))().get(50))))
+        print(TaskResult.objects.filter(status="SUCCESS").count())
+    """)
+
+
+def test_concurrent_async_tasks_each_see_what_their_hooks_have_set_up(project):
+    project.define(
+        APP,
+        """
+        local, barrier = threading.local(), asyncio.Barrier(3)
+
+        @signals.task_prerun.connect
+        def select(args, **_):
+            TaskResult.objects.count()
+            local.tenant = connection.tenant = args[0]
+
+        def observe():
+            return local.tenant + connection.tenant
+
+        async def child():
+            return observe()
+
+        @app.task
+        async def job(tenant):
+            await barrier.wait()
+            return observe() + await sync_to_async(observe)() + await asyncio.create_task(child())
+
+        @app.task(soft_time_limit=0.5)
+        async def hang(tenant):
+            await asyncio.Event().wait()
+        """,
+    )
+    project.start("worker", "-P", "threads", "-c", "3")
+
+    assert ["SoftTimeLimitExceeded", "aaaaaa", "bbbbbb", "cccccc"] == project.call("""
+        print(type(hang.delay("x").get(50, propagate=False)).__name__)
+        print(*group(map(job.s, "abc"))().get(50))
+    """)
+
+
+def test_an_async_task_fails_if_its_tenant_cannot_be_selected(project):
+    project.define(APP, "@app.task(async_library='trio')\nasync def job(): note('ran')")
+    project.start("worker", "-P", "threads")
+
+    error = project.call(
+        "print(job.apply_async(headers={'_schema_name': 'north'}).get(50, propagate=False))"
+    )
+
+    assert "the schema 'north' can't be selected" in " ".join(error)
+    assert [] == project.notes()
+
+
+def test_a_command_sends_its_calls_at_exit_and_a_worker_sends_those_of_a_crash(project):
+    project.define(APP, 'remind = app.task(name="remind")(note)')
+    project.call("""
+        with transaction.atomic():
+            for number in range(20):
+                remind.delay_on_commit(number)
+    """)
+    assert ["0"] == project.call("""
+        from leveret.tasks.django.models import OutboxCall
+        print(OutboxCall.objects.count(), flush=True)
+        with transaction.atomic():
+            transaction.on_commit(lambda: os._exit(0))
+            Celery("other", set_as_current=False).task(name="remind")(note).delay_on_commit(-1)
+            remind.delay_on_commit(20)
+    """)
+    project.start("worker", "-P", "threads", "-c", "1")
+
+    assert [[number] for number in range(21)] == sorted(project.notes(21))
