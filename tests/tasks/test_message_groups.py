@@ -94,6 +94,7 @@ async def test_a_worker_refuses_to_start_if_the_broker_would_not_keep_the_order(
     assert "ignores the header x-message-group" in caplog.text
 
 
+@pytest.mark.drops("expired", "celery", count=40)
 async def test_expired_calls_do_not_use_up_the_rate(leveret_broker, autojump_clock):
     farm = Farm(leveret_broker.url, cluster_rate_limit="1/s")
     app = farm.app()
@@ -117,6 +118,7 @@ async def test_a_rate_does_not_limit_how_many_calls_run_at_once(leveret_broker, 
     assert 15 == farm.most
 
 
+@pytest.mark.drops("expired", "celery", count=1)
 async def test_a_retry_holds_up_its_key_only_until_it_expires(leveret_broker, autojump_clock):
     app = App("shop", broker=leveret_broker.url, backend="rpc://", set_as_current=False)
     steps = []

@@ -93,7 +93,8 @@ async def test_turns_are_not_saved_up_while_all_places_are_taken(leveret_broker,
     assert all(later - before >= 0.99 for before, later in pairwise(farm.begun))
 
 
-async def test_what_has_expired_takes_no_turn(leveret_broker, autojump_clock):
+@pytest.mark.drops("expired", "celery", count=9)
+async def test_an_expired_call_takes_no_permit(leveret_broker, autojump_clock):
     farm = Farm(leveret_broker.url, cluster_rate_limit="1/m")
     app = farm.app()
 

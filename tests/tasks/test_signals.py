@@ -111,7 +111,8 @@ async def test_a_limit_of_time_reaches_hooks_and_handlers(
     assert "task_failure" in dict(heard)
 
 
-async def test_what_does_not_run_is_told(app, leveret_worker, heard, autojump_clock):
+@pytest.mark.drops("expired", "celery", count=1)
+async def test_calls_that_do_not_run_send_their_signals(app, leveret_worker, heard, autojump_clock):
     @app.task
     async def add():
         pytest.fail("its time is over")

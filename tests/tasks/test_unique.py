@@ -109,6 +109,7 @@ async def test_a_call_brings_its_own_key_and_may_hear_of_the_other(
 
 @pytest.mark.drops("rejected", "celery")
 @pytest.mark.parametrize("overrides_send_task", [False, True])
+@pytest.mark.drops("expired", "celery", count=1)
 async def test_a_key_is_kept_by_retries_and_free_after_any_end(
     app, leveret_worker, autojump_clock, overrides_send_task
 ):

@@ -46,7 +46,10 @@ async def test_a_call_fails_if_all_workers_lack_its_task(autojump_clock):
             leaving.drop_queue("celery")
 
 
-@pytest.mark.parametrize("reason", ["expired", "revoked"])
+@pytest.mark.parametrize(
+    "reason",
+    [pytest.param("expired", marks=pytest.mark.drops("expired", "celery", count=1)), "revoked"],
+)
 async def test_an_expired_or_revoked_call_is_not_kept(autojump_clock, reason):
     old = old_app()
     async with broker() as node, worker(old, node.url) as running:

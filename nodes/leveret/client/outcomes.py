@@ -100,6 +100,19 @@ def ack_as_retried(message: BaseMessage, attempt: Attempt) -> bool:
     return outcome_requests.send_or_ack(message, request)
 
 
+def report_retry(queue: str, message: BaseMessage, attempt: Attempt) -> None:
+    """Like `ack_as_retried`, for an acknowledged message. Only the list of problems counts it."""
+    request = OutcomeRequest(
+        message.delivery_tag, "replaced", *_within_limits(attempt), acknowledged_in=queue
+    )
+    outcome_requests.send_after_ack(message, request)
+
+
+def ack_as_failed(message: BaseMessage) -> bool:
+    """Like `Message.ack`, for a message whose failure the caller has recorded itself."""
+    return outcome_requests.send_or_ack(message, OutcomeRequest(message.delivery_tag, "reported"))
+
+
 def expire(message: BaseMessage) -> bool:
     """Like `Message.ack`, for a message that has come too late. It counts as expired."""
     return outcome_requests.send_or_ack(message, OutcomeRequest(message.delivery_tag, "expired"))

@@ -42,12 +42,14 @@ class OutcomeRequest:
     """The arguments of the request. The fields from `keep_in` on belong to "failed"."""
 
     delivery_tag: int
-    outcome: Literal["retry", "replaced", "expired", "failed"]
+    outcome: Literal["retry", "replaced", "expired", "failed", "reported"]
     attempts: int = 0
     name: str = ""
     error: str = ""
     eta: str = ""
     delay: int = 0
+    acknowledged_in: str = ""
+    """For "replaced": the message's queue, if the consumer has acknowledged it already."""
     keep_in: str = ""
     headers: dict[str, Any] = field(default_factory=dict)
     dead_letter: DeadLetter = "instead"

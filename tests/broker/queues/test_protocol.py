@@ -38,6 +38,7 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
     (protocol.Retry(4, [5], 9, 1, "n", "e", "1"), ("retry", 4, (5,), 9, 1, "n", "e", "1")),
     (protocol.Replaced(4, [5], 1, "n", "e"), ("replaced", 4, (5,), 1, "n", "e")),
     (protocol.Expire(4, [5]), ("expire", 4, (5,))),
+    (protocol.Reported(4, [5]), ("failure reported", 4, (5,))),
     (protocol.Fail(4, [5], "q", b"t", True), ("fail", 4, (5,), "q", b"t", True)),
     (protocol.Annotate(4, [5], b"t", -1), ("annotate", 4, (5,), b"t", -1)),
     (protocol.RequeueWithReceipt(4, [5], True), ("requeue with receipt", 4, (5,), True)),

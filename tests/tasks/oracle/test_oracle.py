@@ -45,8 +45,8 @@ def test_the_recorded_programs_are_those_of_the_generator():
     ],
     ids=str,
 )
-# Celery gives an expired call a TTL of 0, so the broker drops it if the worker is busy.
-@pytest.mark.drops("expired", "leveret-prefork")
+# Some programs send calls that have expired.
+@pytest.mark.drops("expired")
 def test_programs_do_what_celery_was_recorded_to_do(fleet, setup, leveret_drops):
     assert [] == search.compare(fleet, setup, *recorded(setup.pool), PATIENT_S)
     add_drops_of_process(leveret_drops, fleet.node)

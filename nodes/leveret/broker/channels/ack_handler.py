@@ -18,6 +18,7 @@ from leveret.broker.queues.protocol import (
     Reject,
     Release,
     Replaced,
+    Reported,
     Requeue,
     Retry,
     StreamCredit,
@@ -35,7 +36,11 @@ from .unacked import REVOKED_UID, AckedTag, UnackedMessage, UnackedMessages
 ASSUMED_PREFETCH: Final = 4_000
 """The prefetch assumed for a consumer without a limit, to decide whether its acks are urgent."""
 
-_TRACE_EVENTS: Final[dict[type, EventKind]] = {Retry: "requeued", Replaced: "acknowledged"}
+_TRACE_EVENTS: Final[dict[type, EventKind]] = {
+    Retry: "requeued",
+    Replaced: "acknowledged",
+    Reported: "acknowledged",
+}
 
 _source_of, _sequence_of = attrgetter("uid", "consumer"), attrgetter("sequence")
 _uid_of, _consumer_of = attrgetter("uid"), attrgetter("consumer")

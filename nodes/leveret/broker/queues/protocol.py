@@ -126,7 +126,10 @@ class Retry(_WireMessage, frozen=True, tag="retry"):
 
 
 class Replaced(_WireMessage, frozen=True, tag="replaced"):
-    """A consumer has stored the retry of these messages as another message. See `Retry`."""
+    """A consumer has stored the retry of these messages as another message. See `Retry`.
+
+    Without `sequences`, it is the retry of one message that was acknowledged before it ran.
+    """
 
     consumer: int
     sequences: Sequence[int]
@@ -156,7 +159,14 @@ class Fail(_WireMessage, frozen=True, tag="fail"):
     then_reject: bool
 
 
-Outcome = Retry | Replaced | Expire | Fail
+class Reported(_WireMessage, frozen=True, tag="failure reported"):
+    """These messages have failed for good, and their consumer has recorded that itself."""
+
+    consumer: int
+    sequences: Sequence[int]
+
+
+Outcome = Retry | Replaced | Expire | Fail | Reported
 """The ends of a delivery that need format 9."""
 
 
@@ -566,7 +576,9 @@ LinkMessage = Message | tuple[object, ...]
 
 
 def _by_tag(types: tuple[type[_WireMessage], ...]) -> dict[object, type[_WireMessage]]:
-    return {message_type.__struct_config__.tag: message_type for message_type in types}
+    by_tag: dict[object, type[_WireMessage]] = {one.__struct_config__.tag: one for one in types}
+    assert len(by_tag) == len(types), "two messages have the same tag"
+    return by_tag
 
 
 _MESSAGES: Final = _by_tag(tuple(kind for kind in get_args(Message) if kind is not Reply))

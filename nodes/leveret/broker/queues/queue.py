@@ -72,7 +72,7 @@ from .messages import (
 )
 from .recovery import LeaderRecovery, RecoveryReporter, sort_requests_for_new_leader
 from .replicated import machine
-from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, REPLACED, outcome_of
+from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, REPLACED, REPORTED, outcome_of
 from .replicated.ranges import split_for_peer_message
 
 if TYPE_CHECKING:
@@ -293,9 +293,18 @@ class QueueActor(Actor[QueueMessage]):
                 self._proxy.return_buffered(message.consumer)
                 self._proxy.read_ahead_buffers.pop(message.consumer, None)
                 self._send_to_leader(message)
-            case protocol.Retry() | protocol.Replaced() | protocol.Expire() | protocol.Fail():
+            case (
+                protocol.Retry()
+                | protocol.Replaced()
+                | protocol.Expire()
+                | protocol.Fail()
+                | protocol.Reported()
+            ):
                 if isinstance(message, protocol.Replaced):
-                    self._actor_state.pending_removals[REPLACED] += message.sequences
+                    if message.sequences:
+                        self._actor_state.pending_removals[REPLACED] += message.sequences
+                elif isinstance(message, protocol.Reported):
+                    self._actor_state.pending_removals[REPORTED] += message.sequences
                 elif self._log.is_durable:
                     self._actor_state.record_outcome(message, self._log.queue_state(self.uid))
                 self._send_to_leader(message)

@@ -57,6 +57,16 @@ def send_or_ack(message: BaseMessage, request: OutcomeRequest) -> bool:
         return True
 
 
+def send_after_ack(message: BaseMessage, request: OutcomeRequest) -> None:
+    """Send a request about an acknowledged message, if its channel is open. It needs no answer."""
+    arguments, wire = request.to_arguments(), message._settlements.wire
+    method = spec.QueueDeclare(queue=OUTCOME_QUEUE, passive=True, nowait=True, arguments=arguments)
+    with wire.lock, wire.guard:
+        is_open = not message._settlements.epoch.has_ended
+        if is_open and wire.capabilities.outcomes and len(method.encode()) <= wire.payload_max:
+            wire.write(message.channel, method)
+
+
 def _can_send(message: BaseMessage, method: spec.QueueDeclare) -> bool:
     settlements = message._settlements
     return (

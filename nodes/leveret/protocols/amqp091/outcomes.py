@@ -44,6 +44,10 @@ def settle(channel: ChannelState, arguments: Table) -> Answer:
         text = f"invalid arg for queue '{outcomes.OUTCOME_QUEUE}': {error}"
         raise errors.precondition_failed(text) from None
     tag, acks = request.delivery_tag, channel.ack_handler
+    attempt = request.attempts, request.name[:255], request.error[:500]
+    if request.outcome == "replaced" and request.acknowledged_in:
+        _count_retry(channel, request.acknowledged_in, attempt)
+        return Answer.SETTLED
     if (unacked := acks.unacked.get(tag)) is None:
         raise errors.precondition_failed(f"unknown delivery tag {tag}")
     if (
@@ -56,8 +60,9 @@ def settle(channel: ChannelState, arguments: Table) -> Answer:
         acks.settle([(tag, False)], "ack")
         return Answer.SETTLED
     consumer, held = unacked.consumer.number, [unacked.sequence]
-    attempt = request.attempts, request.name[:255], request.error[:500]
     match request.outcome:
+        case "retry" if request.eta and unacked.uid == REVOKED_UID:
+            return Answer.DECLINED  # Or a task that outlasts the timeout never uses up its retries.
         case "retry":
             acks.settle_with(
                 tag, protocol.Retry(consumer, held, request.delay, *attempt, request.eta)
@@ -66,9 +71,23 @@ def settle(channel: ChannelState, arguments: Table) -> Answer:
             acks.settle_with(tag, protocol.Replaced(consumer, held, *attempt))
         case "expired":
             acks.settle_with(tag, protocol.Expire(consumer, held))
+        case "reported":
+            acks.settle_with(tag, protocol.Reported(consumer, held))
         case "failed":
             return _fail(channel, unacked, request)
     return Answer.SETTLED
+
+
+def _count_retry(channel: ChannelState, name: str, attempt: tuple[int, str, str]) -> None:
+    """Tell a queue about the retry of an acknowledged message, if the channel consumes it."""
+    queue = channel.services.catalog.model.queue(channel.vhost, name)
+    if queue is None or not channel.services.supports_format(Format.OUTCOMES):
+        return
+    for entry in channel.consumers.values():
+        if entry.uid == queue.uid and entry.consumer.stream is None:
+            retry = protocol.Replaced(entry.consumer.number, [], *attempt)
+            send_to_queue(channel.connection, queue.uid, retry)
+            return
 
 
 def _fail(channel: ChannelState, unacked: UnackedMessage, request: OutcomeRequest) -> Answer:

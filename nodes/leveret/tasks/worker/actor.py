@@ -151,7 +151,11 @@ class WorkerActor(Actor[WorkerMessage]):
         if self._journal is not None:
             self._journal.task_finished(request)
         self._leases.release(request)
-        self._duplicates.on_stop(request, has_finished=attempt.has_finished)
+        self._duplicates.on_stop(
+            request,
+            has_finished=attempt.has_finished,
+            is_retried_in_place=attempt.is_retried_in_place,
+        )
         self._attempts.remove(attempt)
         if outcome is not None and outcome.runtime_s:
             self._worker.prefetch.record_runtime(outcome.runtime_s)

@@ -9,6 +9,7 @@ import trio
 
 from leveret.client import Message
 from leveret.task_protocol import clock
+from leveret.tasks.calls.message_groups import retry_headers
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.utils.functional import LRUCache
@@ -89,6 +90,8 @@ class Admission:
         except Exception as error:  # messages are untrusted
             raise InvalidMessage(error) from error
         request.hostname = self._worker.hostname
+        if request.retries:  # a direct reply could overtake the state RETRY
+            request.direct_reply_to = None
         is_resent = message.RESENT_HEADER in delivery.headers
         request.delivery_info = {
             "exchange": delivery.exchange,
@@ -163,7 +166,13 @@ class Admission:
                 facts.needs_claim = False
             else:
                 facts.has_finished = None  # its owner may have finished it meanwhile
-        elif await postpone(self._transport, request, delivery, facts.delay_s):
+        elif await postpone(
+            self._transport,
+            request,
+            delivery,
+            facts.delay_s,
+            retry_headers(request) if request.retries else None,
+        ):
             return False
         else:
             attempt.can_postpone = False

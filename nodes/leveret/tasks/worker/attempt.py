@@ -61,6 +61,8 @@ class Attempt:
         self.pid: int | None = None
         """The process that runs it, unless it runs in the shared thread pool."""
         self.terminate_signal: int | None = None
+        self.is_retried_in_place = False
+        """Whether its own message is the retry. If the queue loses that, it must run again."""
         self.has_finished = False
         """Whether the broker has the outcome, so that a redelivery must not run."""
 

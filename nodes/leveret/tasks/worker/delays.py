@@ -11,7 +11,7 @@ import logging
 from copy import copy
 from typing import Any, Final
 
-from leveret.client import ClientError, Message
+from leveret.client import ClientError, Message, outcomes
 from leveret.task_protocol.ids import new_id
 from leveret.tasks.calls.message_groups import GROUP_FIRST_HEADER
 from leveret.tasks.endpoint.async_transport import AsyncTransport
@@ -108,7 +108,11 @@ async def republish(
     publisher = f"eta/{name}", count
     async with transport.connection.channel(publisher=publisher) as channel:
         await channel.publish(delivery.body, queue, properties=properties, mandatory=True)
-    if not delivery.is_settled:
+    if delivery.is_settled:
+        return
+    if request.retries:  # an acknowledgement would look like the end of its retries
+        outcomes.ack_as_retried(delivery, outcomes.Attempt(0))
+    else:
         await delivery.ack()
 
 

@@ -22,12 +22,16 @@ from leveret.tasks.endpoint import Endpoint
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.result_store import await_earlier_results, read_stored
-from leveret.tasks.protocol.message import BRANCH_HEADER, Request
+from leveret.tasks.protocol.message import BRANCH_HEADER, POSTPONED_HEADER, RESENT_HEADER, Request
 
 from .batched_lookup import BatchedLookup, lookup_channel
 
 REMEMBERED_TASKS_MAX: Final = 10_000
 """How many finished tasks the worker remembers. Beyond this, the oldest are dropped."""
+RETRIED_ATTEMPT_HEADER: Final = "x-retried-try"
+"""In a state, the number of an attempt whose own message has become its retry. If that message
+returns unchanged, the queue has lost the retry, so it must run. Only a sender's second copy is a
+duplicate. Such a copy is never retried in place, so it can't be taken for its own duplicate."""
 _ATTEMPTS_PER_REPLACEMENT: Final = 1 << 20
 """The range of attempt numbers reserved for each task replacement. It exceeds any retry count,
 because a replacement reuses the task's ID and counts its retries from 0 again."""
@@ -61,7 +65,8 @@ class DuplicateFilter:
     def __init__(self, app: Endpoint, transport: AsyncTransport) -> None:
         self._app = app
         self._transport = transport
-        self._finished_attempts: OrderedDict[str, int] = OrderedDict()
+        self._finished_attempts: OrderedDict[tuple[str, str], int] = OrderedDict()
+        """By task ID and branch, and by the header that a stored state would have."""
         self._running: dict[str, int] = {}
         """The number of running attempts, by task ID. There can be several, because a retry can
         arrive before the previous attempt is acknowledged."""
@@ -73,13 +78,14 @@ class DuplicateFilter:
         """Record that a task has started on this worker."""
         self._running[request.id] = self._running.get(request.id, 0) + 1
 
-    def on_stop(self, request: Request, *, has_finished: bool) -> None:
+    def on_stop(self, request: Request, *, has_finished: bool, is_retried_in_place: bool) -> None:
         """Record that this worker has stopped handling a task.
 
         has_finished: whether the broker has stored the task's outcome.
         """
-        if has_finished:
-            key = request.id + _branch(request)
+        if has_finished or is_retried_in_place:
+            mark = FINISHED_ATTEMPT_HEADER if has_finished else RETRIED_ATTEMPT_HEADER
+            key = request.id + _branch(request), mark
             self._finished_attempts[key] = attempt_number(request)
             self._finished_attempts.move_to_end(key)
             if len(self._finished_attempts) > REMEMBERED_TASKS_MAX:
@@ -96,25 +102,31 @@ class DuplicateFilter:
         while request.id in self._running:
             await self._stop_events.setdefault(request.id, trio.Event()).wait()
         attempt = attempt_number(request)
-        if self._finished_attempts.get(request.id + _branch(request), -1) >= attempt:
+        marks, key = [FINISHED_ATTEMPT_HEADER], request.id + _branch(request)
+        headers = request.properties.get("application_headers", {})
+        if RESENT_HEADER in headers and POSTPONED_HEADER not in headers:  # not a worker's copy
+            marks.append(RETRIED_ATTEMPT_HEADER)
+        if any(self._finished_attempts.get((key, mark), -1) >= attempt for mark in marks):
             return True
         if BRANCH_HEADER in request.headers:  # the stored attempts are those of other retries
             return False
         if self._app.result_destination(request.reply_to) != RESULT_STREAM:
             return False
-        last_attempt = await self._stored_attempts.get(request.id)
-        return last_attempt is not None and last_attempt >= attempt
+        stored = await self._stored_attempts.get(request.id)
+        return stored is not None and any(stored[mark] >= attempt for mark in marks)
 
-    async def _read_finished_attempts(self, ids: set[str]) -> dict[str, int]:
-        """Return the last finished attempt of each task, according to the result stream."""
+    async def _read_finished_attempts(self, ids: set[str]) -> dict[str, dict[str, int]]:
+        """Return each task's last finished and last retried attempt in the result stream."""
         has_index = self._transport.has_stream_index
         with lookup_channel(self._transport) as opened:
             channel = OperationChannel(opened)
             if has_index:  # the previous worker may not have got its confirm
                 await await_earlier_results(channel)
             stored = await read_stored(channel, sorted(ids), has_index=has_index, cancels=False)
-        finished: dict[str, int] = {}
+        finished: dict[str, dict[str, int]] = {}
         for id_, messages in stored.by_key.items():
-            attempts = (message.headers.get(FINISHED_ATTEMPT_HEADER) for message in messages)
-            finished[id_] = max((one for one in attempts if isinstance(one, int)), default=-1)
+            for mark in FINISHED_ATTEMPT_HEADER, RETRIED_ATTEMPT_HEADER:
+                attempts = (message.headers.get(mark) for message in messages)
+                last = max((one for one in attempts if isinstance(one, int)), default=-1)
+                finished.setdefault(id_, {})[mark] = last
         return finished

@@ -12,7 +12,7 @@ import trio
 
 from leveret.client import ChannelClosed, ClientError, OwnershipLost, Properties, lowlevel
 from leveret.client.fallback import is_dead_lettered
-from leveret.client.outcomes import describe_failure, keep_failed
+from leveret.client.outcomes import ack_as_failed, describe_failure, keep_failed
 from leveret.task_protocol import clock
 from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.task_protocol.ids import new_id
@@ -114,7 +114,7 @@ class FailedCallKeeper:
         """Reject a failed call, unless the broker would then count a kept call as dropped."""
         with suppress(ClientError):
             if is_kept and await is_dead_lettered(self._task_channel, queue, delivery) is False:
-                await delivery.ack()
+                ack_as_failed(delivery)
         if not delivery.is_settled:
             await delivery.reject()
 

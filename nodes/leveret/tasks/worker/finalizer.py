@@ -33,6 +33,7 @@ from leveret.tasks.calls.chord_queue import (
 )
 from leveret.tasks.calls.message_builder import (
     add_sent_events,
+    sent_events,
 )
 from leveret.tasks.canvas import (
     chord_memberships,
@@ -62,20 +63,22 @@ from leveret.tasks.workflows.messages import convert_result_for_destination
 
 from . import follow_ups
 from .delays import limit_blocking_delay
-from .duplicates import attempt_number
+from .duplicates import RETRIED_ATTEMPT_HEADER, attempt_number
 from .held_messages import HeldMessages, RequeueMessage
 from .ownership import TaskOwnership
 from .pools import thread_pool
+from .retries import retry_in_place
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from leveret.client import Properties
+    from leveret.client import Channel, Properties
     from leveret.tasks.app import App
     from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
 
+    from .attempt import Attempt
     from .claim import StartClaim
     from .direct_reply import DirectReplySender
     from .task_context import TaskContext
@@ -106,9 +109,12 @@ class TaskFinalizer:
         held_messages: HeldMessages,
         direct_replies: DirectReplySender,
         ownership: TaskOwnership,
+        *,
+        task_channel: Channel,
     ) -> None:
         self._app = app
         self._transport = transport
+        self._task_channel = task_channel
         self._held_messages = held_messages
         self._ownership = ownership
         self._direct_replies = direct_replies
@@ -174,7 +180,7 @@ class TaskFinalizer:
         outcome: TaskOutcome,
         *,
         is_rejected: bool = False,
-        claim: StartClaim | None = None,
+        attempt: Attempt | None = None,
     ) -> TaskOutcome:
         """Publish a task's result and follow-ups. Return the outcome that was reported.
 
@@ -183,7 +189,8 @@ class TaskFinalizer:
 
         is_rejected: the message will be rejected. If it is replayed from a dead-letter queue, the
             task must run again.
-        claim: has the result if the task's thread has made it final.
+        attempt: has the result if the task's thread has made it final. If its own message can
+            serve as the retry, that message is settled here.
 
         Raises:
             ClientError: the broker didn't accept the messages.
@@ -191,7 +198,7 @@ class TaskFinalizer:
         """
         if (
             task is not None
-            and not (claim and claim.result)
+            and not (attempt and attempt.claim.result)
             and self._has_nothing_to_publish(request, task, outcome)
         ):
             return outcome
@@ -200,7 +207,7 @@ class TaskFinalizer:
             children = list(request.children)
             try:
                 await self._publish_outcome(
-                    request, task, outcome, is_rejected=is_rejected, claim=claim
+                    request, task, outcome, is_rejected=is_rejected, attempt=attempt
                 )
             except Exception as error:
                 is_transient = isinstance(error, ClientError | RequeueMessage)
@@ -232,7 +239,7 @@ class TaskFinalizer:
         outcome: TaskOutcome,
         *,
         is_rejected: bool,
-        claim: StartClaim | None = None,
+        attempt: Attempt | None = None,
     ) -> None:
         # Send the result last, because a stored result means that the task needn't run again.
         result = OutgoingBatch()
@@ -249,12 +256,22 @@ class TaskFinalizer:
             batch = request.task_context and await request.task_context.take_prepared(outcome)
             batch = batch or await self.prepare_follow_ups(request, task, outcome)
         if outcome.state == states.SUCCESS:
-            if claim is None or claim.result is None:
+            if attempt is None or attempt.claim.result is None:
                 add_final_state(outcome.state, outcome.value)
             else:
-                result.messages.append(claim.result)
+                result.messages.append(attempt.claim.result)
         elif outcome.state == states.RETRY:
-            add_final_state(outcome.state, exception_to_dict(outcome.value), outcome.traceback)
+            await self._ownership.confirm(request)  # another worker may have a second copy
+            details = outcome.state, exception_to_dict(outcome.value), outcome.traceback
+            if (
+                attempt
+                and batch
+                and await retry_in_place(self._task_channel, attempt, outcome.value, batch.messages)
+            ):
+                batch.queues, batch.messages = [], sent_events(self._app, batch.messages)
+                add_final_state(*details, ends_attempt=False, is_retried_in_place=True)
+            else:
+                add_final_state(*details)
         elif outcome.state == states.IGNORED and request.failure is not None:
             add_final_state(*request.failure, is_explicit=True)
         elif outcome.state in states.PROPAGATE_STATES:
@@ -271,7 +288,7 @@ class TaskFinalizer:
             request.direct_reply_to is not None
             and result.messages
             and outcome.state != states.RETRY
-            and not (claim and claim.has_replied)  # then the thread pool has delayed it
+            and not (attempt and attempt.claim.has_replied)  # then the pool has delayed it
             and not self._ownership.is_in_doubt(request)
         ):
             await self._direct_replies.reply_and_await_store_time(request, result.messages[0])
@@ -541,6 +558,7 @@ class TaskFinalizer:
         traceback: str | None = None,
         *,
         ends_attempt: bool = False,
+        is_retried_in_place: bool = False,
         runtime_s: float | None = None,
         is_explicit: bool = False,
     ) -> None:
@@ -568,6 +586,8 @@ class TaskFinalizer:
         run_headers = describe_run(request.task, request.hostname, runtime_s)
         addressing = destination, request.correlation_id, self._app.conf.result_serializer
         is_branch = message.BRANCH_HEADER in request.headers
+        if is_retried_in_place and not is_branch:
+            run_headers[RETRIED_ATTEMPT_HEADER] = attempt_number(request)
         attempt = attempt_number(request) if ends_attempt and not is_branch else None
         try:
             outgoing = state_message(

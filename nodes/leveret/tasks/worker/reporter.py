@@ -12,7 +12,14 @@ import signal
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from leveret.client import AlreadySettled, ClientError, ConnectionClosed, Message, OwnershipLost
+from leveret.client import (
+    AlreadySettled,
+    ClientError,
+    ConnectionClosed,
+    Message,
+    OwnershipLost,
+    outcomes,
+)
 from leveret.task_protocol import clock
 from leveret.tasks import signals, states
 from leveret.tasks.app import trace
@@ -27,7 +34,6 @@ from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import Request
 
 from .attempt import Attempt, revoked_outcome, task_label
-from .claim import StartClaim
 from .decisions import (
     Settlement,
     SettlementFacts,
@@ -40,6 +46,7 @@ from .held_messages import HeldMessages, RequeueMessage
 from .leases import LEASED_WITHIN_S
 from .ownership import TaskOwnership
 from .pools import fail_abandoned_task
+from .retries import describe_retry
 from .unique_keys import UniqueKeyManager
 from .unknown_tasks import UnknownTasks
 
@@ -150,7 +157,7 @@ class OutcomeReporter:
         if is_expired or self._registry.is_revoked(request):
             revoked = revoked_outcome(REASON_EXPIRED if is_expired else "revoked")
             await self._report_outcome(None, request, revoked)
-            await self._settle(request, delivery, Settlement.ACK)
+            await self._settle(request, delivery, Settlement.ACK, revoked)
             return
         failed = TaskOutcome(states.FAILURE, NotRegistered(request.task))
         timeout_s = self._app.conf.task_unknown_timeout
@@ -192,14 +199,8 @@ class OutcomeReporter:
             if settlement is Settlement.REQUEUE and outcome.is_failure:  # it isn't the task's end
                 outcome = TaskOutcome(states.REJECTED, Reject(outcome.value, requeue=True))
         try:
-            await self._report_outcome(
-                task,
-                request,
-                outcome,
-                delivery,
-                is_rejected=settlement is Settlement.REJECT,
-                signum=attempt.terminate_signal,
-                claim=attempt.claim,
+            outcome = await self._report_outcome(
+                task, request, outcome, attempt, is_rejected=settlement is Settlement.REJECT
             )
         except OwnershipLost:
             log.warning(
@@ -228,8 +229,12 @@ class OutcomeReporter:
         finally:
             if attempt.early_ack is not None:
                 await self.finish_early_ack(attempt)
+        if attempt.is_retried_in_place:
+            return
         if not delivery.is_settled:
-            await self._settle(request, delivery, settlement)
+            await self._settle(request, delivery, settlement, outcome)
+        elif outcome.state == states.RETRY and settlement is Settlement.ACK:
+            outcomes.report_retry(attempt.queue, delivery, describe_retry(request, outcome.value))
         attempt.has_finished = settlement is Settlement.ACK and outcome.state != states.REJECTED
 
     async def finish_early_ack(self, attempt: Attempt) -> None:
@@ -245,12 +250,23 @@ class OutcomeReporter:
             self._leases.acquire(attempt.request)
             await self._leases.announce_finished(attempt.request)
 
-    async def _settle(self, request: Request, delivery: Message, settlement: Settlement) -> None:
+    async def _settle(
+        self, request: Request, delivery: Message, settlement: Settlement, outcome: TaskOutcome
+    ) -> None:
         with suppress(AlreadySettled):
             if settlement is not Settlement.ACK:
                 # If a reject is lost, the task runs and fails again, and is then dead-lettered.
                 await delivery.reject(requeue=settlement is Settlement.REQUEUE)
-            elif not await delivery.ack():
+                return
+            if outcome.state == states.RETRY:
+                is_sent = outcomes.ack_as_retried(delivery, describe_retry(request, outcome.value))
+            elif outcome.state == states.FAILURE:
+                is_sent = outcomes.ack_as_failed(delivery)
+            elif outcome.state == states.REVOKED and outcome.value.args == (REASON_EXPIRED,):
+                is_sent = outcomes.expire(delivery)
+            else:
+                is_sent = await delivery.ack()
+            if not is_sent:
                 await self._leases.announce_finished(request)
 
     async def _report_outcome(
@@ -258,18 +274,19 @@ class OutcomeReporter:
         task: Task[..., Any, Any] | None,
         request: Request,
         outcome: TaskOutcome,
-        delivery: Message | None = None,
+        attempt: Attempt | None = None,
         *,
         is_rejected: bool = False,
-        signum: int | None = None,
-        claim: StartClaim | None = None,
-    ) -> None:
+    ) -> TaskOutcome:
         """Log a task's outcome, send its signals and events, and publish its result.
+
+        Return the outcome that was reported, which is a failure if the follow-ups can't be sent.
 
         Raises:
             ClientError: the broker didn't accept the messages.
             RequeueMessage: the worker began to shut down first.
         """
+        delivery = None if attempt is None else attempt.delivery
         trace.log_outcome(request, task, outcome)
         if self._ownership.is_interrupted(request):
             await self._ownership.confirm(request)  # before monitors hear of the outcome
@@ -282,6 +299,7 @@ class OutcomeReporter:
         if outcome.state == states.REVOKED:
             is_expired = outcome.value.args == (REASON_EXPIRED,)
             is_terminated = outcome.value.args == (REASON_TERMINATED,)
+            signum = None if attempt is None else attempt.terminate_signal
             named = (one for one in signal.Signals if one == signum)  # handlers read its name
             signum = next(named, signum) if is_terminated else None
             details = {"terminated": is_terminated, "signum": signum, "expired": is_expired}
@@ -289,7 +307,7 @@ class OutcomeReporter:
         self._events.task_finished(request, outcome)
         try:
             reported = await self._finalizer.finalize(
-                request, task, outcome, is_rejected=is_rejected, claim=claim
+                request, task, outcome, is_rejected=is_rejected, attempt=attempt
             )
         except (ClientError, RequeueMessage):
             raise
@@ -310,6 +328,7 @@ class OutcomeReporter:
             )
         if reported is not outcome and KEY_HEADER in request.headers:
             await self._unique_keys.on_outcome(request, reported)
+        return reported
 
     async def report_lost_task(self, pickled_request: bytes, exit_reason: str) -> None:
         """Report the failure of an early-acknowledged task whose worker process died.

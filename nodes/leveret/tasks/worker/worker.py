@@ -324,7 +324,9 @@ class Worker(WorkerState):
         direct_replies: DirectReplySender,
     ) -> Pipeline:
         ownership = TaskOwnership(transport)
-        finalizer = TaskFinalizer(self.app, transport, held_messages, direct_replies, ownership)
+        finalizer = TaskFinalizer(
+            self.app, transport, held_messages, direct_replies, ownership, task_channel=task_channel
+        )
         unique_keys = UniqueKeyManager(transport, held_messages, nursery, ownership)
         limiter = permits.ClusterLimiter(
             transport, held_messages, nursery, self.pools.slot_limiter()

@@ -660,7 +660,7 @@ class QueueLeader(Leader):
         if not self._has_replicated_state:  # The first command's effects may be in the mailbox.
             self._adopt_state()
         match message:  # The most frequent messages come first.
-            case protocol.ReleaseSettled():
+            case protocol.ReleaseSettled() | protocol.Reported():
                 self.release_acked(node, message.sequences)
             case protocol.Get():
                 self.polled_ms = self.auto_deleter.last_used_ms = self._log.now_ms()
@@ -749,7 +749,7 @@ class QueueLeader(Leader):
         self,
         node: int,
         consumer: Consumer | None,
-        outcome: protocol.Outcome,
+        outcome: protocol.LeaderOutcome | protocol.Replaced,
     ) -> None:
         handler = self.outcomes = self.outcomes or OutcomeHandler(
             self.messages, self.settler, log=self._log, context=self._context, ref=self._ref

@@ -44,6 +44,7 @@ class RetryStreaks:
 
     def __init__(self) -> None:
         self._by_name: dict[str, RetryStreak] = {}
+        self._acknowledged_retries = 0
 
     def record(
         self, state: QueueState, retry: protocol.Retry | protocol.Replaced, now_ms: int
@@ -57,20 +58,25 @@ class RetryStreaks:
         self._by_name[retry.name] = streak
         if len(self._by_name) > NAMES_MAX:
             del self._by_name[next(iter(self._by_name))]
-        if streak.acknowledged != (acknowledged := state.outcomes.get(ACKNOWLEDGED, 0)):
+        if streak.acknowledged < (acknowledged := self._finished_count(state)):
             streak.acknowledged, streak.in_a_row, streak.in_a_row_since_ms = acknowledged, 0, now_ms
-        streak.count += len(retry.sequences)
-        streak.in_a_row += len(retry.sequences)
+        self._acknowledged_retries += not retry.sequences
+        streak.count += len(retry.sequences) or 1
+        streak.in_a_row += len(retry.sequences) or 1
         streak.error = retry.error
         streak.due_ms = now_ms + (retry.delay_ms if isinstance(retry, protocol.Retry) else 0)
         if retry.attempts >= ATTEMPTS_MIN:
             streak.many_attempts_due_ms = streak.due_ms
 
+    def _finished_count(self, state: QueueState) -> int:
+        """Count the acknowledged messages, except those that have turned out to be retries."""
+        return max(state.outcomes.get(ACKNOWLEDGED, 0) - self._acknowledged_retries, 0)
+
     def endless(self, state: QueueState, now_ms: int) -> Iterator[RetryStreak]:
         """Yield the streaks that have gone on for too long without a success."""
         for one in self._by_name.values() if state.live_count else ():
             finishes_nothing = (
-                one.acknowledged == state.outcomes.get(ACKNOWLEDGED, 0)
+                one.acknowledged >= self._finished_count(state)
                 and one.in_a_row >= RETRIES_MIN
                 and one.in_a_row_since_ms + PATIENCE_MS < now_ms < one.due_ms + PAUSE_MAX_MS
             )

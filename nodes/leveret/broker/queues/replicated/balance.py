@@ -63,6 +63,7 @@ DROP_OUTCOMES: Final = frozenset(
 ACKNOWLEDGED: Final = outcome_of("acknowledged")
 AUTO_ACKNOWLEDGED: Final = outcome_of("auto_acknowledged")
 REPLACED: Final = outcome_of("retried")
+REPORTED: Final = outcome_of("failed")
 RETRIED_IN_PLACE: Final = outcome_of("retried", "stayed")
 
 
