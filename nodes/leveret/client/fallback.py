@@ -176,7 +176,7 @@ async def fail(
     has_exchange = dead_letter != "never" and await is_dead_lettered(channel, queue, message)
     # In doubt, a dead-letter exchange gets the message, too.
     rejects = bool(has_exchange) or (not is_stream and (has_exchange is None or not keep_in))
-    if keep_in and not (has_exchange and dead_letter == "instead"):
+    if keep_in and not has_exchange:
         try:
             await store_copy(connection, keep_in, message.body, properties, publish)
         except Unconfirmed as copy:
@@ -185,11 +185,10 @@ async def fail(
         except AccessRefused as refusal:
             # Operators who allow no queue for failed calls have set up dead letters, if they want
             # them. Only a broker that can say otherwise justifies repeating the work forever.
-            is_unknown = not (connection.capabilities.dead_letter_query or is_stream)
-            if not (has_exchange or (is_unknown and keep_in[0].startswith(FAILED_QUEUE_PREFIX))):
+            if connection.capabilities.dead_letter_query or not rejects:
                 raise
-            text = "a failed message from the queue %r can't be kept, so it is %s: %s"
-            log.warning(text, queue, "rejected" if rejects else "acknowledged", refusal)
+            text = "a failed message from the queue %r can't be kept, so it is rejected: %s"
+            log.warning(text, queue, refusal)
     with connection._core.wire.lock:
         message._settle(refuse=rejects, requeue=False)
 

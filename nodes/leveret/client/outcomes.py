@@ -118,30 +118,19 @@ def expire(message: BaseMessage) -> bool:
     return outcome_requests.send_or_ack(message, OutcomeRequest(message.delivery_tag, "expired"))
 
 
-async def fail(
-    channel: AnyChannel,
-    queue: str,
-    message: BaseMessage,
-    failure: str,
-    *,
-    dead_letter: DeadLetter = "instead",
-    properties: Properties | None = None,
-    publisher: tuple[str, int] | None = None,
-) -> None:
-    """Keep a message among the failed calls of `queue`, and settle it. See `fail_into`.
+async def fail(channel: AnyChannel, queue: str, message: BaseMessage, failure: str) -> None:
+    """Dead-letter a message, or keep it among the failed calls of `queue`. See `fail_into`.
 
     failure: from `describe_failure`.
-    properties: those of the kept copy, if its headers differ.
-    publisher: a name and a number, by which the broker drops a second copy of the fallback.
     """
     await fail_into(
         channel,
         queue,
         message,
         keep_in=failed_queues(channel._connection, queue),
-        properties=_with_failure(properties or message.properties, failure),
-        dead_letter=dead_letter,
-        publish=fallback.publish_on(channel._connection, publisher),
+        properties=_with_failure(message.properties, failure),
+        dead_letter="instead",
+        publish=fallback.publish_on(channel._connection),
     )
 
 
@@ -166,9 +155,6 @@ async def fail_into(
         ClientError, ValueError: it can't be kept, so the caller still holds it.
     """
     connection = channel._connection
-    if message.is_settled:
-        await fallback.store_copy(connection, keep_in, message.body, properties, publish)
-        return
     request = OutcomeRequest(
         message.delivery_tag,
         "failed",
@@ -206,7 +192,10 @@ async def keep_failed(
     publisher: tuple[str, int] | None = None,
     owner: Claim | None = None,
 ) -> None:
-    """Like `fail`, for a call that has no delivery any more."""
+    """Publish a copy of a failed call, and wait for its confirm. The original stays as it is.
+
+    publisher: a name and a number, by which the broker drops a second copy.
+    """
     keep_in, publish = (
         failed_queues(connection, queue),
         fallback.publish_on(connection, publisher, owner),

@@ -32,7 +32,7 @@ _DELIVERY_HEADERS: Final = frozenset(
     | {"x-delivery-count", "x-fencing-token", "x-stream-offset"}
 )
 
-DeadLetter = Literal["instead", "also", "never"]
+DeadLetter = Literal["instead", "never"]
 """Whether a failed message goes to its queue's dead-letter exchange, rather than being kept."""
 _ETA: Final = re.compile(r"[-+:.0-9TZ]{0,64}")
 

@@ -101,7 +101,7 @@ def _fail(channel: ChannelState, unacked: UnackedMessage, request: OutcomeReques
     fate = _NO_EXCHANGE
     if request.dead_letter != "never":
         fate = _dead_letter_fate(channel, features, request.routing_key[:255])
-    keeps = request.keep_in and not (fate == _ROUTED and request.dead_letter == "instead")
+    keeps = request.keep_in and fate != _ROUTED
     if keeps:
         try:  # The consumer chooses the copy's queue and headers, as if it published it.
             channel.connection.permissions.authorize_publish("", request.keep_in)
