@@ -254,3 +254,4 @@ async def test_a_step_that_only_retries_shows_in_the_balance_and_as_a_problem(ap
     assert not removed.get("acknowledged")
     assert len(done) - 3 <= removed["retried"] <= len(done)
     assert '"order"' in problems
+    assert "ConnectionError" in problems

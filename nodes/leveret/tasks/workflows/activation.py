@@ -88,6 +88,8 @@ class WorkflowWorkerContext:
     """A function that returns whether other workflow runs may be waiting for this worker."""
     leave_batch: Callable[[str], None]
     """A function that stops the next batch of runs from waiting for the given run."""
+    has_lone_run: Callable[[], bool]
+    """A function that returns whether runs come one at a time, so that they can't share syncs."""
 
 
 class WorkflowActivation:
@@ -661,11 +663,11 @@ class WorkflowActivation:
     async def _report_end(self, meta: TaskMeta) -> None:
         history, start, end = self._history, self._history.start, self._history.end_record
         assert start is not None
-        first = self._wakeups[0]
-        if first.record.id == start.id and end and len(end.body) <= SMALL_RESULT_BYTES_MAX:
+        first, is_small = self._wakeups[0], end and len(end.body) <= SMALL_RESULT_BYTES_MAX
+        if first.record.id == start.id and is_small and self._worker.has_lone_run():
             self._writer.reply_directly(first, meta)
+            self._worker.leave_batch(self._history_queue)  # the caller may start its next run now
         wait_until_listed = self._start_listing(history.state)  # shares a sync with the result
-        self._worker.leave_batch(self._history_queue)  # the caller may start its next run now
         expiry = Record(
             records.EXPIRE, epoch=history.epoch, request=start.id, after=history.reopen_count
         )
@@ -680,6 +682,7 @@ class WorkflowActivation:
             for request in requests:
                 await self._reply_with_outcome(request, meta)
             await self._writer.wake_at(expiry, expiry.due_ms)
+        self._worker.leave_batch(self._history_queue)
         await wait_until_listed()
         self._is_end_reported = True
 

@@ -121,7 +121,7 @@ class WakeupConsumer:
         self._transport = transport
         self._stop = stop
         self._worker = WorkflowWorkerContext(
-            transport, in_thread, stop, self._has_backlog, self._leave_batch
+            transport, in_thread, stop, self._has_backlog, self._leave_batch, self._has_lone_run
         )
         self._wakeups: dict[str, list[DeliveredRecord]] = {}
         """The pending wake-ups of each run, by the name of its history queue."""
@@ -162,6 +162,9 @@ class WakeupConsumer:
 
     def _has_backlog(self) -> bool:
         return sum(map(len, self._wakeups.values())) >= BACKLOG_WAKEUPS_MIN
+
+    def _has_lone_run(self) -> bool:
+        return len(self._current_batch) <= 1 and not self._next_batch
 
     def _on_wakeup(self, message: Message) -> None:
         try:
