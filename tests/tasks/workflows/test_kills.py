@@ -6,7 +6,8 @@ from tests.tasks.workflows.kills import MISTAKES, run, run_with_mistake
 
 
 @pytest.mark.parametrize(
-    ("fault", "node_count"), [("none", 1), ("points", 1), ("all", 3), ("outages", 3)]
+    ("fault", "node_count"),
+    [("none", 1), ("points", 1), ("old cuts", 1), ("all", 3), ("outages", 3)],
 )
 def test_orders_end_and_are_charged_once_whatever_is_killed(fault, node_count):
     assert [] == run(0, fault, node_count).wrong

@@ -169,7 +169,7 @@ class HistoryReader:
         return start.id == wakeups[0].record.id and not message.redelivered
 
     def read_next(self) -> Record:
-        """Add the next record that has arrived to the history, unless it is there. Return it."""
+        """Return the next record that has arrived. If it is new, add it to the history."""
         delivered = DeliveredRecord.from_message(self.unread_messages.popleft())
         record, expected = delivered.record, self.expected_record
         if record.kind == records.WORKER_MARKER:
