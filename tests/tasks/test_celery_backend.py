@@ -69,6 +69,14 @@ def start_chord(backend, size: int | None) -> None:
         backend.set_chord_size("group", size)
 
 
+def finish(backend, id_: str, *late_states: str) -> None:
+    """Store a success as the task's worker does, and then states from its hooks."""
+    context = copy_context()
+    context.run(celery_backend._record_start, id_)
+    for state in ("SUCCESS", *late_states):
+        context.run(backend.store_result, id_, 1, state)
+
+
 def part(index: int, id_: str = "") -> Context:
     body = dict(celery.signature("total", task_id="body"))
     return Context(id=id_ or f"part-{index}", group="group", group_index=index, chord=body)
@@ -86,6 +94,15 @@ def test_the_last_state_counts_but_a_success_stays(backend):
 
     results = [backend.decode_result(one)["result"] for one in found]
     assert ("[1, 2, KeyError('fox')]", None) == (repr(results), missing)
+
+
+def test_a_hook_does_not_hide_the_success_at_the_end_of_a_long_history(backend):
+    for depth in range(12):
+        backend.store_result("task", depth, "DIGGING")
+
+    finish(backend, "task", "TIDYING")
+
+    assert "SUCCESS" == backend.get_state("task")
 
 
 def test_a_waiting_caller_gets_each_state_as_it_is_stored(backend):
@@ -124,7 +141,7 @@ def test_waiting_for_a_chain_does_not_poll_its_earlier_tasks(backend, reads, mon
 def test_a_wait_takes_one_consumer_and_leaves_none(backend, reads, monkeypatch):
     monkeypatch.setattr(celery_backend, "INTERVAL_S", 0.001)
 
-    meta = backend.wait_for("task", 60, on_interval=lambda: backend.mark_as_done("task", 1))
+    meta = backend.wait_for("task", 60, on_interval=lambda: finish(backend, "task"))
 
     with backend._transport._borrow_channel() as channel:
         stream = channel.declare_queue("celery.results", passive=True)
@@ -290,7 +307,7 @@ def test_a_waiting_caller_outlasts_the_deletion_of_the_stream(backend, url, read
             if len(reads) == 1:
                 channel.delete_queue("celery.results")
             else:
-                backend.mark_as_done("task", 1)
+                finish(backend, "task")
 
         assert 1 == backend.wait_for("task", 60, on_interval=on_interval)["result"]
 

@@ -172,3 +172,14 @@ def test_who_waits_for_a_task_hears_at_once_that_it_is_revoked(leveret_blocking_
         with pytest.raises(TaskRevokedError, match="revoked"):
             result.get(timeout=30)
         assert [states.REVOKED] * 2 == [result.state, other.AsyncResult(result.id).state]
+
+
+def test_a_late_state_does_not_hide_the_success_after_a_long_history(leveret_blocking_broker):
+    def new_app():
+        return App(broker=leveret_blocking_broker.url, backend="rpc://", set_as_current=False)
+
+    with new_app() as writer, new_app() as reader:
+        for state in [*["DIGGING"] * 12, "SUCCESS", "TIDYING"]:
+            writer.backend.store_result("task", 1, state)
+
+        assert "SUCCESS" == reader.AsyncResult("task").state

@@ -28,7 +28,7 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from leveret.client import NotFound, Unroutable
 from leveret.client.core.message import BaseMessage
 from leveret.task_protocol.names import CHORD_STREAM, RESULT_STREAM
-from leveret.task_protocol.results import TIMESTAMP_HEADER, state_properties
+from leveret.task_protocol.results import STATE_HEADER, TIMESTAMP_HEADER, state_properties
 from leveret.tasks import exceptions
 from leveret.tasks.calls.chord_queue import (
     CHORD_STREAM_RETENTION_S,
@@ -51,6 +51,7 @@ from leveret.tasks.endpoint.result_store import (
     StoredMessages,
     delete_key,
     finished_attempt_of,
+    read_recent,
     read_stored,
     start_index,
 )
@@ -71,6 +72,8 @@ CHORD_EXPIRY_MIN_S: Final = 86_400
 
 _task_start: Final[ContextVar[tuple[str, float]]] = ContextVar("task_start", default=("", 0.0))
 """The ID of the running task, and when it started."""
+_finished_id: Final = ContextVar("finished_id", default="")
+"""The ID of the last task that has stored its outcome. Its hooks may still be running."""
 _watched_metas: Final[ContextVar[dict[str, dict[str, Any] | None] | None]] = ContextVar(
     "watched_metas", default=None
 )
@@ -197,6 +200,15 @@ class LeveretBackend(KeyValueStoreBackend):
         content_type, encoding, body = self._encode(meta)
         running_id, started_at = _task_start.get()
         has_run = running_id == task_id and state in states.READY_STATES
+        # Readers skip to the end of a long history, so a late state must not hide a success there.
+        is_running = running_id == task_id and _finished_id.get() != task_id
+        may_be_late = (getattr(request, "delivery_info", None) or {}).get("redelivered") or not (
+            is_running or state in states.PROPAGATE_STATES or state == SAVED
+        )
+        if may_be_late and (self._stored_meta(task_id) or {}).get("status") == states.SUCCESS:
+            return result
+        if has_run:
+            _finished_id.set(task_id)
         headers = describe_run(
             getattr(request, "task", None),
             getattr(request, "hostname", None),
@@ -231,11 +243,9 @@ class LeveretBackend(KeyValueStoreBackend):
 
     # Reading
 
-    def _read(self, ids: Sequence[str], *, newest: bool) -> StoredMessages:
-        has_index = self._transport.has_stream_index
-        return self._run(
-            lambda channel: read_stored(channel, ids, has_index=has_index, newest=newest)
-        )
+    def _read(self, ids: Sequence[str], *, in_full: bool = False) -> StoredMessages:
+        read = read_stored if in_full else read_recent
+        return self._run(partial(read, keys=ids, has_index=self._transport.has_stream_index))
 
     def _loads(self, message: BaseMessage | Part) -> Any:
         properties = message.properties
@@ -250,24 +260,29 @@ class LeveretBackend(KeyValueStoreBackend):
         return meta
 
     def _current_metas(self, stored: StoredMessages) -> dict[str, dict[str, Any]]:
-        """Return each task's last state. As in Celery, a failure doesn't replace a success.
-
-        Nor does a RETRY that was stored after a later attempt had already ended.
-        """
-        metas = {id_: self._meta_of(messages[-1]) for id_, messages in stored.by_key.items()}
+        """Return each task's state."""
+        metas = {id_: self._winning_meta(messages) for id_, messages in stored.by_key.items()}
         failed = [id_ for id_, meta in metas.items() if meta["status"] in states.EXCEPTION_STATES]
-        if failed:
-            for id_, messages in self._read(failed, newest=False).by_key.items():
-                earlier = map(self._meta_of, messages[:-1])
-                successes = (meta for meta in earlier if meta["status"] == states.SUCCESS)
-                if metas[id_]["status"] == states.RETRY and finished_attempt_of(messages[-1]) >= 0:
-                    metas[id_] = self._meta_of(max(reversed(messages), key=finished_attempt_of))
-                metas[id_] = next(successes, metas[id_])
+        if failed and stored.is_partial:
+            metas |= self._current_metas(self._read(failed, in_full=True))
         return metas
+
+    def _winning_meta(self, messages: Sequence[BaseMessage]) -> dict[str, Any]:
+        """Return the first success, as Celery's stores do, or else the last state.
+
+        A RETRY doesn't count if it was stored after a later attempt had already ended.
+        """
+        for one in messages[:-1]:
+            if (one.headers.get(STATE_HEADER) or self._loads(one)["status"]) == states.SUCCESS:
+                return self._meta_of(one)
+        last = self._meta_of(messages[-1])
+        if last["status"] == states.RETRY and finished_attempt_of(messages[-1]) >= 0:
+            return self._meta_of(max(reversed(messages), key=finished_attempt_of))
+        return last
 
     def _stored_meta(self, key: object) -> dict[str, Any] | None:
         id_ = bytes_to_str(self.get_key_for_task(key))
-        return self._current_metas(self._read([id_], newest=True)).get(id_)
+        return self._current_metas(self._read([id_])).get(id_)
 
     def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
         watched = _watched_metas.get() or {}
@@ -279,7 +294,7 @@ class LeveretBackend(KeyValueStoreBackend):
     def mget(self, keys: Iterable[bytes | str]) -> list[Any]:
         """Return the serialized states of many tasks. Airflow calls this."""
         ids = [bytes_to_str(key) for key in keys]
-        metas = self._current_metas(self._read(ids, newest=True))
+        metas = self._current_metas(self._read(ids))
         return [self._stored_value(metas[id_]) if id_ in metas else None for id_ in ids]
 
     def _stored_value(self, meta: dict[str, Any]) -> Any:
@@ -301,11 +316,14 @@ class LeveretBackend(KeyValueStoreBackend):
         """
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         wanted, transport = set(ids), self._transport
-        read = partial(read_stored, keys=ids, has_index=transport.has_stream_index, cancels=False)
         while True:
-            operation = partial(
-                self._with_stream, partial(read, newest=not with_history), RESULT_STREAM
+            read = partial(
+                read_stored if with_history else read_recent,
+                keys=ids,
+                has_index=transport.has_stream_index,
+                cancels=False,
             )
+            operation = partial(self._with_stream, read, RESULT_STREAM)
             # If the stream is deleted, start again. If the broker is unreachable, that read fails.
             with (
                 _celery_errors(),
@@ -321,10 +339,11 @@ class LeveretBackend(KeyValueStoreBackend):
                         yield None
                     elif (id_ := message.properties.correlation_id or "") in wanted:
                         # A reader of the newest states may have skipped a success.
+                        newest = StoredMessages({id_: [message]}, is_partial=True)
                         yield (
                             self._meta_of(message)
                             if with_history
-                            else self._current_metas(StoredMessages({id_: [message]}))[id_]
+                            else self._current_metas(newest)[id_]
                         )
             if time.monotonic() >= deadline:
                 raise self.TimeoutError("The operation timed out.")
@@ -346,7 +365,7 @@ class LeveretBackend(KeyValueStoreBackend):
         """
         pending = {str(id_): id_ for id_ in task_ids}
         if max_iterations:
-            for id_, found in self._current_metas(self._read(list(pending), newest=True)).items():
+            for id_, found in self._current_metas(self._read(list(pending))).items():
                 if found["status"] in states.READY_STATES:
                     yield pending[id_], self.meta_from_decoded(found)
             return

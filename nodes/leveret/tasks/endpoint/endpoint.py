@@ -33,7 +33,7 @@ from .async_transport import AsyncTransport
 from .batch import OutgoingBatch
 from .blocking_transport import BlockingTransport
 from .direct_reply import result_store_wait_s
-from .result_cache import SMALL_RESULT_BYTES_MAX, ResultCache, discarded_error, state_message
+from .result_cache import SAVED, SMALL_RESULT_BYTES_MAX, ResultCache, discarded_error, state_message
 from .result_queue import DELETE_HEADER, ResultQueue, choose_result_queue
 from .result_store import LongHistory, delete_result, finished_attempt_of, start_index, watch_states
 from .result_watcher import ResultWatcher
@@ -421,6 +421,10 @@ class Endpoint:
             raise ImproperlyConfigured(
                 "this app does not store results: create the app with backend='rpc://'"
             )
+        # A poll skips to the end of a long history, where this state would hide a final one.
+        may_hide = reply_to == RESULT_STREAM and state not in {*states.READY_STATES, SAVED}
+        if may_hide and self.look_up(id_, is_poll=True).is_ready:
+            return
         meta = TaskMeta(id_, state, value, traceback)
         outgoing = state_message(meta, reply_to, id_, self.conf.result_serializer)
         # Don't cache the state of another process's task, because the broker may already hold a

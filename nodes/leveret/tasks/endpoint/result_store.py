@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -124,20 +125,30 @@ async def read_stored(
     return stored
 
 
+async def read_recent(
+    channel: OperationChannel, keys: Sequence[str], *, has_index: bool, cancels: bool = True
+) -> StoredMessages:
+    """Read all states of these tasks, or only the newest of each if there are many."""
+    read = partial(read_stored, channel, keys, has_index=has_index, cancels=cancels)
+    stored = await read(limit=POLLED_STATES_MAX * min(len(keys), KEYS_PER_CONSUMER_MAX) + 1)
+    if stored.is_partial:
+        for deliveries in stored.consumers:
+            await channel.cancel(deliveries)
+        stored = await read(newest=True)
+        stored.is_partial = True
+    return stored
+
+
 async def poll_stored(
     channel: OperationChannel, keys: Sequence[str], *, has_index: bool
 ) -> StoredMessages:
     """Read the states of one task, or only the newest if there are many."""
-    stored = await read_stored(channel, keys, has_index=has_index, limit=POLLED_STATES_MAX + 1)
-    if stored.is_partial:
-        stored = await read_stored(channel, keys, has_index=has_index, newest=True)
-        stored.is_partial = True
-        if any(
-            _is_final(one) and finished_attempt_of(one) < 0
-            for one in stored.by_key.get(keys[0], ())
-        ):
-            # Somebody may have revoked a finished task, and the first final state counts.
-            return await read_stored(channel, keys, has_index=has_index)
+    stored = await read_recent(channel, keys, has_index=has_index)
+    if stored.is_partial and any(
+        _is_final(one) and finished_attempt_of(one) < 0 for one in stored.by_key.get(keys[0], ())
+    ):
+        # Somebody may have revoked a finished task, and the first final state counts.
+        return await read_stored(channel, keys, has_index=has_index)
     return stored
 
 
