@@ -146,3 +146,35 @@ def test_the_settings_choose_the_types_of_new_queues_only(leveret_blocking_broke
     assert "cannot change the type of the queue 'old'" in caplog.text
     with pytest.raises(ImproperlyConfigured, match="'classic' or 'quorum'"):
         app.conf.task_default_queue_type = "stream"
+
+
+def test_a_task_overrides_its_route_and_keeps_the_other_options(app):
+    app.conf.task_routes = {"*": {"exchange": "work", "routing_key": "bulk", "priority": 2}}
+    task = app.task(name="reset", queue="urgent")(lambda: None)
+
+    sent = app.outgoing(task.s().set(task_id="1"), chain=())
+
+    assert ("", "urgent", 2) == (sent.exchange, sent.routing_key, sent.properties.priority)
+
+
+@pytest.mark.parametrize(
+    "routes", [{"*": "bulk"}, lambda *_, **__: "bulk"], ids=["map", "function"]
+)
+async def test_a_worker_names_the_tasks_that_have_moved(app, leveret_broker, caplog, routes):
+    app.conf.task_routes = routes
+    for name, queue in {"moved": "urgent", "agrees": "bulk", "routed": None}.items():
+        app.task(name=name, queue=queue)(lambda: None)
+
+    async with worker(app, leveret_broker.url):
+        assert ["celery"] == list(app.routes.queues)
+
+    assert (
+        "calls of moved go to the queue 'urgent', as in Celery. Leveret 1.1 sent them to the "
+        "queue 'bulk'"
+    ) in caplog.text
+
+
+def test_the_broker_takes_a_task_that_is_due_in_a_century(leveret_blocking_broker, app):
+    app.conf.broker_url = leveret_blocking_broker.url
+    with app:
+        assert "PENDING" == app.send_task("add", countdown=100 * 365 * 86_400).state

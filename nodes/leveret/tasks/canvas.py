@@ -448,6 +448,11 @@ class _MapSignature(Signature):
         """Run the task in this process, and return the list of results."""
         return _MapResults(super().__call__(*args, **kwargs))
 
+    def apply_async(self, *args: Any, **options: Any) -> Any:
+        """Send the call. Under Celery's name, it takes the route of the task that it applies."""
+        routed = self.clone(route_name=self.kwargs["task"]["task"])
+        return Signature.apply_async(routed, *args, **options)
+
     def read_inner(self) -> None:
         """Convert nested dictionaries to signatures."""
         self.kwargs["task"] = maybe_signature(self.kwargs["task"], self._app)

@@ -17,6 +17,7 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
 from uuid import uuid4
 
+from .config.settings import runs_as_celery
 from .exceptions import ImproperlyConfigured, QueueNotFound
 
 if TYPE_CHECKING:
@@ -170,11 +171,24 @@ class Queue(_Entity):
     @classmethod
     def from_dict(cls, queue: str, **options: Any) -> Self:
         """Create a queue from an entry of `task_queues` in its dictionary form."""
+        given = {name: value for name, value in options.items() if value is not None}
+
+        def flags(entity: str) -> dict[str, Any]:
+            defaults = {"durable": True, "auto_delete": False}
+            return {
+                name: given.get(f"{entity}_{name}", given.get(name, default))
+                for name, default in defaults.items()
+            }
+
         exchange = Exchange(
-            _exchange_name(options.get("exchange")) or "", options.get("exchange_type") or "direct"
+            _exchange_name(given.get("exchange", "")),
+            given.get("exchange_type") or "direct",
+            arguments=given.get("exchange_arguments", {}),
+            **flags("exchange"),
         )
-        key = options.get("routing_key") or options.get("binding_key") or ""
-        return cls(queue, exchange, key, queue_arguments=options.get("queue_arguments") or {})
+        key = given.get("binding_key") or given.get("routing_key", "")
+        given |= {"name": queue, "exchange": exchange, "routing_key": key, **flags("queue")}
+        return cls(**given)
 
     def __post_init__(self) -> None:
         given: object = self.exchange
@@ -252,8 +266,7 @@ class Route:
     queue: Queue | None = None
 
 
-_DESTINATION_OPTIONS: Final = ("queue", "exchange")
-"""Options that override the task's route. A `routing_key` by itself doesn't."""
+DESTINATION_OPTIONS: Final = ("queue", "exchange", "routing_key")
 Router = Callable[..., "Mapping[str, Any] | str | None"]
 
 
@@ -280,8 +293,10 @@ def _with_types(queue: Queue, queue_type: str | None, exchange_type: str | None 
 class Routes:
     """An app's queues, and the rules that route tasks to them."""
 
-    def __init__(self, conf: Configuration) -> None:
+    def __init__(self, conf: Configuration, *, as_celery: bool | None = None) -> None:
         self._conf = conf
+        self.as_celery = runs_as_celery() if as_celery is None else as_celery
+        """Whether Celery's rules apply where those of `leveret.tasks` differ."""
         self.default = self._make_queue(
             conf.task_default_queue,
             exchange=_exchange_name(conf.task_default_exchange),
@@ -290,6 +305,8 @@ class Routes:
         )
         if not conf.task_queues:
             self.default = _with_types(self.default, conf.task_default_queue_type)
+        elif self.as_celery:
+            self.default = self._make_missing_queue(self.default.name)
         else:
             self.default = _with_types(self.default, conf.task_create_missing_queue_type)
         configured = self._parse_queues(conf.task_queues)
@@ -316,13 +333,18 @@ class Routes:
                         f"task_queues: {name!r} must be a dictionary, such as {{'exchange': "
                         f"'media', 'routing_key': 'image.#'}}, not {options!r}"
                     )
-                yield self._make_queue(
+                queue = self._make_queue(
                     name,
                     exchange=_exchange_name(options.get("exchange")),
                     exchange_type=options.get("exchange_type"),
                     routing_key=options.get("routing_key") or options.get("binding_key"),
                     arguments=options.get("queue_arguments"),
                 )
+                if self.as_celery:  # an earlier release may have declared it without its options
+                    full = Queue.from_dict(name, **{**options, "routing_key": queue.routing_key})
+                    full = self._with_defaults(full)
+                    queue = queue if full == queue else replace(full, fallback=queue)
+                yield queue
             return
         for one in setting:
             yield self._make_queue(one) if isinstance(one, str) else self._with_defaults(one)
@@ -384,19 +406,23 @@ class Routes:
             QueueNotFound: the queue isn't configured, and `task_create_missing_queues` is off.
         """
         if not isinstance(name, str):
-            return self._with_defaults(name)
+            is_known = name is self.default or name is self.queues.get(name.alias or name.name)
+            return name if is_known else self._with_defaults(name)
         found = self.queues.get(name)
         if found is None:
             if not self._conf.task_create_missing_queues:
                 raise QueueNotFound(
                     f"queue {name!r} is not in task_queues, and task_create_missing_queues is off"
                 )
-            found = self.queues[name] = _with_types(
-                self._make_queue(name),
-                self._conf.task_create_missing_queue_type,
-                self._conf.task_create_missing_queue_exchange_type,
-            )
+            found = self.queues[name] = self._make_missing_queue(name)
         return found
+
+    def _make_missing_queue(self, name: str) -> Queue:
+        return _with_types(
+            self._make_queue(name),
+            self._conf.task_create_missing_queue_type,
+            self._conf.task_create_missing_queue_exchange_type,
+        )
 
     def options(
         self,
@@ -407,36 +433,56 @@ class Routes:
         *,
         task: object = None,
     ) -> dict[str, Any]:
-        """Merge a call's options with those of the first matching route.
+        """Merge the options of a call and its task with those of the first matching route.
 
-        The call's own options take precedence.
+        The given options take precedence.
         """
         given = dict(given)  # a router may change them
-        if not self._routers or any(given.get(key) is not None for key in _DESTINATION_OPTIONS):
+        if (queue := given.pop("queue", None)) not in (None, ""):
+            is_expanded = self.as_celery and self._routers and isinstance(queue, str)
+            given["queue"] = self.queue(queue) if is_expanded else queue
+        route = self.find(name, args, kwargs, given, task=task) if self._routers else None
+        if not route:
+            if self.as_celery and given.get("exchange"):
+                given.setdefault("queue", self.default)
             return given
+        if not self.as_celery and (queue or given.get("exchange") is not None):
+            route = {key: one for key, one in route.items() if key not in DESTINATION_OPTIONS}
+        return route | {key: value for key, value in given.items() if value is not None}
+
+    def find(
+        self, name: str, args: object, kwargs: object, options: dict[str, Any], *, task: object
+    ) -> dict[str, Any]:
+        """Return the options of the first matching route, which are empty if there is none."""
         for router in self._routers:
-            found = router(name, args, kwargs, given, task=task)
+            found = router(name, args, kwargs, options, task=task)
             if found:
                 if not isinstance(found, str | Mapping):
                     raise ImproperlyConfigured(
                         f"task_routes: the route for {name!r} must be a queue's name or a "
                         f"dictionary such as {{'queue': 'feeds'}}, not {found!r}"
                     )
-                route = {"queue": found} if isinstance(found, str) else dict(found)
-                route.update({key: value for key, value in given.items() if value is not None})
-                return route
-        return given
+                return {"queue": found} if isinstance(found, str) else dict(found)
+            if found is not None and self.as_celery:
+                break
+        return {}
 
     def route(self, options: Mapping[str, Any]) -> Route:
         """Return the exchange and routing key for a call with these options."""
-        requested_queue = options.get("queue")
+        requested_queue = options.get("queue") or None
         exchange = options.get("exchange")
         routing_key = options.get("routing_key")
         if requested_queue is None and exchange is not None:
             return Route(getattr(exchange, "name", exchange), routing_key or "")
         queue = self.default if requested_queue is None else self.queue(requested_queue)
         assert queue.exchange is not None, "every queue has been given an exchange"
-        if queue.exchange.type == "direct" and exchange is None:
+        exchange_type, is_addressed = queue.exchange.type, exchange is not None
+        if self.as_celery:
+            if not _exchange_name(getattr(requested_queue, "exchange", queue.exchange)):
+                exchange_type = "direct"  # only `task_queues` get the default exchange
+            exchange_type = options.get("exchange_type") or exchange_type
+            is_addressed = exchange is not None and bool(routing_key)
+        if exchange_type == "direct" and not is_addressed:
             return Route("", queue.name, queue)
         target = getattr(exchange, "name", exchange) or queue.exchange.name
         return Route(target, routing_key or queue.routing_key, queue)
@@ -502,10 +548,10 @@ def router_by_task_name(routes: Iterable[tuple[Any, Any]]) -> Router:
     for pattern, target in routes:
         if isinstance(pattern, re.Pattern):
             patterns.append((pattern, target))
-        elif any(sign in pattern for sign in "*?["):
-            patterns.append((re.compile(fnmatch.translate(pattern)), target))
         else:
             exact[pattern] = target
+            if any(sign in pattern for sign in "*?["):
+                patterns.append((re.compile(fnmatch.translate(pattern)), target))
 
     def route(name: str, *_: object, **__: object) -> Any:
         if name in exact:

@@ -378,7 +378,7 @@ class Signature(dict[str, Any]):
         **options: Any,
     ) -> Any:
         """Send the call, with further arguments and options. Options that are None are ignored."""
-        del route_name  # Celery's: routes go by the task's name
+        del route_name  # Celery's signatures ignore it, too
         options = {name: value for name, value in options.items() if value is not None}
         registered_task = self.app.tasks.find(self.task)
         if registered_task is not None and registered_task.calls_itself:

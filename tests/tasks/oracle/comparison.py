@@ -28,6 +28,7 @@ class Comparison:
 
     generate: returns a case.
     observe: takes a library's module name and a case, and returns its decision by aspect.
+        If the aspect "error" differs, the others are not compared.
     intended: maps the first cell of a row of "What differs" to a test for that difference.
     """
 
@@ -45,9 +46,10 @@ class Comparison:
         # Each library gets a new case, because it may change what it is given.
         celery, ours = (self.observe(one, self.generate(Random(seed))) for one in (CELERY, LEVERET))
         case = self.generate(Random(seed))
+        has_failed = celery.get("error") != ours.get("error")
         return [
             Difference(seed, aspect, celery.get(aspect), ours.get(aspect), case)
-            for aspect in sorted({*celery, *ours})
+            for aspect in (["error"] if has_failed else sorted({*celery, *ours}))
             if celery.get(aspect) != ours.get(aspect)
         ]
 

@@ -8,7 +8,12 @@ from tests.tasks.oracle.comparison import Comparison, listed_rows
 
 pytest.importorskip("celery", reason="celery is not installed: pip install celery")
 
-SEEDS = {}
+SEEDS = {
+    "arguments": (60, 5_000),
+    "messages": (80, 10_000),
+    "retries": (50, 5_000),
+    "stored_states": (12, 500),
+}
 """For each module with a `COMPARISON`: the number of cases in `make test`, and in `make soak`."""
 
 

@@ -37,12 +37,14 @@ from leveret.tasks.bootsteps import Step
 from leveret.tasks.calls import Producer
 from leveret.tasks.calls.dynamic_schedule import DynamicSchedule
 from leveret.tasks.calls.message_builder import prepare_message
+from leveret.tasks.config.annotations import find_annotations
 from leveret.tasks.config.configuration import Configuration, config_module_from_env, import_by_name
+from leveret.tasks.config.settings import runs_as_celery
 from leveret.tasks.config.timezones import app_timezone
 from leveret.tasks.control import Control
 from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.events import Events
-from leveret.tasks.exceptions import ImproperlyConfigured, NotRegistered
+from leveret.tasks.exceptions import NotRegistered
 from leveret.tasks.execution import eager
 from leveret.tasks.execution.builtin_tasks import BUILTIN_TASKS
 from leveret.tasks.kombu.connection import Connection
@@ -55,7 +57,7 @@ from leveret.tasks.runtime.current import (
 )
 from leveret.tasks.runtime.lifespan import Hook, Lifespan, require_async
 from leveret.tasks.signals import Once
-from leveret.tasks.signature import Signature, as_list, register_stamper
+from leveret.tasks.signature import Signature, register_stamper
 from leveret.tasks.stamps import stamp
 from leveret.tasks.support import discovery
 from leveret.tasks.support.keyword_aliases import keyword_aliases
@@ -710,20 +712,9 @@ class App(Producer):
 
     def _apply_annotations(self, task: Task[..., Any, Any]) -> None:
         """Apply `task_annotations` to a task. A key such as `@run` decorates that method."""
-        for given in as_list(self.conf.task_annotations):
-            one = import_by_name(given)() if isinstance(given, str) and "." in given else given
-            if isinstance(one, Mapping):
-                annotations = {**(one.get("*") or {}), **(one.get(task.name) or {})}
-            elif hasattr(one, "annotate") or hasattr(one, "annotate_any"):
-                for_all: Any = getattr(one, "annotate_any", dict)()
-                for_task = one.annotate(task) if hasattr(one, "annotate") else None
-                annotations = {**(for_all or {}), **(for_task or {})}
-            else:
-                raise ImproperlyConfigured(
-                    "task_annotations must be a dictionary with task names as keys, such as "
-                    f"{{'proj.add': {{'rate_limit': '10/m'}}}}, not {one!r}"
-                )
-            for option, value in annotations.items():
+        setting = self.conf.task_annotations
+        for options in find_annotations(setting, task, as_celery=runs_as_celery()):
+            for option, value in options.items():
                 name = option.removeprefix("@")
                 if name == option:
                     task.set_option(name, value)

@@ -19,7 +19,7 @@ from leveret.task_protocol import clock
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.routing import Exchange, Queue
+from leveret.tasks.routing import Exchange, Queue, Routes
 from leveret.tasks.signals import after_task_publish, before_task_publish
 from leveret.tasks.signature import Signature, SignatureApp, as_list
 from leveret.tasks.utils.time import utcoffset
@@ -45,6 +45,13 @@ _COPIED_OPTIONS: Final = frozenset(
     }
 )
 """The options that are copied to the request attribute of the same name."""
+_SETTING_BY_OPTION: Final = {
+    "priority": "task_default_priority",
+    "serializer": "task_serializer",
+    "soft_time_limit": "task_soft_time_limit",
+    "time_limit": "task_time_limit",
+}
+"""The settings that Celery copies to each task, so that they take precedence over its route."""
 _get_task_options: Final = attrgetter(*TASK_ATTRIBUTE_OPTIONS)
 _EVENT_HEADERS: Final = ("root_id", "parent_id", "retries", "eta", "expires")
 """The headers that are copied from a task's message into its `task-sent` event."""
@@ -81,23 +88,16 @@ def build_message(
     """
     conf, registered_task = app.conf, app.tasks.find(task.task)
     args, kwargs = task.args, task.kwargs
-    options = app.routes.options(task.task, args, kwargs, task.options, task=registered_task)
-    if registered_task is not None:
-        for name, value in zip(
-            TASK_ATTRIBUTE_OPTIONS, _get_task_options(registered_task), strict=True
-        ):
-            if value is not None and options.get(name) is None:
-                options[name] = value
-        if options.get("shadow") is None:
-            options["shadow"] = registered_task.shadow_name(args, kwargs, options)
-    options = validate_options(options)
+    routes = app.routes
+    options = _merge_options(app, task, registered_task, routes)
     mode = options.get("delivery_mode") or parse_delivery_mode(conf.task_default_delivery_mode)
     now = clock.now()
     request = Request(task.task, options["task_id"], args, kwargs)
     request.origin = _origin_name(os.getpid())
     request.ignore_result = bool(options.get("ignore_result"))
     request.reply_to = options.get("reply_to")
-    request.priority = options.get("priority", int(conf.task_default_priority or 0))
+    default_priority = 0 if routes.as_celery else int(conf.task_default_priority or 0)
+    request.priority = options.get("priority", default_priority)
     request.chain = [dict(one) for one in chain] if chain else None
     extra_properties: dict[str, Any] | None = None
     if not _COMMON_OPTIONS.issuperset(options):
@@ -110,7 +110,7 @@ def build_message(
         or registered_task.cluster_rate_limit
     ):
         request.headers.update(group_headers(registered_task, request))
-    route = app.routes.route(options)
+    route = routes.route(options)
     properties, body = message.encode(
         request,
         serializer=options.get("serializer") or conf.task_serializer,
@@ -127,15 +127,39 @@ def build_message(
     )
 
 
+def _merge_options(app: SignatureApp, call: Signature, task: Any, routes: Routes) -> dict[str, Any]:
+    """Return the valid options of a call: its own, or else its task's, or else its route's."""
+    options, args, kwargs = dict(call.options), call.args, call.kwargs
+    if task is not None:
+        for name, value in zip(TASK_ATTRIBUTE_OPTIONS, _get_task_options(task), strict=True):
+            if routes.as_celery:  # a call's None counts, and routers see every option
+                setting = _SETTING_BY_OPTION.get(name) if value is None else None
+                options.setdefault(name, getattr(app.conf, setting) if setting else value)
+            elif value is not None and options.get(name) is None:
+                options[name] = value
+    route_name = (routes.as_celery and options.get("route_name")) or call.task
+    options = routes.options(route_name, args, kwargs, options, task=task)
+    if task is not None and not options.get("shadow"):
+        options["shadow"] = task.shadow_name(args, kwargs, options)
+    if "parent_priority" in options and options.get("priority") is None:
+        options["priority"] = options["parent_priority"]
+    options = validate_options(options)
+    hard, soft = options.get("time_limit"), options.get("soft_time_limit")
+    if routes.as_celery:  # Celery checks only the task's own limits
+        hard, soft = (None, None) if task is None else (task.time_limit, task.soft_time_limit)
+    if hard and soft and float(soft) > float(hard):
+        raise ValueError("soft_time_limit must be less than or equal to time_limit")
+    return options
+
+
 def _apply_uncommon_options(request: Request, options: Mapping[str, Any], now: datetime) -> None:
     """Copy the less common options, such as time limits, ETA and callbacks, into `request`."""
-    hard, soft = request.timelimit = options.get("time_limit"), options.get("soft_time_limit")
-    if hard is not None and soft is not None and soft > hard:
-        raise ValueError("soft_time_limit must be less than or equal to time_limit")
+    request.timelimit = options.get("time_limit"), options.get("soft_time_limit")
     countdown = options.get("countdown")
-    due = ("eta", options.get("eta")) if countdown is None else ("countdown", countdown)
+    due = ("countdown", countdown) if countdown else ("eta", options.get("eta") or None)
     request.eta = message.parse_time_option(*due, now)
     request.expires = message.parse_time_option("expires", options.get("expires"), now)
+    request.origin = str(options.get("origin") or request.origin)
     request.group = options.get("group_id")
     request.callbacks = as_list(options.get("link")) or None
     request.errbacks = as_list(options.get("link_error")) or None

@@ -38,12 +38,16 @@ from leveret.tasks.result import AnyResult, GroupResult
 from leveret.tasks.routing import Queue
 from leveret.tasks.signature import Signature, SignatureApp, as_list, to_signatures
 
+from .options import TASK_ATTRIBUTE_OPTIONS
+
 T = TypeVar("T")
 Resumable: TypeAlias = Generator[None, None, T]
 """A computation written as a generator. It yields between steps, so that processing a huge
 signature doesn't block the event loop."""
 
 ACCUMULATE_TASK: Final = "celery.accumulate"
+_CHORD_BODY_OPTIONS: Final = frozenset({*TASK_ATTRIBUTE_OPTIONS, "headers"})
+"""The options of a chord that Celery gives to its body as well as to its header."""
 capturing_batch: Final[ContextVar[OutgoingBatch | None]] = ContextVar("gathering", default=None)
 """While set, calls are added to this batch instead of being sent.
 
@@ -120,7 +124,7 @@ def freeze_incrementally(
 def freeze_single_task(task: Signature, app: SignatureApp) -> AnyResult:
     """Assign an ID to the signature of a single task, and return its result object."""
     options, registered_task = task.options, app.tasks.find(task.task)
-    if "task_id" not in options:
+    if not options.get("task_id"):
         options["task_id"] = new_id()
     result = app.AsyncResult(options["task_id"])
     result._task = registered_task
@@ -329,6 +333,8 @@ def plan_chord(
     members, body = list(flatten_group(task.tasks)), task.body
     for_last, others = split_options(options, LAST_STEP_OPTIONS)
     for_all, for_first = split_options(others, EVERY_STEP_OPTIONS)
+    if app.routes.as_celery:
+        add_options(body, split_options(for_first, _CHORD_BODY_OPTIONS)[0])
     if next_steps:
         body = body | _remaining_chain(next_steps)
     add_options(body, {**for_last, **for_all})

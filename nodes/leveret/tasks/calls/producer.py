@@ -24,7 +24,7 @@ from leveret.tasks.signature import Signature, SignatureApp, signature
 
 from . import lazy_chord, unique
 from .message_builder import add_sent_events, after_publish_notifier, prepare_message
-from .options import reject_misspelled, validate_options
+from .options import TASK_ATTRIBUTE_OPTIONS, reject_misspelled, validate_options
 from .planner import (
     Resumable,
     capturing_batch,
@@ -139,6 +139,8 @@ class Producer(SignatureApp):
         batch = OutgoingBatch() if outer_batch is None else outer_batch
         if not task.is_through:  # otherwise the signature is already a private copy
             task = deepcopy(task.group() if isinstance(task, chunks) else task)
+        elif self.routes.as_celery:  # None switches off the task's own option
+            task.options.update(dict.fromkeys(options.keys() & TASK_ATTRIBUTE_OPTIONS))
         task.options.update({**validate_options(reject_misspelled(options)), **task.stamps})
         # A worker's child needs no connection for a follow-up, which has its address already.
         has_address = outer_batch is not None and task.is_through and "reply_to" in task.options
@@ -174,7 +176,9 @@ class Producer(SignatureApp):
     def _inherited_options(self, parent: Request, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return the options that a child task inherits from its parent."""
         inherited = {"root_id": parent.root_id, "parent_id": parent.id}
-        if self.conf.task_inherit_parent_priority:
+        if self.conf.task_inherit_parent_priority and self.routes.as_celery:
+            inherited["parent_priority"] = parent.priority  # the task's and its route's come first
+        elif self.conf.task_inherit_parent_priority:
             inherited["priority"] = options.get("priority", parent.priority)
         return inherited
 

@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from leveret.task_protocol import clock
+from leveret.tasks.protocol.message import delay_ms
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -71,4 +72,4 @@ def refresh_delays(messages: Sequence[OutgoingMessage]) -> None:
         headers = outgoing.properties.headers or {}
         if "x-delay" in headers and headers.get("eta"):
             remaining = datetime.fromisoformat(str(headers["eta"])) - now
-            headers["x-delay"] = max(int(remaining.total_seconds() * 1000), 0)
+            headers["x-delay"] = delay_ms(remaining)

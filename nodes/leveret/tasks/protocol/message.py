@@ -41,6 +41,8 @@ BRANCH_HEADER: Final = "x-retry-branch"
 no new branch. Like a custom header, it passes on to later retries."""
 FENCING_TOKEN_HEADER: Final = "x-fencing-token"  # noqa: S105 - not a secret
 
+_DELAY_MAX: Final = timedelta(days=3650)
+"""The broker refuses longer delays. A worker returns a task that arrives before its ETA."""
 _PROTOCOL_HEADERS: Final = frozenset(
     {
         "lang",
@@ -256,6 +258,9 @@ class Request:
         headers = self.__dict__.get("headers") or {}
         if name in _ATTRIBUTE_ALIASES:
             return getattr(self, _ATTRIBUTE_ALIASES[name])
+        if name in {"time_limit", "soft_time_limit"} and name not in headers:
+            hard, soft = self.timelimit or (None, None)
+            return hard if name == "time_limit" else soft
         if name.startswith("__") or name not in headers:
             raise AttributeError(f"the task's request has no attribute or header named {name!r}")
         return headers[name]
@@ -407,7 +412,7 @@ def encode(
     if compression:
         headers["compression"], body = serialization.compress(body, compression)
     if request.eta is not None and request.eta > now:
-        headers["x-delay"] = _ceil_ms(request.eta - now)
+        headers["x-delay"] = delay_ms(request.eta - now)
     properties = Properties(
         content_type=content_type,
         content_encoding=encoding,
@@ -580,9 +585,10 @@ def _parse_time_limits(decoded: object) -> tuple[float | None, float | None]:
     return None, None
 
 
-def _ceil_ms(span: timedelta) -> int:
+def delay_ms(span: timedelta) -> int:
+    """Return the `x-delay` for a task that is due after `span`."""
     # Round up, so that a task never runs before its ETA.
-    return -(-span // timedelta(milliseconds=1))
+    return max(-(-min(span, _DELAY_MAX) // timedelta(milliseconds=1)), 0)
 
 
 _HEADER_PARSERS: Final[dict[str, tuple[str, Callable[[Any], Any] | None]]] = {

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from copy import deepcopy
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import cached_property, lru_cache, partial, wraps
 from random import Random
 from typing import Any, ClassVar, Final, Generic, ParamSpec, Protocol, TypeVar, cast
@@ -21,6 +21,7 @@ from leveret.client.typed_values import ValidationError
 from leveret.task_protocol import clock
 from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import signals, states
+from leveret.tasks.config.settings import runs_as_celery
 from leveret.tasks.exceptions import (
     MaxRetriesExceededError,
     OperationalError,
@@ -30,7 +31,7 @@ from leveret.tasks.exceptions import (
     WorkerLostError,
 )
 from leveret.tasks.protocol import message
-from leveret.tasks.protocol.message import CustomEvent, parse_time_option, to_utc
+from leveret.tasks.protocol.message import CustomEvent, parse_time_option
 from leveret.tasks.protocol.tagged import untag
 from leveret.tasks.support.introspection import signature_of
 
@@ -41,6 +42,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
+_DOUBLINGS_MAX: Final = 100
+"""Enough to reach any `retry_backoff_max`, and too few to overflow a float."""
 _rng = Random()  # noqa: S311 - for the jitter of retries
 
 
@@ -125,6 +128,7 @@ class RunnableTask(Generic[P, R, T]):
     """Whether the arguments and the result are converted to their annotated types.
 
     None converts models, dataclasses, structs and enums. True also checks all other annotations.
+    Under Celery's name, None leaves plain data as it is.
     """
     pydantic: bool = False
     """Validate arguments that are annotated with a model, and serialize a returned model.
@@ -200,7 +204,9 @@ class RunnableTask(Generic[P, R, T]):
         if self.pydantic:  # validators see a context only if they get plain data
             has_context = getattr(self, "pydantic_context", None)
             return None if has_context else TypeConverter(self.run, only_sent_types=True)
-        return TypeConverter(self.run, strict=bool(self.convert_values))
+        if self.convert_values:
+            return TypeConverter(self.run, strict=True)
+        return TypeConverter(self.run, only_sent_types=runs_as_celery())
 
     def _convert_arguments(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
@@ -239,7 +245,7 @@ class RunnableTask(Generic[P, R, T]):
 
     def _convert_result(self, value: object, on_misfit: MisfitHandler | None = None) -> Any:
         """Return a stored result as its annotated type."""
-        converter = self._type_converter
+        converter = None if self.pydantic else self._type_converter
         return untag(value)[0] if converter is None else converter.result(value, on_misfit)
 
     @property
@@ -404,23 +410,33 @@ class RunnableTask(Generic[P, R, T]):
                 "worker",
                 exc,
             )
-        if limit is not None and request.retries >= limit:
-            if exc is not None:
-                raise exc
-            raise self.MaxRetriesExceededError(
-                f"Can't retry {self.name}[{request.id}] args:{request.argsrepr or request.args} "
-                f"kwargs:{request.kwargsrepr or request.kwargs}: "
-                f"the limit of {limit} retries is reached",
-                task_args=request.args,
-                task_kwargs=request.kwargs,
-            )
+        if limit is not None and request.retries + 1 > limit:
+            if exc is None:
+                exc = self.MaxRetriesExceededError(
+                    f"Can't retry {self.name}[{request.id}] "
+                    f"args:{request.argsrepr or request.args} "
+                    f"kwargs:{request.kwargsrepr or request.kwargs}: "
+                    f"the limit of {limit} retries is reached",
+                    task_args=request.args if args is None else args,
+                    task_kwargs=request.kwargs if kwargs is None else kwargs,
+                )
+            if max_retries is not None and isinstance(exc, Exception) and runs_as_celery():
+                request.final_error = exc  # this limit also applies to `autoretry_for`
+            raise exc
         now = clock.now()
-        when: float | datetime
-        if eta is not None:
-            when, due = eta, to_utc(eta)
-        else:
-            when = self.default_retry_delay if countdown is None else countdown
-            due = now + timedelta(seconds=when)
+        if not eta and countdown is None:
+            countdown = self.default_retry_delay
+        when = eta or countdown
+        due = parse_time_option(
+            "the delay of a retry", (runs_as_celery() and countdown) or when or 0, now
+        )
+        if (args is None) != (kwargs is None):
+            args, kwargs = _replace_arguments(self.run, request, args, kwargs)
+        for name in options.keys() & {"link", "link_error"}:
+            if isinstance(options[name], Mapping):
+                options[name] = [options[name]]
+        if "headers" in options:
+            options["headers"] = options["headers"] or {}
         changed = _REQUEST_ATTRIBUTE_BY_OPTION.keys() & options.keys()
         retry_request = request.copy(
             **{_REQUEST_ATTRIBUTE_BY_OPTION[name]: options[name] for name in changed},
@@ -445,7 +461,7 @@ class RunnableTask(Generic[P, R, T]):
             options.get("time_limit", hard),
             options.get("soft_time_limit", soft),
         )
-        if options.get("expires") is not None:
+        if options.get("expires") is not None or ("expires" in options and runs_as_celery()):
             retry_request.expires = parse_time_option("expires", options["expires"], now)
         retry_error = Retry(exc=exc, when=when, is_eager=request.is_eager, sig=retry_request)
         retry_error.options = options
@@ -497,8 +513,12 @@ class RunnableTask(Generic[P, R, T]):
         """Return the delay in seconds before the next automatic retry."""
         if not self.retry_backoff:
             return self.default_retry_delay
-        factor = 1.0 if self.retry_backoff is True else float(self.retry_backoff)
-        limit = min(factor * 2.0**retries, self.retry_backoff_max)
+        factor, maximum = float(self.retry_backoff), float(self.retry_backoff_max)
+        if runs_as_celery():  # Celery counts whole seconds
+            factor = max(factor // 1, 1.0)
+        limit = max(min(factor * 2.0 ** min(retries, _DOUBLINGS_MAX), maximum), 0.0)
+        if runs_as_celery():
+            limit //= 1
         return float(_rng.randrange(int(limit) + 1)) if self.retry_jitter else limit
 
     def update_state(
@@ -558,6 +578,28 @@ class RunnableTask(Generic[P, R, T]):
         """Called when the task has ended, whatever its outcome."""
 
 
+def _replace_arguments(
+    function: Callable[..., Any],
+    request: message.Request,
+    args: Sequence[Any] | None,
+    kwargs: Mapping[str, Any] | None,
+) -> tuple[Sequence[Any] | None, Mapping[str, Any] | None]:
+    """Let a retry pass by name what the call has passed by position, or the other way round."""
+    values = list(request.args if args is None else args)
+    keywords = dict(request.kwargs if kwargs is None else kwargs)
+    parameters = list(signature_of(function).parameters.values())[: len(values)]
+    repeated = {
+        index: keywords.pop(one.name)
+        for index, one in enumerate(parameters)
+        if one.kind is one.POSITIONAL_OR_KEYWORD and one.name in keywords
+    }
+    if not repeated:
+        return args, kwargs
+    if args is None:
+        values = [repeated.get(index, value) for index, value in enumerate(values)]
+    return values, keywords
+
+
 def _repr_for_retry(shown: str, old: object, new: object) -> str:
     """Keep the caller's text, which may hide a secret, unless it only shows replaced arguments."""
     return "" if new is not None and shown == truncated_repr(old) else shown
@@ -571,6 +613,7 @@ def _snapshot(value: object) -> object:
 
 _REQUEST_ATTRIBUTE_BY_OPTION: Final = {
     "headers": "headers",
+    "ignore_result": "ignore_result",
     "link": "callbacks",
     "link_error": "errbacks",
     "priority": "priority",

@@ -31,7 +31,7 @@ class TypeConverter:
     """Converts plain data for one function's parameters and return value.
 
     strict: check every annotation, even `int`.
-    only_sent_types: restore the arguments that were sent as typed values, and convert nothing else.
+    only_sent_types: restore what was sent as a typed value, and leave plain data as it is.
     """
 
     def __init__(
@@ -44,8 +44,7 @@ class TypeConverter:
             with suppress(Exception):  # an annotation may be any object
                 if strict or _needs_conversion(annotation):
                     self._converters[name] = _converter(annotation, strict=strict)
-        result_converter = self._converters.pop("return", None)
-        self._result_converter = None if only_sent_types else result_converter
+        self._result_converter = self._converters.pop("return", None)
         self.converts_arguments = bool(self._converters)
         parameters = signature_of(function).parameters if self._converters else {}
         names = {one.kind: name for name, one in parameters.items()}
@@ -102,8 +101,10 @@ class TypeConverter:
             ValueChanged: the function has returned a typed value that can't be restored.
         """
         value, tag = untag(value)
+        if self._result_converter is None or (tag is None and self._only_sent_types):
+            return value
         try:
-            return value if self._result_converter is None else self._result_converter(value, tag)
+            return self._result_converter(value, tag)
         except ValidationError as error:
             if isinstance(error, ValueChanged) and not isinstance(error, InvalidInstance):
                 raise

@@ -11,6 +11,7 @@ import trio
 
 from leveret.client import ChannelClosed
 from leveret.tasks.bootsteps import Blueprint, ConsumerStep, Delivery
+from leveret.tasks.compat.moved_tasks import warn_of_moved_tasks
 from leveret.tasks.compat.worker_internals import check_worker_internals
 from leveret.tasks.endpoint.async_transport import declare_bound_queue
 from leveret.tasks.endpoint.failed_messages import give_up
@@ -37,6 +38,7 @@ class BootstepRunner:
     def __init__(self, app: App, worker: object, options: Mapping[str, object]) -> None:
         self._app = app
         check_worker_internals(app)
+        warn_of_moved_tasks(app)
         self._worker = worker
         self._options = options
         self._blueprints: list[Blueprint] = []

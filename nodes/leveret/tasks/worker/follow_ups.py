@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
@@ -40,6 +40,8 @@ if TYPE_CHECKING:
     from leveret.tasks.app import App
 
 log = logging.getLogger("leveret.tasks.worker")
+
+_DEATH_HEADERS: Final = ("x-death", "x-first-death-", "x-last-death-")
 
 
 def need_context(app: App, request: Request, outcome: TaskOutcome) -> bool:
@@ -85,6 +87,11 @@ def _lineage(request: Request) -> dict[str, Any]:
     return {"root_id": request.root_id, "parent_id": request.id}
 
 
+def _inherited_priority(app: App, request: Request, option: str) -> dict[str, Any]:
+    is_inherited = app.conf.task_inherit_parent_priority and app.routes.as_celery
+    return {option: request.priority} if is_inherited and request.priority else {}
+
+
 # After a success
 
 
@@ -108,9 +115,8 @@ def build_chord_body(
     """Return the body of the chord that the task has completed."""
     values = header.values(lambda part: decode_part(app, part))
     with _new_batch() as batch:
-        plan_messages(
-            batch, signature(request.chord, app=app), app, (values,), {}, _lineage(request)
-        )
+        inherited = {**_lineage(request), **_inherited_priority(app, request, "parent_priority")}
+        plan_messages(batch, signature(request.chord, app=app), app, (values,), {}, inherited)
     return batch
 
 
@@ -124,6 +130,7 @@ def decode_part(app: App, part: Part) -> Any:
 def _add_successors(app: App, batch: OutgoingBatch, request: Request, value: object) -> None:
     """Add the callbacks, and the next task of the chain."""
     callback_results: list[Any] = []
+    inherited = {**_lineage(request), **_inherited_priority(app, request, "priority")}
     callbacks, group_id = request.callbacks or (), new_id()
     for index, callback in enumerate(callbacks):
         linked = signature(callback, app=app)
@@ -132,7 +139,7 @@ def _add_successors(app: App, batch: OutgoingBatch, request: Request, value: obj
         # Celery calls several callbacks as one group.
         is_member = len(callbacks) > 1 and not isinstance(linked, group)
         position = {"group_id": group_id, "group_index": index} if is_member else {}
-        plan_messages(batch, linked, app, (value,), {}, {**_lineage(request), **position})
+        plan_messages(batch, linked, app, (value,), {}, {**inherited, **position})
     request.children += (
         [((group_id, None), callback_results)] if len(callback_results) > 1 else callback_results
     )
@@ -140,7 +147,7 @@ def _add_successors(app: App, batch: OutgoingBatch, request: Request, value: obj
         *rest, next_step = request.chain
         step = signature(next_step, app=app)
         request.children += first_result_tuples(step)
-        plan_messages(batch, step, app, (value,), {}, _lineage(request), rest)
+        plan_messages(batch, step, app, (value,), {}, inherited, rest)
 
 
 def _add_chord_parts(app: App, batch: OutgoingBatch, request: Request, value: object) -> None:
@@ -230,10 +237,15 @@ def _add_retry(app: App, batch: OutgoingBatch, request: Request, retry: Retry) -
     eta, order_headers = retry_request.eta, retry_headers(request)
     if order_headers and eta is not None and retry_request.expires is not None:
         eta = min(eta, retry_request.expires)  # An expired retry must not hold up its key.
+    headers = retry_request.headers
+    if app.routes.as_celery:  # a broker may take the old history for a dead-letter cycle
+        headers = {
+            name: one for name, one in headers.items() if not name.startswith(_DEATH_HEADERS)
+        }
     retry_request = retry_request.copy(
         eta=eta,
         priority=retry.options.get("priority", retry_request.priority),
-        headers={**retry_request.headers, **order_headers},
+        headers={**headers, **order_headers},
     )
     # Publish directly to the queue, because an exchange might route it to others too.
     is_rerouted = retry.options.get("queue") or retry.options.get("exchange")
@@ -267,8 +279,8 @@ def _add_retry(app: App, batch: OutgoingBatch, request: Request, retry: Retry) -
     if not (captured.messages or app.has_own_send_task):
         properties, body = message.encode(
             retry_request,
-            serializer=task.serializer or app.conf.task_serializer,
-            compression=task.compression or app.conf.task_compression,
+            serializer=options.get("serializer") or task.serializer or app.conf.task_serializer,
+            compression=options.get("compression") or task.compression or app.conf.task_compression,
             now=clock.now(),
         )
         route = app.routes.route(options)
@@ -280,6 +292,7 @@ def _add_replacement(app: App, batch: OutgoingBatch, request: Request, sig: Any)
     """Add the signature that replaces the task. It inherits the callbacks, chain and chord."""
     options = {
         **_lineage(request),
+        **_inherited_priority(app, request, "parent_priority"),
         "link": request.callbacks,
         "link_error": request.errbacks,
         "chord": request.chord,

@@ -1,0 +1,42 @@
+"""Finds the options that the setting `task_annotations` gives a task."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from leveret.tasks.exceptions import ImproperlyConfigured
+
+from .configuration import import_by_name
+
+
+def find_annotations(setting: Any, task: Any, *, as_celery: bool) -> list[Mapping[str, Any]]:
+    """Return a task's annotations, in the order in which to apply them.
+
+    as_celery: take only the first match for the task, and then the first for all tasks.
+    """
+    if not setting:
+        return []
+    entries = setting if isinstance(setting, list | tuple) else [setting]
+    matches = [_match(one, task) for one in entries]
+    if as_celery:
+        kinds = zip(*matches, strict=True)
+        return [next((one for one in kind if one is not None), None) or {} for kind in kinds]
+    return [{**(for_all or {}), **(for_task or {})} for for_task, for_all in matches]
+
+
+def _match(entry: Any, task: Any) -> tuple[Any, Any]:
+    """Return an entry's annotations for this task, and for all tasks."""
+    if isinstance(entry, str) and ("." in entry or ":" in entry):
+        entry = import_by_name(entry)()
+    if isinstance(entry, Mapping):
+        return entry.get(task.name), entry.get("*")
+    if not (hasattr(entry, "annotate") or hasattr(entry, "annotate_any")):
+        raise ImproperlyConfigured(
+            "task_annotations must be a dictionary with task names as keys, such as "
+            f"{{'proj.add': {{'rate_limit': '10/m'}}}}, not {entry!r}"
+        )
+    return (
+        entry.annotate(task) if hasattr(entry, "annotate") else None,
+        entry.annotate_any() if hasattr(entry, "annotate_any") else None,
+    )
