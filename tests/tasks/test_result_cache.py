@@ -4,9 +4,11 @@ import pytest
 
 from leveret.client import Properties
 from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import App, states
 from leveret.tasks.endpoint import result_cache
+from leveret.tasks.endpoint.result_cache import state_message
 
 
 @pytest.fixture(autouse=True)
@@ -59,3 +61,9 @@ def test_a_result_that_cannot_be_read_is_skipped(leveret_blocking_broker, body, 
         channel.publish(body, "celery.results", properties=properties)
 
         assert states.PENDING == app.AsyncResult(id_).state
+
+
+def test_a_stored_state_has_the_task_id_as_its_key_despite_a_correlation_id():
+    sent = [state_message(TaskMeta("task"), to, "order", "json") for to in (RESULT_STREAM, "own")]
+
+    assert ["task", "order"] == [one.properties.correlation_id for one in sent]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from datetime import datetime, timedelta
 from importlib import import_module
+from itertools import zip_longest
 from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
@@ -241,7 +242,7 @@ def _describe(sent):
 
 def _pairs(one):
     """Return the values of the messages that differ."""
-    return [pair for pair in zip(one.celery, one.leveret, strict=True) if pair[0] != pair[1]]
+    return [pair for pair in zip_longest(one.celery or (), one.leveret or ()) if pair[0] != pair[1]]
 
 
 def _lacks_routing_key(one):

@@ -82,7 +82,11 @@ def _observe(library, case):
             raise self.retry(**case["retry"]) if case["ending"] == "retry" else KeyError(a + b)
 
         pay.apply_async((1,), {"b": 2}, **case["options"])
-        if error := side.run(side.sent.pop()):
+        try:
+            error = side.run(side.sent.pop())
+        except Exception as crash:  # noqa: BLE001 - compared
+            return {"error": f"{type(crash).__name__} in the worker of {library}"}
+        if error:
             return {"error": type(error).__name__}
         return messages.describe(one._replace(queue=None) for one in side.sent)
 

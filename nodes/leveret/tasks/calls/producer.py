@@ -175,7 +175,7 @@ class Producer(SignatureApp):
 
     def _inherited_options(self, parent: Request, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return the options that a child task inherits from its parent."""
-        inherited = {"root_id": parent.root_id, "parent_id": parent.id}
+        inherited: dict[str, Any] = {"root_id": parent.root_id, "parent_id": parent.id}
         if self.conf.task_inherit_parent_priority and self.routes.as_celery:
             inherited["parent_priority"] = parent.priority  # the task's and its route's come first
         elif self.conf.task_inherit_parent_priority:

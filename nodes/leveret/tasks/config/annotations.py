@@ -21,7 +21,7 @@ def find_annotations(setting: Any, task: Any, *, as_celery: bool) -> list[Mappin
     matches = [_match(one, task) for one in entries]
     if as_celery:
         kinds = zip(*matches, strict=True)
-        return [next((one for one in kind if one is not None), None) or {} for kind in kinds]
+        return [next((one for one in kind if one is not None), {}) for kind in kinds]
     return [{**(for_all or {}), **(for_task or {})} for for_task, for_all in matches]
 
 

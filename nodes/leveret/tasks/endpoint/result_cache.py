@@ -20,6 +20,7 @@ from weakref import WeakValueDictionary, finalize
 from leveret.client.blocking.futures import InterruptibleFuture
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id, process_tag
+from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import (
     RUNTIME_HEADER,
     TASK_NAME_HEADER,
@@ -102,7 +103,8 @@ def state_message(
     properties = state_properties(
         meta.task_id, meta.status, content_type, encoding, headers, finished_attempt
     )
-    properties.correlation_id = correlation_id
+    if reply_to != RESULT_STREAM:  # there it is the key, which must be the task's ID
+        properties.correlation_id = correlation_id
     return OutgoingMessage("", reply_to, properties, body)
 
 

@@ -501,9 +501,9 @@ class RunnableTask(Generic[P, R, T]):
         options = dict(self.retry_kwargs)
         if hasattr(self, "override_max_retries"):
             options["max_retries"] = self.override_max_retries
-        if self.retry_backoff:
-            options["countdown"] = self.backoff(self.request.retries)
         try:
+            if self.retry_backoff:
+                options["countdown"] = self.backoff(self.request.retries)
             self.retry(exc=error, **options)
         except BaseException as raised:  # noqa: BLE001 - a Retry, or the error after the last try
             return raised

@@ -249,7 +249,7 @@ def _add_retry(app: App, batch: OutgoingBatch, request: Request, retry: Retry) -
     )
     # Publish directly to the queue, because an exchange might route it to others too.
     is_rerouted = retry.options.get("queue") or retry.options.get("exchange")
-    options = (
+    options: Mapping[str, Any] = (
         retry.options if is_rerouted else {**retry.options, "exchange": "", "routing_key": queue}
     )
     # New arguments or headers lack the additions of an overridden `apply_async`.
