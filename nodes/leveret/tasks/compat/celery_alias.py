@@ -6,7 +6,6 @@ Modules and names that Leveret doesn't replace come from the installed Celery an
 from __future__ import annotations
 
 import importlib
-import logging
 import os
 import sys
 from collections.abc import Sequence
@@ -15,15 +14,14 @@ from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 from types import ModuleType
-from typing import Final
+from typing import Any, Final
 
 from leveret.tasks.config.settings import use_celery_defaults
 from leveret.tasks.execution.runner import ExceptionInfo
 
+from .early_imports import take_over
 from .installed import installed_attribute, installed_spec
 from .worker_internals import WORKER_MODULES, missing_internal
-
-log = logging.getLogger("leveret.tasks")
 
 AS_CELERY_ENV_VARIABLE: Final = "LEVERET_AS_CELERY"
 """The environment variable that passes the alias on to a worker's child processes."""
@@ -49,6 +47,24 @@ _SUBSTITUTES: Final = frozenset(
     }
 )
 """Modules of which we have a partial copy. It is used only if the original isn't installed."""
+_CORE_MODULES: Final = ("app.base", "app.task", "canvas", "exceptions", "result", "signals")
+"""Celery imports these modules itself, so other import hooks may be waiting for them."""
+
+
+class _AliasModule(ModuleType):
+    """One of our modules under Celery's name, by which other import hooks recognize it."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self)["__wrapped__"], name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name in {"__loader__", "__spec__"}:
+            super().__setattr__(name, value)
+        else:
+            setattr(self.__wrapped__, name, value)
+
+    def __dir__(self) -> list[str]:
+        return dir(self.__wrapped__)
 
 
 class _AliasFinder(MetaPathFinder, Loader):
@@ -56,11 +72,30 @@ class _AliasFinder(MetaPathFinder, Loader):
 
     def __init__(self, names: frozenset[str]) -> None:
         self.names = names
-        self._original_specs: dict[str, ModuleSpec | None] = {}
+        self._offered_specs: dict[str, ModuleSpec] = {}
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
+        if fullname in self._offered_specs:
+            return self._offered_specs[fullname]
+        spec = self._resolve(fullname)
+        if spec is None:
+            return None
+        # Tracers' hooks look a module up again, and wrap the loader in the spec that they get.
+        # Give them that chance, but let no finder replace our module.
+        self._offered_specs[fullname] = spec
+        try:
+            for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+                if finder is PathFinder:
+                    break
+                if hasattr(finder, "find_spec"):
+                    finder.find_spec(fullname, path, target)
+        finally:
+            del self._offered_specs[fullname]
+        return spec
+
+    def _resolve(self, fullname: str) -> ModuleSpec | None:
         top, _, rest = fullname.partition(".")
         if top not in self.names:
             return None
@@ -78,15 +113,14 @@ class _AliasFinder(MetaPathFinder, Loader):
         return spec
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        module = importlib.import_module(spec.loader_state)
-        self._original_specs[spec.name] = (
-            module.__spec__
-        )  # which the import system is about to replace
+        module = ModuleType(spec.name)
+        vars(module)["__wrapped__"] = importlib.import_module(spec.loader_state)
         return module
 
     def exec_module(self, module: ModuleType) -> None:
-        assert module.__spec__ is not None, "the import system has set it"
-        module.__spec__ = self._original_specs.pop(module.__spec__.name)
+        # Only other hooks see `module`. The import returns what is in `sys.modules`.
+        module.__class__ = _AliasModule
+        sys.modules[module.__name__] = module.__wrapped__
         # `from celery import states` finds a loaded submodule without calling this hook, so
         # complete all loaded modules now.
         for name, loaded in list(sys.modules.items()):
@@ -94,6 +128,9 @@ class _AliasFinder(MetaPathFinder, Loader):
                 alias = _alias_of(name)
                 if alias.partition(".")[0] in self.names:
                     _complete_from_installed(loaded, alias)
+        if module.__name__ == "celery":
+            for name in _CORE_MODULES:
+                importlib.import_module(f"celery.{name}")
 
 
 def _alias_of(name: str) -> str:
@@ -143,15 +180,13 @@ def install_as_celery(*, kombu: bool = True) -> None:
     sys.meta_path.insert(0, _AliasFinder(names))
     os.environ[AS_CELERY_ENV_VARIABLE] = ",".join(sorted(names))
     imported_names = [name for name in sys.modules if name.partition(".")[0] in {"celery", "kombu"}]
-    if any(
-        not str(sys.modules[name].__name__).startswith(_TASKS_PACKAGE) for name in imported_names
-    ):
-        log.warning(
-            "Celery was imported before install_as_celery(), so some modules will keep using "
-            "Celery instead of Leveret. Call install_as_celery() before any import of Celery"
-        )
-    for name in imported_names:
-        del sys.modules[name]
+    imported = {name: sys.modules.pop(name) for name in imported_names}
+    if originals := {
+        name: module
+        for name, module in imported.items()
+        if not str(module.__name__).startswith(_TASKS_PACKAGE)
+    }:
+        take_over(originals)
 
 
 def _alias_billiard() -> None:
@@ -163,6 +198,11 @@ def _alias_billiard() -> None:
     for module in ("billiard", "billiard.exceptions"):
         vars(importlib.import_module(module)).update({n: getattr(ours, n) for n in ours.__all__})
     ExceptionInfo.__bases__ = (importlib.import_module("billiard.einfo").ExceptionInfo,)
+
+
+def is_installed_as_celery() -> bool:
+    """Return whether this program or its parent process has called `install_as_celery`."""
+    return bool(os.environ.get(AS_CELERY_ENV_VARIABLE))
 
 
 def install_if_requested() -> None:
