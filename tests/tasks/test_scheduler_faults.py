@@ -57,8 +57,12 @@ async def schedule(app, *, task_status=trio.TASK_STATUS_IGNORED):
 
 
 async def test_a_scheduler_starts_though_another_consumer_has_taken_its_marker(
-    leveret_broker, autojump_clock, caplog
+    leveret_broker, autojump_clock, caplog, monkeypatch
 ):
+    monkeypatch.setattr(
+        "leveret.task_protocol.clock.now",
+        lambda: EPOCH + timedelta(seconds=autojump_clock.current_time()),
+    )
     async with (
         connect(leveret_broker.url) as connection,
         connection.channel() as channel,

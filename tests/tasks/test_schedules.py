@@ -11,6 +11,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
+from leveret.task_protocol import clock
 from leveret.tasks import App
 from leveret.tasks.beat import BeatLazyFunc, Scheduler
 from leveret.tasks.exceptions import ImproperlyConfigured
@@ -174,8 +175,7 @@ async def test_a_tick_is_sent_once_by_however_many_workers(leveret_broker, autoj
             await trio.sleep(30)
 
     assert 6 <= len(times) <= 8
-    # The first one is that before the start, which is made up for.
-    assert {10} == {round(b - a, -1) for a, b in pairwise(times[1:])}
+    assert {10} == {round(b - a, -1) for a, b in pairwise(times)}
     assert [] == [one for one in caplog.records if one.levelno >= logging.WARNING]
 
 
@@ -253,8 +253,8 @@ def test_a_clock_of_the_programs_own_tells_the_zone():
     def utcnow():  # datetime's own is deprecated, and programs have it still
         return datetime.now(UTC).replace(tzinfo=None)
 
-    for clock, hour in ((lambda: datetime.now(BERLIN), 6), (utcnow, 7)):
-        due = crontab(hour=7, minute=0, nowfun=clock).next_after(datetime(2030, 1, 1, tzinfo=UTC))
+    for nowfun, hour in ((lambda: datetime.now(BERLIN), 6), (utcnow, 7)):
+        due = crontab(hour=7, minute=0, nowfun=nowfun).next_after(datetime(2030, 1, 1, tzinfo=UTC))
         assert hour == due.hour
 
     with pytest.raises(ImproperlyConfigured, match="`nowfun` function returns a naive datetime"):
@@ -314,7 +314,7 @@ async def test_a_tick_that_was_missed_is_sent_at_the_next_start(leveret_broker, 
                 await trio.sleep(50)
         return ran.count("nightly"), ran.count("often")
 
-    assert (0, 3) == await run_from("2030-01-01T02:30:05+00:00")
+    assert (0, 2) == await run_from("2030-01-01T02:30:05+00:00")
     # Two nights later: the last one is made up for, once.
     assert (1, 3) == await run_from("2030-01-03T12:00:05+00:00")
     assert (0, 3) == await run_from("2030-01-03T14:00:05+00:00")
@@ -347,3 +347,46 @@ async def test_a_scheduler_of_the_programs_own_runs(leveret_broker, autojump_clo
 
     assert {"own", True} == set(ran)
     assert 2 <= kept[-1]["own"]
+
+
+async def runs_from(url, begin, timing, *, jump=timedelta()):
+    """Count the runs that a new scheduler sends in 20 s. Halfway, the clock jumps."""
+    app, runs = App("farm", set_as_current=False), []
+
+    @app.task(name="note", shared=False)
+    async def note():
+        runs.append(True)
+
+    app.conf.beat_schedule = {"it": {"task": "note", "schedule": timing}}
+    with patch.object(clock, "now", lambda: datetime.fromisoformat(f"2030-01-{begin}Z")):
+        async with worker(app, url, beat=True):
+            await trio.sleep(10)
+            with patch.object(clock, "now", lambda now=clock.now: now() + jump):
+                await trio.sleep(10)
+    return len(runs)
+
+
+async def test_a_run_from_before_the_first_start_is_not_sent_after_a_restart_either(
+    leveret_broker, autojump_clock
+):
+    starts = "01T03:00:05", "01T03:00:30", "02T03:00:05"
+
+    assert [0, 0, 1] == [await runs_from(leveret_broker.url, one, crontab(0, 3)) for one in starts]
+
+
+async def test_a_custom_schedule_gets_the_last_run_of_the_previous_scheduler(
+    leveret_broker, autojump_clock
+):
+    class Daily(schedule):
+        def is_due(self, last_run_at):
+            return self.now().date() > last_run_at.date(), 2
+
+    starts = "01T12:00", "02T12:00", "02T12:01", "02T23:59:50"
+
+    assert [0, 1, 0, 1] == [await runs_from(leveret_broker.url, one, Daily()) for one in starts]
+    with pytest.raises(ImproperlyConfigured, match="Define it in beat_schedule"):
+        to_wire(Daily(5))
+
+
+async def test_a_clock_that_is_set_forward_causes_no_burst_of_runs(leveret_broker, autojump_clock):
+    assert 4 == await runs_from(leveret_broker.url, "01T12:00:02", 5, jump=timedelta(minutes=10))

@@ -1,7 +1,8 @@
 """Schedules for periodic tasks: intervals, crontabs, solar events and custom schedules.
 
 A schedule defines absolute times instead of counting from the last run. So all schedulers compute
-the same ticks, and each tick can be identified by its time.
+the same ticks, and each tick can be identified by its time. The exception is a custom schedule with
+Celery's methods: the scheduler has to ask its `is_due`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from .config.crontab_fields import (
 from .exceptions import ImproperlyConfigured
 from .protocol.message import to_utc
 from .runtime.current import current_app
-from .utils.time import humanize_seconds
+from .utils.time import humanize_seconds, maybe_make_aware, remaining
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -51,6 +52,9 @@ EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _SEARCH_YEARS_MAX: Final = 9
 """The maximum number of years to search for a crontab's next run. February 29 recurs within eight
 years."""
+_SOLAR_SEARCH_STEP: Final = timedelta(hours=6)
+_CELERY_METHODS: Final = frozenset({"is_due", "now", "remaining_delta", "remaining_estimate"})
+"""A schedule that was written for Celery overrides some of these."""
 
 
 class schedstate(NamedTuple):  # noqa: N801 - Celery's name
@@ -73,6 +77,7 @@ class BaseSchedule:
         8
     """
 
+    nowfun: Callable[[], datetime] | None = None
     _app: App | None = None
     _zone: tzinfo | None = None
 
@@ -107,12 +112,14 @@ class BaseSchedule:
         return bool(self.app.conf.enable_utc)
 
     def now(self) -> datetime:
-        """Return the current time, with a time zone."""
-        return clock.now() if self.nowfun is None else to_utc(self.nowfun())
+        """Return the time of `nowfun`, or else the current time in the schedule's time zone."""
+        if self.nowfun is None:
+            return clock.now().astimezone(self.tz)
+        return self.maybe_make_aware(self.nowfun())
 
-    def maybe_make_aware(self, dt: datetime) -> datetime:
-        """Return `dt` as an aware datetime. A naive datetime is taken to be in UTC."""
-        return to_utc(dt).astimezone(self.tz) if dt.tzinfo is None else dt
+    def maybe_make_aware(self, dt: datetime, naive_as_utc: bool = True) -> datetime:  # noqa: FBT001, FBT002 - as in Celery
+        """Return `dt` as an aware datetime. By default, a naive datetime is taken to be in UTC."""
+        return maybe_make_aware(dt, self.tz, naive_as_utc)
 
     def to_local(self, dt: datetime) -> datetime:
         """Convert `dt` to this schedule's time zone."""
@@ -132,7 +139,7 @@ class BaseSchedule:
 
     def remaining_estimate(self, last_run_at: datetime) -> timedelta:
         """Return the time until the first run after `last_run_at`; negative if it was missed."""
-        return self.next_after(to_utc(last_run_at)) - self.now()
+        return self.next_after(to_utc(last_run_at)) - to_utc(self.now())
 
     def latest(self, since: datetime, now: datetime) -> datetime | None:
         """Return the last due time after `since` and up to `now`, or None."""
@@ -152,6 +159,16 @@ class BaseSchedule:
             span *= 2
 
 
+def has_fixed_times(found: BaseSchedule) -> bool:
+    """Return whether `next_after` decides when a schedule is due. Otherwise, `is_due` does."""
+    for owner in (found, *type(found).__mro__):
+        if "next_after" in vars(owner):
+            return owner is not BaseSchedule
+        if not _CELERY_METHODS.isdisjoint(vars(owner)):
+            break
+    return False
+
+
 class schedule(BaseSchedule):  # noqa: N801 - Celery's name
     """A fixed interval, in seconds or as a `timedelta`, aligned to the Unix epoch.
 
@@ -161,18 +178,21 @@ class schedule(BaseSchedule):  # noqa: N801 - Celery's name
     """
 
     relative = False
+    run_every = timedelta()
 
     def __init__(
         self,
-        run_every: float | timedelta,
+        run_every: float | timedelta | None = None,
         relative: bool = False,  # noqa: FBT001, FBT002 - as in Celery
         nowfun: Callable[[], datetime] | None = None,
         app: App | None = None,
     ) -> None:
         super().__init__(nowfun, app)
         self.relative = relative
+        if run_every is None and type(self) is not schedule:  # a subclass may need no interval
+            return
         self.run_every = (
-            run_every if isinstance(run_every, timedelta) else timedelta(seconds=run_every)
+            run_every if isinstance(run_every, timedelta) else timedelta(seconds=run_every or 0)
         )
         if self.run_every <= timedelta():
             raise ImproperlyConfigured(
@@ -194,11 +214,16 @@ class schedule(BaseSchedule):  # noqa: N801 - Celery's name
 
     def remaining_estimate(self, last_run_at: datetime) -> timedelta:
         # This method counts from the last run, as Celery's schedulers expect.
-        return to_utc(last_run_at) + self.run_every - self.now()
+        start = self.maybe_make_aware(last_run_at)
+        return remaining(start, self.run_every, self.maybe_make_aware(self.now()), self.relative)
 
     def is_due(self, last_run_at: datetime) -> schedstate:
         wait_s = self.remaining_estimate(last_run_at).total_seconds()
-        return schedstate(is_due=wait_s <= 0, next=wait_s if wait_s > 0 else self.seconds)
+        if wait_s > 0:
+            return schedstate(is_due=False, next=wait_s)
+        if self.relative:
+            wait_s = self.remaining_estimate(self.now()).total_seconds()
+        return schedstate(is_due=True, next=wait_s if wait_s > 0 else self.seconds)
 
     def __eq__(self, other: object) -> bool:
         return self.run_every == (other.run_every if isinstance(other, schedule) else other)
@@ -285,10 +310,18 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
         days = self._orig_day_of_month, self._orig_month_of_year, self._orig_day_of_week
         return self._orig_minute, self._orig_hour, *days
 
-    def remaining_delta(self, last_run_at: datetime) -> tuple[datetime, timedelta, datetime]:
-        """Return the last run, the time from it until the next run, and the current time."""
-        last_run_at = to_utc(last_run_at)
-        return last_run_at, self.next_after(last_run_at) - last_run_at, self.now()
+    def remaining_delta(
+        self, last_run_at: datetime, tz: object = None, ffwd: object = None
+    ) -> tuple[datetime, timedelta, datetime]:
+        """Return the last run, the time from it until the next run, and the current time.
+
+        tz, ffwd: have no effect. Subclasses that were written for Celery pass them on.
+        """
+        start = to_utc(last_run_at)
+        return self.to_local(start), self.next_after(start) - start, self.to_local(self.now())
+
+    def remaining_estimate(self, last_run_at: datetime, ffwd: object = None) -> timedelta:
+        return remaining(*self.remaining_delta(last_run_at))
 
     def is_due(self, last_run_at: datetime) -> schedstate:
         """Return whether a run is due, and when to check again.
@@ -301,8 +334,8 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
         )
         if not due_state.is_due or deadline_s is None:
             return due_state
-        since = self.now() - timedelta(seconds=deadline_s)
-        return due_state._replace(is_due=self.latest(since, self.now()) is not None)
+        since = to_utc(self.now()) - timedelta(seconds=deadline_s, microseconds=1)
+        return due_state._replace(is_due=self.remaining_estimate(since) <= timedelta())
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, crontab):
@@ -432,8 +465,11 @@ class solar(BaseSchedule):  # noqa: N801 - Celery's name
             horizon,
             0,
         )
-        for day in range(370):
-            observer.date = moment.astimezone(UTC).replace(tzinfo=None) + timedelta(days=day)
+        # The result varies slightly with the start of the search, so each event has a fixed start.
+        end = to_utc(moment) - (moment - EPOCH) % _SOLAR_SEARCH_STEP
+        while end < moment + timedelta(days=370):
+            observer.date = end.replace(tzinfo=None)
+            end += _SOLAR_SEARCH_STEP
             # Dawn and dusk use the sun's centre; sunrise and sunset use its edge.
             options = {"use_center": True} if "-" in horizon and ":" not in horizon else {}
             try:
@@ -441,7 +477,7 @@ class solar(BaseSchedule):  # noqa: N801 - Celery's name
             except ephem.CircumpolarError:
                 continue
             due: datetime = found.datetime().replace(tzinfo=UTC, microsecond=0)
-            if due > moment:
+            if moment < due < end:
                 return due
         raise ImproperlyConfigured(f"the schedule {self!r} will never be due")
 
@@ -495,6 +531,8 @@ def to_wire(written: BaseSchedule) -> dict[str, Any]:
         >>> to_wire(crontab(minute=30))
         {'crontab': ['30', '*', '*', '*', '*'], 'tz': None}
     """
+    if not has_fixed_times(written):
+        raise _custom_schedule_error(written)
     if isinstance(written, schedule):
         return {"every": written.run_every.total_seconds()}
     if isinstance(written, crontab):
@@ -511,7 +549,11 @@ def to_wire(written: BaseSchedule) -> dict[str, Any]:
         return {"crontab": fields, "tz": zone}
     if isinstance(written, solar):
         return {"solar": [written.event, written.lat, written.lon]}
-    raise ImproperlyConfigured(
+    raise _custom_schedule_error(written)
+
+
+def _custom_schedule_error(written: BaseSchedule) -> ImproperlyConfigured:
+    return ImproperlyConfigured(
         f"cannot add the schedule {written!r} at run time, because it is not an interval, a "
         "crontab or a solar schedule. Define it in beat_schedule instead"
     )

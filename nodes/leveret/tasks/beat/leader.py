@@ -44,13 +44,28 @@ from leveret.tasks.endpoint.async_transport import declare_bound_queue
 from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.protocol.message import to_utc
 from leveret.tasks.routing import Queue
-from leveret.tasks.schedules import BaseSchedule, as_schedule, crontab, from_wire
+from leveret.tasks.schedules import (
+    BaseSchedule,
+    as_schedule,
+    crontab,
+    from_wire,
+    has_fixed_times,
+    maybe_schedule,
+)
 from leveret.tasks.signature import Signature
 from leveret.tasks.workflows.lock import NO_TIMEOUT_CONSUMER_ARGUMENTS
 
 from .lock import RETAKE_INTERVAL_S, hold_lock
-from .scheduler import ScheduleEntry, Scheduler, Service, evaluate_lazy_arguments
+from .scheduler import (
+    INTERVAL_MAX_S,
+    ScheduleEntry,
+    Scheduler,
+    Service,
+    check_due,
+    evaluate_lazy_arguments,
+)
 
 if TYPE_CHECKING:
     from leveret.client import Channel, Deliveries, Message
@@ -77,6 +92,8 @@ STANDBY_POLL_INTERVAL_S: Final = 2.0
 SLEEP_MAX_S: Final = 60.0
 """The longest time that the scheduler sleeps. The limit lets it notice changes of the system
 clock."""
+POLL_INTERVAL_MIN_S: Final = 0.01
+"""The least time between two calls of a custom schedule's `is_due`."""
 LOAD_WARNING_AFTER_S: Final = 5.0
 SERVICE_STOP_TIMEOUT_S: Final = 5.0
 """The timeout for stopping a custom scheduler."""
@@ -95,6 +112,8 @@ class PeriodicEntry:
     options: Mapping[str, Any] = field(default_factory=dict)
     defined_at: datetime = LONG_AGO
     """When the entry was added or changed. Missed ticks from before this time aren't sent."""
+    last_run_at: datetime | None = None
+    """The last run to assume while the broker has stored none."""
 
 
 def configured_entries(app: App) -> list[PeriodicEntry]:
@@ -122,10 +141,11 @@ def configured_entries(app: App) -> list[PeriodicEntry]:
             PeriodicEntry(
                 name,
                 definition["task"],
-                as_schedule(definition["schedule"], app.timezone),
+                maybe_schedule(as_schedule(definition["schedule"], app.timezone), app=app),
                 tuple(definition.get("args") or ()),
                 dict(definition.get("kwargs") or {}),
                 dict(definition.get("options") or {}),
+                last_run_at=definition.get("last_run_at"),
             )
         )
     return entries
@@ -149,6 +169,9 @@ class Beat:
         self._last_sent_messages: dict[str, Message] = {}
         """For each entry, the message that stores its last send time. The message stays
         unacknowledged, and so stays in the queue, until a newer one replaces it."""
+        self._last_runs: dict[str, datetime] = {}
+        """The exact time of the last run, for schedules without fixed times."""
+        self._started_at = clock.now()
         self._id = new_id()
         self._marker_message: Message | None = None
         """The newest marker. It stays in the queue, and tells the next term who was active."""
@@ -348,9 +371,7 @@ class Beat:
     async def _store_last_sent(
         self, transport: AsyncTransport, name: str, sent_at: datetime
     ) -> None:
-        """Store a task's last send time in the broker, at most once per `RESEND_WINDOW`."""
-        if sent_at - self._last_sent.get(name, LONG_AGO) < RESEND_WINDOW:
-            return
+        """Store a task's last send time in the broker."""
         batch = schedule_batch(self.app, {"sent": name, "at": sent_at.timestamp()})
         with suppress(ClientError):  # at worst, the tick is resent and deduplicated
             await transport.send(batch)
@@ -411,27 +432,34 @@ class Beat:
         await self._wait_until_active()
         log.info("beat has started", extra={"entries": len(self.entries)})
         deduplicates = transport.connection.capabilities.publisher_deduplication
+        clock_offset_s = _clock_offset_s()
         while True:
             await self._wait_until_active()
             self._entries_changed = trio.Event()
             now = clock.now()
+            previous_offset_s, clock_offset_s = clock_offset_s, _clock_offset_s()
+            has_clock_jumped = clock_offset_s - previous_offset_s > RESEND_WINDOW.total_seconds()
             due = {}
             for entry in self.entries:
                 at = self._next_due(entry, now)
                 if entry.name not in self._next_ticks and at != NEVER:
-                    # An overridden send method may take a lock that the task releases. If the
-                    # broker dropped the tick as a duplicate, the lock would never be released.
-                    may_repeat = deduplicates and not self._has_send_override(entry)
-                    at = self._missed_tick(entry, now, deduplicates=may_repeat) or at
-                    # The entry is new, so store a start time from which missed ticks can be
-                    # detected.
-                    if entry.name not in self._last_sent:
-                        await self._store_last_sent(transport, entry.name, now - RESEND_WINDOW)
-                        await self._wait_until_active()  # a new term may be reloading the times
+                    sent = await self._last_sent_or_start(transport, entry, now)
+                    if has_fixed_times(entry.schedule):
+                        # An overridden send method may take a lock that the task releases. If the
+                        # broker dropped the tick as a duplicate, the lock would never be released.
+                        may_repeat = deduplicates and not self._has_send_override(entry)
+                        at = self._missed_tick(entry, sent, now, deduplicates=may_repeat) or at
+                    else:
+                        self._last_runs[entry.name] = sent
+                elif has_clock_jumped and at < now and has_fixed_times(entry.schedule):
+                    at = entry.schedule.latest(at, now) or at
                 due[entry.name] = entry, at
             self._next_ticks = due
             for entry, _ in list(due.values()):
-                await self._send_due_ticks(transport, entry)
+                if has_fixed_times(entry.schedule):
+                    await self._send_due_ticks(transport, entry)
+                else:
+                    await self._poll_schedule(transport, entry)
             soonest = min((at for _, at in due.values()), default=NEVER)
             left_s = (soonest - clock.now()).total_seconds()
             with trio.move_on_after(min(max(left_s, 0), SLEEP_MAX_S)):
@@ -443,19 +471,36 @@ class Beat:
             await self._last_sent_messages.pop(name).ack()
             del self._last_sent[name]
 
+    async def _last_sent_or_start(
+        self, transport: AsyncTransport, entry: PeriodicEntry, now: datetime
+    ) -> datetime:
+        """Return an entry's stored send time. For a new entry, first store a time to count from."""
+        if entry.name in self._last_sent:
+            return self._last_sent[entry.name]
+        if entry.last_run_at is not None:
+            start = to_utc(entry.last_run_at)
+        elif has_fixed_times(entry.schedule):
+            # Earlier ticks count as sent, because Celery's scheduler may have sent them.
+            known_at = self._started_at if entry.defined_at == LONG_AGO else entry.defined_at
+            start = entry.schedule.latest(now - RESEND_WINDOW, known_at) or now - RESEND_WINDOW
+        else:
+            start = now
+        await self._store_last_sent(transport, entry.name, start)
+        await self._wait_until_active()  # a new term may be reloading the times
+        return start
+
     def _missed_tick(
-        self, entry: PeriodicEntry, now: datetime, *, deduplicates: bool
+        self, entry: PeriodicEntry, sent: datetime, now: datetime, *, deduplicates: bool
     ) -> datetime | None:
         """Return the latest tick that may not have been sent, or None."""
-        sent = self._last_sent.get(entry.name)
-        since = now - RESEND_WINDOW if sent is None else sent
+        since = sent
         starting_deadline = self.app.conf.beat_cron_starting_deadline
         if starting_deadline is not None and isinstance(entry.schedule, crontab):
             since = max(since, now - timedelta(seconds=starting_deadline))
         latest = entry.schedule.latest(max(since, entry.defined_at), now)
         if latest is None:
             return None
-        is_missed = sent is not None and latest >= sent + RESEND_WINDOW
+        is_missed = latest >= sent + RESEND_WINDOW
         return latest if is_missed or (deduplicates and latest > now - RESEND_WINDOW) else None
 
     async def _send_due_ticks(self, transport: AsyncTransport, entry: PeriodicEntry) -> None:
@@ -466,24 +511,59 @@ class Beat:
         while (at := self._next_ticks[entry.name][1]) <= clock.now():
             if not self._is_active() or self._entries.get(entry.name) != entry:
                 return
-            try:
-                await self._send_tick(transport, entry, at)
-            except ClientError as error:
-                log.warning(
-                    "periodic task %s could not be sent yet; trying again. Reason: %s",
-                    entry.name,
-                    error,
-                )
-                await trio.sleep(STANDBY_POLL_INTERVAL_S)
+            if not await self._try_to_send(transport, entry, at):
                 continue  # it is due until it is sent
-            except Exception:
-                log.exception(
-                    "periodic task %s cannot be sent, because its entry in the schedule is invalid",
-                    entry.name,
-                )
-            else:
+            if at - self._last_sent.get(entry.name, LONG_AGO) >= RESEND_WINDOW:
                 await self._store_last_sent(transport, entry.name, at)
             self._next_ticks[entry.name] = entry, _next_due_after(entry, at)
+
+    async def _poll_schedule(self, transport: AsyncTransport, entry: PeriodicEntry) -> None:
+        """Ask a schedule's `is_due` if it is time to, and send the task if it says so."""
+        if self._next_ticks[entry.name][1] > clock.now():
+            return
+        last_run = self._last_runs[entry.name]
+        is_due, wait_s = check_due(
+            entry.name,
+            lambda: entry.schedule.is_due(_on_clock_of(entry.schedule, last_run)),
+            self.app.conf.beat_max_loop_interval or INTERVAL_MAX_S,
+        )
+        now = clock.now()
+        while is_due:
+            await self._wait_until_active()
+            if self._entries.get(entry.name) != entry:
+                return
+            if self._has_send_override(entry):  # a successor must not call it again
+                await self._store_last_sent(transport, entry.name, now)
+            # Schedulers agree only on the time of the previous run, so that identifies the tick.
+            if await self._try_to_send(transport, entry, last_run + timedelta(milliseconds=1)):
+                self._last_runs[entry.name] = now
+                await self._store_last_sent(transport, entry.name, now)
+                break
+        check_at = NEVER
+        with suppress(OverflowError):
+            check_at = now + timedelta(seconds=max(POLL_INTERVAL_MIN_S, wait_s))
+        self._next_ticks[entry.name] = entry, check_at
+
+    async def _try_to_send(
+        self, transport: AsyncTransport, entry: PeriodicEntry, due: datetime
+    ) -> bool:
+        """Send a tick. Return False, after a pause, if the caller should try again."""
+        try:
+            await self._send_tick(transport, entry, due)
+        except ClientError as error:
+            log.warning(
+                "periodic task %s could not be sent yet; trying again. Reason: %s",
+                entry.name,
+                error,
+            )
+            await trio.sleep(STANDBY_POLL_INTERVAL_S)
+            return False
+        except Exception:
+            log.exception(
+                "periodic task %s cannot be sent, because its entry in the schedule is invalid",
+                entry.name,
+            )
+        return True
 
     def _has_send_override(self, entry: PeriodicEntry) -> bool:
         """Return whether the task's `apply_async` or `Scheduler.apply_entry` is overridden."""
@@ -577,8 +657,22 @@ async def _consume_alone(channel: Channel, queue: Queue) -> Deliveries:
     return deliveries
 
 
+def _on_clock_of(schedule: BaseSchedule, moment: datetime) -> datetime:
+    """Return what `schedule.now()`, which may have its own zone or offset, was at `moment`."""
+    own_now = schedule.maybe_make_aware(schedule.now())
+    offset = timedelta(minutes=round((own_now - clock.now()) / timedelta(minutes=1)))
+    return (moment + offset).astimezone(own_now.tzinfo)
+
+
+def _clock_offset_s() -> float:
+    """Return a number that changes only when the system clock is set, or the machine sleeps."""
+    return clock.now().timestamp() - trio.current_time()
+
+
 def _next_due_after(entry: PeriodicEntry, timestamp: datetime) -> datetime:
     """Return the entry's next due time after `timestamp`, or `NEVER` if its schedule raises."""
+    if not has_fixed_times(entry.schedule):
+        return timestamp  # it may be due at any time
     try:
         return entry.schedule.next_after(timestamp)
     except Exception as error:  # noqa: BLE001 - one broken custom schedule must not stop the others

@@ -66,6 +66,22 @@ def evaluate_lazy_arguments(arguments: Any) -> Any:
     return [one() if isinstance(one, BeatLazyFunc) else one for one in arguments or ()]
 
 
+def check_due(
+    name: str | None, is_due: Callable[[], tuple[bool, float | None]], default_wait_s: float
+) -> tuple[bool, float]:
+    """Call a schedule's `is_due`. If it fails, the task isn't due, and is checked again later."""
+    try:
+        answer, wait_s = is_due()
+        return answer, default_wait_s if wait_s is None else float(wait_s)
+    except Exception:
+        log.exception(
+            "the schedule of periodic task %s has an error; trying again in %g s",
+            name,
+            default_wait_s,
+        )
+        return False, default_wait_s
+
+
 class ScheduleEntry:
     """A periodic task's definition, with the time of its last run."""
 
@@ -262,7 +278,7 @@ class Scheduler:
         """Rebuild the heap with the next due time of each entry."""
         self._heap = []
         for entry in self.schedule.values():
-            is_due, wait_s = entry.is_due()
+            is_due, wait_s = check_due(entry.name, entry.is_due, self.max_interval)
             self._heap.append(event_t(self._when(entry, 0 if is_due else wait_s), 5, entry))
         heapq.heapify(self._heap)
 
@@ -273,16 +289,18 @@ class Scheduler:
             self.populate_heap()
         if not self._heap:
             return self.max_interval
-        event = self._heap[0]
-        is_due, wait_s = self.is_due(event.entry)
-        if not is_due:
-            pause = self.adjust(wait_s)
-            return self.max_interval if pause is None else min(pause, self.max_interval)
-        heapq.heappop(self._heap)
-        next_entry = self.reserve(event.entry)
-        self.apply_entry(event.entry)
-        heapq.heappush(self._heap, event_t(self._when(next_entry, wait_s), 5, next_entry))
-        return 0
+        check_at, priority, entry = self._heap[0]
+        if (pause_s := check_at - self._when(entry, 0)) > 0:
+            return min(pause_s, self.max_interval)
+        is_due, wait_s = check_due(entry.name, partial(self.is_due, entry), self.max_interval)
+        heap = self._heap  # a subclass may reset the attribute when it reloads its entries
+        heapq.heappop(heap)
+        next_entry = self.reserve(entry) if is_due else entry
+        if is_due:
+            self.apply_entry(entry)
+        # An entry that isn't due moves back too, or it would hold up the others.
+        heapq.heappush(heap, event_t(self._when(next_entry, wait_s), priority, next_entry))
+        return 0 if is_due or heap[0].entry is not entry else min(wait_s, self.max_interval)
 
     # Sending
 

@@ -119,6 +119,8 @@ def remaining(
     If `relative` is true, the end time is first truncated with `delta_resolution`.
     """
     end = start + ends_in
+    if isinstance(ends_in, timedelta) and not (relative and ends_in.days):
+        end = (start.astimezone(UTC) + ends_in).astimezone(start.tzinfo)  # elapsed time
     if relative:
         end = delta_resolution(end, ends_in).replace(microsecond=0)
     return end.astimezone(UTC) - (now or datetime.now(UTC)).astimezone(UTC)
