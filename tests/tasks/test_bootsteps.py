@@ -1,14 +1,17 @@
 """Parts of a program that begin and end with its workers."""
 
 from collections import Counter
+from unittest.mock import patch
 
 import pytest
 import trio
 
+from leveret.task_protocol import clock
 from leveret.tasks import Queue
 from leveret.tasks.bootsteps import Consumer, ConsumerStep, StartStopStep, in_order
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
+from leveret.tasks.worker.stalls import LoopProbe
 
 
 async def test_steps_begin_and_end_with_a_worker_in_their_order(app, leveret_worker, caplog):
@@ -93,3 +96,40 @@ def test_steps_that_require_each_other_are_refused():
     One.requires = (Other,)
     with pytest.raises(ImproperlyConfigured, match="require each other"):
         in_order([One, Other])
+
+
+async def test_the_timer_calls_functions_until_they_are_cancelled(
+    app, leveret_worker, autojump_clock, caplog
+):
+    calls = []
+
+    class Probe(StartStopStep):
+        requires = ("celery.worker.components:Timer",)
+
+        def start(self, worker):
+            repeated = worker.timer.call_repeatedly(2, calls.append, ("repeated",), priority=10)
+            worker.timer.call_after(1, lambda: 1 / 0)
+            worker.timer.call_after(7, repeated.cancel)
+            worker.timer.call_at(clock.now(), worker.timer.call_after, (9, calls.append, ["once"]))
+
+    app.steps["worker"].add(Probe)
+    async with leveret_worker(app):
+        await trio.sleep(20)
+
+    assert ["repeated", "repeated", "repeated", "once"] == calls
+    assert 1 == caplog.text.count("ZeroDivisionError")
+
+
+async def test_the_timer_pauses_while_the_asyncio_loop_is_blocked(
+    app, leveret_worker, autojump_clock
+):
+    calls = []
+
+    async with leveret_worker(app) as worker:
+        with patch.multiple(LoopProbe, is_blocked=True, is_healthy=False):
+            worker.timer.call_repeatedly(2, calls.append, ("alive",))
+            await trio.sleep(20)
+        assert [] == calls
+        await trio.sleep(3)
+
+    assert ["alive", "alive"] == calls

@@ -322,11 +322,11 @@ class Control:
         return self.broadcast("shutdown", destination=destination, **options)
 
     def purge(self, connection: object = None) -> int:
-        """Drop all tasks that wait in the app's queues; return how many there were."""
+        """Drop all tasks that wait in the app's selected queues; return how many there were."""
         count, keys = 0, dict[str, str]()
         has_unique_tasks = any(task.unique for task in self.app.tasks.values())
         with self.app.link.channel() as channel:
-            for queue in self.app.routes.queues.values():
+            for queue in self.app.routes.consumed_queues():
                 # Skip broadcast queues. Each worker has its own copy, which is deleted when the
                 # worker stops.
                 if queue.alias:

@@ -273,11 +273,24 @@ Router = Callable[..., "Mapping[str, Any] | str | None"]
 class Queues(dict[str, Queue]):
     """The queues of an app by name: `app.amqp.queues`."""
 
+    selected: tuple[str, ...] = ()
     added: tuple[Queue | str, ...] = ()
+    excluded: frozenset[str] = frozenset()
+
+    def select(self, include: Iterable[str] | None) -> None:
+        """Make a starting worker consume from these queues instead of all, like `-Q`."""
+        if include:
+            self.selected = (include,) if isinstance(include, str) else tuple(include)
+            self.excluded = frozenset()
+
+    def deselect(self, exclude: Iterable[str] | None) -> None:
+        """Keep a starting worker from consuming from these queues, like `-X`."""
+        self.excluded |= {exclude} if isinstance(exclude, str) else set(exclude or ())
 
     def select_add(self, queue: Queue | str) -> None:
         """Add a queue to the queues that a starting worker will consume from."""
         self.added += (queue,)
+        self.excluded -= {queue if isinstance(queue, str) else queue.name}
 
 
 def _with_types(queue: Queue, queue_type: str | None, exchange_type: str | None = None) -> Queue:
@@ -398,6 +411,17 @@ class Routes:
             consumer_arguments=queue.consumer_arguments,
             fallback=getattr(queue, "fallback", None),
         )
+
+    def consumed_queues(self, default: Iterable[Queue] | None = None) -> list[Queue]:
+        """Return the queues that a worker consumes from.
+
+        default: the queues to begin with if none are selected, instead of all.
+        """
+        queues = self.queues
+        found = [self.queue(name) for name in queues.selected]
+        found = found or list(queues.values() if default is None else default)
+        by_name = {one.name: one for one in (*found, *map(self.queue, queues.added))}
+        return [one for one in by_name.values() if not queues.excluded & {one.name, one.alias}]
 
     def queue(self, name: str | Queue) -> Queue:
         """Return the named queue, creating it if needed. Given a `Queue`, fill in its defaults.

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import logging
-import os
 import re
 import socket
-import sys
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -24,12 +22,10 @@ from leveret.cli.exits import (
     OperationFailed,
 )
 from leveret.client import ChannelClosed, ClientError, Misuse
-from leveret.node.logs import set_up_logging
-from leveret.tasks import App, install_as_celery, signals
+from leveret.tasks import App, install_as_celery
 from leveret.tasks.app.loader import find_app
-from leveret.tasks.app.log import ConfiguredFormatter
 from leveret.tasks.exceptions import CeleryError, OperationalError
-from leveret.tasks.utils.log import task_logger
+from leveret.tasks.utils.nodenames import default_nodename
 
 F = TypeVar("F", bound=Callable[..., object])
 
@@ -51,7 +47,6 @@ def split_names(text: str | None) -> list[str]:
 
 AS_CELERY_KEY = "leveret.as_celery"
 """The click context key for `--as-celery`, which takes effect only when the app is loaded."""
-LOG_LEVEL_ALIASES = {"warn": "warning", "critical": "error", "fatal": "error"}
 
 
 def app_option(command: F) -> F:
@@ -184,17 +179,18 @@ def worker_name(text: str | None) -> str:
     text = text or "celery@%h"
     for sign, value in (("%h", host), ("%n", name), ("%d", domain)):
         text = text.replace(sign, value)
-    return text if "@" in text else f"{text}@{host}"
+    return default_nodename(text) if "@" in text else f"{text}@{host}"
 
 
 def expand_worker_path(pattern: str | None, worker: str) -> Path | None:
     """Expand the placeholders in the path of a worker's file, and create the file's folder.
 
-    `%n` is the worker's name, `%h` its host and `%p` both. `%I` is removed.
+    `%n` is the worker's name, `%h` its host, `%p` both and `%d` the domain. `%I` is removed.
     """
     if pattern is None:
         return None
     name, _, host = worker.partition("@")
+    pattern = pattern.replace("%d", host.partition(".")[2])
     for sign, value in (("%n", name), ("%h", host), ("%p", worker), ("%I", ""), ("%i", "0")):
         pattern = pattern.replace(sign, value)
     if "%l" in pattern:
@@ -207,33 +203,3 @@ def expand_worker_path(pattern: str | None, worker: str) -> Path | None:
     path = Path(pattern)
     path.parent.mkdir(parents=True, exist_ok=True)
     return path
-
-
-def set_up_worker_logging(level: str, file: Path | None, app: App | None = None) -> None:
-    """Log to `file` or stderr, unless the app handles the `setup_logging` signal."""
-    wanted = level.strip().lower()
-    wanted = LOG_LEVEL_ALIASES.get(wanted, wanted)
-    if wanted not in {"debug", "info", "warning", "error"}:
-        raise BadConfiguration(f"-l must be debug, info, warning or error, not {level!r}")
-    stream = file.open("a", buffering=1) if file is not None else None
-    signal_arguments = {
-        "loglevel": getattr(logging, wanted.upper()),
-        "logfile": str(file) if file is not None else None,
-        "format": None,
-        "colorize": False,
-    }
-    if not signals.setup_logging.send(**signal_arguments):
-        set_up_logging(wanted, stream=stream)
-        if app is not None:
-            handler = logging.getLogger().handlers[0]
-            with translate_project_errors():  # reading `app.conf` imports the project's settings
-                if app.conf.worker_log_format or app.conf.worker_task_log_format:
-                    ours = handler.formatter or logging.Formatter()
-                    handler.setFormatter(ConfiguredFormatter(app.conf, ours))
-        logging.getLogger("asyncio").setLevel(logging.WARNING)
-        signals.after_setup_logger.send(logger=logging.getLogger(), **signal_arguments)
-        signals.after_setup_task_logger.send(logger=task_logger, **signal_arguments)
-    if stream is not None:
-        # Redirect the tasks' output to the log file, too.
-        os.dup2(stream.fileno(), sys.stdout.fileno())
-        os.dup2(stream.fileno(), sys.stderr.fileno())

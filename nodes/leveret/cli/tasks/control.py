@@ -14,7 +14,6 @@ from leveret.cli.exits import BadConfiguration, OperationFailed
 from leveret.cli.output import echo_escaped
 from leveret.cli.tasks.app import app_option, load_app, split_names, translate_task_errors, with_app
 from leveret.tasks import App
-from leveret.tasks.routing import Queues
 from leveret.tasks.worker.control import COMMANDS
 
 T = TypeVar("T")
@@ -379,16 +378,16 @@ def purge(
     force: bool,
 ) -> None:
     """Delete all waiting tasks."""
-    if queues:
-        app.routes.queues = Queues({name: app.routes.queue(name) for name in split_names(queues)})
-    for name in split_names(exclude_queues):
-        app.routes.queues.pop(name, None)
-    names = ", ".join(app.routes.queues)
+    app.routes.queues.select(split_names(queues))
+    app.routes.queues.deselect(split_names(exclude_queues))
+    with translate_task_errors():
+        selected = app.routes.consumed_queues()
+    names = ", ".join(one.alias or one.name for one in selected)
     if not force:
         click.confirm(f"Delete all messages of {names}? This cannot be undone", abort=True)
     with translate_task_errors():
         count = app.control.purge()
-    click.echo(f"Purged {count} messages from {len(app.routes.queues)} known task queues.")
+    click.echo(f"Purged {count} messages from {len(selected)} known task queues.")
 
 
 @click.command()

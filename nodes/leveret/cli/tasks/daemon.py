@@ -36,7 +36,9 @@ def daemon_options(command: F) -> F:
         click.option("--umask", metavar="OCTAL", help="Permissions that new files don't get."),
         click.option("--gid", metavar="GROUP", help="Run as this group."),
         click.option("--uid", metavar="USER", help="Run as this user."),
-        click.option("-D", "--detach", is_flag=True, help="Run in the background."),
+        click.option(
+            "-D", "--detach", is_flag=True, allow_from_autoenv=False, help="Run in the background."
+        ),
         click.option(
             "--pidfile", metavar="FILE", help="File for the process ID while the program runs."
         ),

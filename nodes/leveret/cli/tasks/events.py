@@ -19,12 +19,12 @@ from rich.text import Text
 from leveret.cli.formatting import format_short_count
 from leveret.cli.local.terminal import pressed_keys
 from leveret.cli.tasks.app import (
-    set_up_worker_logging,
     translate_project_errors,
     translate_task_errors,
     with_app,
 )
 from leveret.cli.tasks.daemon import daemon_options, pid_file, start_daemon
+from leveret.cli.tasks.logs import set_up_worker_logging
 from leveret.client import connect
 from leveret.node.escaping import escape_invisible
 from leveret.task_protocol.events import (

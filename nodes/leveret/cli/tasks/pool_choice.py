@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import logging
-import os
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from leveret.tasks.compat.celery_alias import AS_CELERY_ENV_VARIABLE
+from leveret.tasks.compat.celery_alias import is_installed_as_celery
 from leveret.tasks.compat.worker_internals import KEEP_CELERYS_WORKER
 from leveret.tasks.worker.pools import GEVENT, PREFORK, PROCESSES, SOLO, THREADS, greenlets
 
@@ -30,7 +29,7 @@ class PoolChoice(NamedTuple):
 
 def choose_pool(app: App, option: str | None) -> PoolChoice:
     """Return the pool for a worker of `app`. `option` is the value of `-P`."""
-    is_celery = bool(os.environ.get(AS_CELERY_ENV_VARIABLE))
+    is_celery = is_installed_as_celery()
     name = pool_name(option or app.conf.worker_pool or (PREFORK if is_celery else THREADS))
     if name == PREFORK or (name == PROCESSES and is_celery):
         return PoolChoice(name, celery_pool=PREFORK)

@@ -9,6 +9,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import click
 import trio
@@ -20,13 +21,13 @@ from leveret.cli.tasks.app import (
     app_option,
     load_app,
     root_option,
-    set_up_worker_logging,
     split_names,
     translate_project_errors,
     translate_task_errors,
     worker_name,
 )
 from leveret.cli.tasks.daemon import daemon_options, pid_file, start_daemon
+from leveret.cli.tasks.logs import logging_printed_lines, setting_up_logging
 from leveret.cli.tasks.pool_choice import POOL_NAMES, choose_pool, warn_about_pool
 from leveret.cli.tasks.supervisor import fork_supervised, receive_stop_signals
 from leveret.client import connect
@@ -36,6 +37,7 @@ from leveret.tasks import App, signals
 from leveret.tasks.app import INCLUDE_ENV_VARIABLE, URL_ENV_VARIABLES
 from leveret.tasks.app.loader import import_path_of
 from leveret.tasks.beat import Beat
+from leveret.tasks.compat.celery_alias import is_installed_as_celery
 from leveret.tasks.endpoint.async_transport import connect_with_retry
 from leveret.tasks.endpoint.urls import DJANGO_DB, broker_urls, external_backend, results_enabled
 from leveret.tasks.worker import Worker
@@ -44,13 +46,34 @@ from leveret.tasks.worker.pools import GEVENT, SOLO, greenlets
 
 log = logging.getLogger("leveret.tasks")
 
+LIST_OPTIONS = ("queues", "exclude_queues", "include")
+"""The options that Celery passes to handlers of `celeryd_init` as lists."""
 UNKNOWN_OPTION_KEY = "leveret.unknown_option"
 """The click context key that stores an unknown-option error until the app is loaded.
 
 The app may define the option in its `user_options`."""
 
 
-class _WorkerCommand(click.Command):
+class _CeleryCommand(click.Command):
+    """A command that, with `--as-celery`, also reads variables such as `CELERY_WORKER_QUEUES`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if "--as-celery" in args or is_installed_as_celery():
+            ctx.auto_envvar_prefix = f"CELERY_{self.name}".upper()
+        return super().parse_args(ctx, args)
+
+
+class _Concurrency(click.IntRange):
+    """A number of tasks, or Celery's `auto` for the number of processors."""
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> int:
+        is_auto = str(value).strip().lower() == "auto"
+        return available_cpus() if is_auto else super().convert(value, param, ctx)
+
+
+class _WorkerCommand(_CeleryCommand):
     """A click command that tolerates unknown options, because the app may define them later."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -91,7 +114,7 @@ def _load_app_and_user_options(
 @click.option(
     "-c",
     "--concurrency",
-    type=click.IntRange(min=1),
+    type=_Concurrency(min=0),
     metavar="N",
     help="How many tasks may run at a time [number of processors].",
 )
@@ -171,12 +194,18 @@ def _load_app_and_user_options(
     help="Has no effect: the broker stores which tasks are revoked.",
 )
 @click.option("-O", "--optimization", hidden=True)
+@click.option("--pool-start-method", hidden=True)
 @click.option("--disable-prefetch", is_flag=True, hidden=True)
 @click.option("--without-gossip", is_flag=True, hidden=True)
 @click.option("--without-mingle", is_flag=True, hidden=True)
 @click.option("--without-heartbeat", is_flag=True, hidden=True)
 @click.option("--workdir", metavar="DIR", help="Change to this folder first.")
-@click.option("--reload", is_flag=True, help="For development: restart when a file changes.")
+@click.option(
+    "--reload",
+    is_flag=True,
+    allow_from_autoenv=False,
+    help="For development: restart when a file changes.",
+)
 def worker(
     app_name: str | None,
     broker: str | None,
@@ -223,25 +252,25 @@ def worker(
     app, own_options = _load_app_and_user_options(app_name, broker)
     # Child processes import the app again, so pass the broker through the environment.
     os.environ.update({URL_ENV_VARIABLES["broker_url"]: broker} if broker else {})
-    set_up_worker_logging(loglevel, log_path, app)
     if include:  # child processes must import these modules, too
         os.environ[INCLUDE_ENV_VARIABLE] = include
     _apply_options(app, settings)
     pid = os.getpid() if child is None else os.getppid()
     with pid_file(pid_path, pid), translate_task_errors():
-        with translate_project_errors():
-            app.import_modules()
-        if purge:
-            click.echo(f"{app.control.purge()} messages deleted")
-        options = {**click.get_current_context().params, **own_options}
-        signals.celeryd_init.send(name, instance=None, conf=app.conf, options=options)
+        with setting_up_logging(loglevel, log_path, app):
+            with translate_project_errors():
+                app.import_modules()
+            options = {**click.get_current_context().params, **own_options}
+            if is_installed_as_celery():
+                options |= {name: split_names(options[name]) or None for name in LIST_OPTIONS}
+            starting = SimpleNamespace(app=app, hostname=name)  # the worker needs final settings
+            signals.celeryd_init.send(name, instance=starting, conf=app.conf, options=options)
+        _apply_options(app, settings)  # again, because they beat what the handlers have set
         choice = choose_pool(app, pool)
-        wanted = split_names(queues) or None
-        if exclude_queues:
-            wanted = [one for one in app.routes.queues if one not in split_names(exclude_queues)]
+        app.routes.queues.select(split_names(queues))
+        app.routes.queues.deselect(split_names(exclude_queues))
         instance = Worker(
             app,
-            queues=wanted,
             concurrency=1 if choice.name == SOLO else concurrency,
             autoscale=_parse_autoscale(autoscale),
             hostname=name,
@@ -258,16 +287,20 @@ def worker(
         )
         instance.options = own_options
         signals.celeryd_after_setup.send(name, instance=instance, conf=app.conf)
+        instance.queues = app.routes.consumed_queues(instance.queues)
+        if purge:
+            click.echo(f"{app.control.purge()} messages deleted")
         echo_escaped(_worker_banner(instance, pool=choice.name, beat=beat))
         _warn_about_settings(app)
         warn_about_pool(app, choice)
-        instance.run_in_main_thread(
-            partial(run_until_signalled, instance, instance.run, receive_stop_signals(child))
-        )
+        with logging_printed_lines(app):
+            instance.run_in_main_thread(
+                partial(run_until_signalled, instance, instance.run, receive_stop_signals(child))
+            )
     log.info("worker %s has stopped", name)
 
 
-@click.command("beat")
+@click.command("beat", cls=_CeleryCommand)
 @app_option
 @click.option(
     "-l",
@@ -300,10 +333,9 @@ def beat_command(
     """
     pid_path, log_path = start_daemon("beat")
     app = load_app(app_name, broker)
-    set_up_worker_logging(loglevel, log_path, app)
     _apply_options(app, settings)
     with pid_file(pid_path, os.getpid()), translate_task_errors():
-        with translate_project_errors():
+        with setting_up_logging(loglevel, log_path, app), translate_project_errors():
             app.import_modules()
         # This rejects `memory://`, which no worker could reach.
         broker_urls(app.conf.broker_url)
@@ -373,6 +405,7 @@ OPTION_SETTINGS = {
     "max_tasks_per_child": "worker_max_tasks_per_child",
     "max_memory_per_child": "worker_max_memory_per_child",
     "prefetch_multiplier": "worker_prefetch_multiplier",
+    "pool_start_method": "worker_pool_start_method",
     "time_limit": "task_time_limit",
     "soft_time_limit": "task_soft_time_limit",
     "scheduler": "beat_scheduler",
@@ -384,14 +417,20 @@ OPTION_SETTINGS = {
 
 def _apply_options(app: App, options: Mapping[str, object]) -> None:
     """Override the app's settings with the command-line options."""
-    for option, setting in OPTION_SETTINGS.items():
-        if options.get(option) is not None:
-            app.conf[setting] = options[option]
+    with translate_project_errors():  # this may import the project's settings
+        for option, setting in OPTION_SETTINGS.items():
+            if options.get(option) is not None:
+                app.conf[setting] = options[option]
 
 
 def _parse_autoscale(text: str | None) -> tuple[int, int] | None:
     """Parse the value of --autoscale into the maximum and minimum concurrency."""
-    return None if text is None else parse_bounds(*text.split(",", 1))
+    if text is None:
+        return None
+    bounds = text.split(",", 1)
+    if all(one.strip().isdecimal() for one in bounds):  # Celery accepts either order
+        bounds.sort(key=int, reverse=True)
+    return parse_bounds(*bounds)
 
 
 def _worker_banner(instance: Worker, *, pool: str, beat: bool) -> str:

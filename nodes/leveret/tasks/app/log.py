@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
+from logging.handlers import WatchedFileHandler
 from typing import Any, Final
 
 from leveret.tasks import signals
@@ -13,6 +14,7 @@ from leveret.tasks.utils.log import ColorFormatter, LoggingProxy, get_logger, ml
 __all__ = ["Logging", "TaskFormatter"]
 
 DEFAULT_LOG_FORMAT: Final = "[%(asctime)s: %(levelname)s/%(processName)s] %(message)s"
+REDIRECT_LOGGER: Final = "celery.redirected"
 
 
 class TaskFormatter(ColorFormatter):
@@ -31,8 +33,24 @@ class TaskFormatter(ColorFormatter):
         return super().format(record)
 
 
+def has_handler(logger: logging.Logger) -> bool:
+    """Return whether a logger has a handler of its own that does something."""
+    return not all(isinstance(one, logging.NullHandler) for one in logger.handlers)
+
+
+def _ensure_handler(
+    logger: logging.Logger, file: str | None, log_format: str, date_format: str | None
+) -> None:
+    if has_handler(logger):
+        return
+    stream = sys.__stderr__ if isinstance(sys.stderr, LoggingProxy) else sys.stderr
+    handler = WatchedFileHandler(file, encoding="utf-8") if file else logging.StreamHandler(stream)
+    handler.setFormatter(TaskFormatter(log_format, use_color=False, datefmt=date_format))
+    logger.addHandler(handler)
+
+
 class Logging:
-    """Sets up logging for a program that doesn't run `leveret worker` or `leveret beat`."""
+    """Sets up logging as Celery does."""
 
     def __init__(self, app: Any) -> None:
         self.app = app
@@ -41,26 +59,45 @@ class Logging:
         """Return the logger with the given name."""
         return get_logger(name)
 
+    def setup(
+        self, loglevel: int | str | None = None, logfile: str | None = None, **options: Any
+    ) -> bool:
+        """Like `setup_logging_subsystem`, but also log Python's warnings."""
+        logging.captureWarnings(capture=True)
+        return self.setup_logging_subsystem(loglevel, logfile, **options)
+
     def setup_logging_subsystem(
         self, loglevel: int | str | None = None, logfile: str | None = None, **_: object
-    ) -> None:
-        """Set the root logger's level, and add a handler if it has none.
+    ) -> bool:
+        """Set the levels of the root and task loggers, and add a handler where there is none.
 
-        If the `setup_logging` signal has a handler, only that handler is called.
+        If the `setup_logging` signal has a handler, call only that handler, and return True.
         """
-        level, log_format = (
-            mlevel(loglevel) or logging.WARNING,
-            self.app.conf.worker_log_format or DEFAULT_LOG_FORMAT,
-        )
-        details = {"loglevel": level, "logfile": logfile, "format": log_format, "colorize": False}
-        if signals.setup_logging.send(**details):
-            return
-        logging.basicConfig(filename=logfile, format=log_format)
-        logging.getLogger().setLevel(level)
-        signals.after_setup_logger.send(logger=logging.getLogger(), **details)
-        signals.after_setup_task_logger.send(logger=task_logger, **details)
+        conf, root = self.app.conf, logging.getLogger()
+        level = mlevel(loglevel) or logging.WARNING
+        log_format = conf.worker_log_format or DEFAULT_LOG_FORMAT
+        details = {"loglevel": level, "logfile": logfile, "colorize": False}
+        if signals.setup_logging.send(format=log_format, **details):
+            return True
+        if conf.worker_hijack_root_logger:
+            for name in (None, "celery", "celery.task", REDIRECT_LOGGER):
+                logging.getLogger(name).handlers = []
+        _ensure_handler(root, logfile, log_format, conf.worker_log_datefmt)
+        root.setLevel(level)
+        signals.after_setup_logger.send(logger=root, format=log_format, **details)
+        if conf.worker_task_log_format:
+            log_format = conf.worker_task_log_format
+            _ensure_handler(task_logger, logfile, log_format, conf.worker_task_log_datefmt)
+            task_logger.setLevel(level)
+            task_logger.propagate = False
+        signals.after_setup_task_logger.send(logger=task_logger, format=log_format, **details)
+        return False
 
-    setup = setup_logging_subsystem
+    def redirect_stdouts(
+        self, loglevel: int | str | None = None, name: str = REDIRECT_LOGGER
+    ) -> None:
+        """Send everything that the program prints to the logger with the given name."""
+        self.redirect_stdouts_to_logger(get_logger(name), loglevel)
 
     def redirect_stdouts_to_logger(
         self,
@@ -86,8 +123,11 @@ class ConfiguredFormatter(logging.Formatter):
     def __init__(self, conf: Any, fallback: logging.Formatter) -> None:
         super().__init__()
         self._worker_formatter, self._task_formatter = (
-            TaskFormatter(log_format, use_color=False) if log_format else fallback
-            for log_format in (conf.worker_log_format, conf.worker_task_log_format)
+            TaskFormatter(log_format, use_color=False, datefmt=datefmt) if log_format else fallback
+            for log_format, datefmt in (
+                (conf.worker_log_format, conf.worker_log_datefmt),
+                (conf.worker_task_log_format, conf.worker_task_log_datefmt),
+            )
         )
 
     def format(self, record: logging.LogRecord) -> str:

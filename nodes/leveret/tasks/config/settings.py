@@ -91,6 +91,10 @@ def _parse_int(value: object) -> int:
     return int(value)  # type: ignore[call-overload, no-any-return]  # likewise
 
 
+def _parse_concurrency(value: object) -> int | None:
+    return None if str(value).strip().lower() == "auto" else _parse_int(value)
+
+
 @dataclass(frozen=True)
 class Setting:
     """The definition of a setting.
@@ -173,15 +177,20 @@ SETTINGS: Final[dict[str, Setting]] = {
     "task_track_started": Setting(default=False, parser=parse_bool),
     "task_unknown_timeout": Setting(300.0, _parse_seconds),
     "timezone": Setting(),
-    "worker_concurrency": Setting(None, _parse_int),
+    "worker_concurrency": Setting(None, _parse_concurrency),
     "worker_direct": Setting(default=False, parser=parse_bool),
+    "worker_hijack_root_logger": Setting(None, parse_bool),
+    "worker_log_datefmt": Setting(),
     "worker_log_format": Setting(),
     "worker_max_memory_per_child": Setting(None, _parse_int),
     "worker_max_tasks_per_child": Setting(None, _parse_int),
     "worker_pool": Setting(),
     "worker_prefetch_multiplier": Setting(1, _parse_int),
+    "worker_redirect_stdouts": Setting(None, parse_bool),
+    "worker_redirect_stdouts_level": Setting(),
     "worker_send_task_events": Setting(default=False, parser=parse_bool),
     "worker_soft_shutdown_timeout": Setting(0.0, _parse_seconds),
+    "worker_task_log_datefmt": Setting(),
     "worker_task_log_format": Setting(),
 }
 """The settings that Leveret uses, with their defaults.
@@ -310,18 +319,13 @@ _IGNORED_SETTINGS: Final = [
     "worker_enable_remote_control",
     "worker_enable_soft_shutdown_on_idle",
     "worker_eta_task_limit",
-    "worker_hijack_root_logger",
     "worker_log_color",
-    "worker_log_datefmt",
     "worker_lost_wait",
     "worker_pool_putlocks",
     "worker_pool_start_method",
     "worker_pool_restarts",
     "worker_proc_alive_timeout",
-    "worker_redirect_stdouts",
-    "worker_redirect_stdouts_level",
     "worker_state_db",
-    "worker_task_log_datefmt",
     "worker_timer",
     "worker_timer_precision",
 ]

@@ -71,8 +71,13 @@ class ColorFormatter(logging.Formatter):
 
     COLORS: Final = {"DEBUG": 34, "WARNING": 33, "ERROR": 31, "CRITICAL": 35}
 
-    def __init__(self, fmt: str | None = None, use_color: bool = True) -> None:  # noqa: FBT001, FBT002
-        super().__init__(fmt)
+    def __init__(
+        self,
+        fmt: str | None = None,
+        use_color: bool = True,  # noqa: FBT001, FBT002 - as in Celery
+        datefmt: str | None = None,
+    ) -> None:
+        super().__init__(fmt, datefmt)
         self.use_color = use_color
 
     def format(self, record: logging.LogRecord) -> str:
@@ -111,6 +116,9 @@ class LoggingProxy:
         self.logger = logger
         self.loglevel = mlevel(loglevel or logger.level) or logging.ERROR
         self._thread_state = threading.local()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(sys.__stdout__, name)  # such as `fileno`, for a task's subprocess
 
     def write(self, data: str) -> int:
         """Log `data`. Recursive writes from the logger's own handlers are dropped."""

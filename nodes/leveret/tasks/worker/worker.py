@@ -67,6 +67,7 @@ from .pools import PROCESSES, SOLO, THREADS, ExecutionPools, thread_pool
 from .pools.processes import ProcessPool
 from .reporter import OutcomeReporter
 from .stalls import watch_asyncio_loop, watch_slots
+from .timer import Timer, TimerEntry
 from .unique_keys import UniqueKeyManager
 from .unknown_tasks import UnknownTasks
 from .worker_state import WorkerState
@@ -155,7 +156,7 @@ class Worker(WorkerState):
         super().__init__(
             app,
             hostname=hostname or f"celery@{socket.gethostname()}",
-            queues=named_queues or list(app.routes.queues.values()),
+            queues=named_queues or app.routes.consumed_queues(),
             concurrency=concurrency,
             scaling=scaling,
             events=app.conf.worker_send_task_events if events is None else events,
@@ -178,6 +179,7 @@ class Worker(WorkerState):
         self._beat = Beat(app, is_embedded=True) if beat else None
         self.options: dict[str, Any] = {}
         """The keyword arguments for the bootsteps."""
+        self.timer = Timer()
         self._steps: BootstepRunner | None = None
         self.has_own_loop = False
         """Whether the worker's trio loop runs nothing else of the program."""
@@ -222,12 +224,9 @@ class Worker(WorkerState):
         steps = self._steps or self._initialize()
         self._steps = None
         self.app.runs_tasks = True
-        routes = self.app.routes
+        self.queues = self.app.routes.consumed_queues(self.queues)  # handlers may have chosen
         if self.app.conf.worker_direct:
             self.queues.append(worker_direct(self.hostname))
-        self.queues += [
-            one for one in map(routes.queue, routes.queues.added) if one not in self.queues
-        ]
         retries_on_startup = self.app.conf.retries_first_connection
         connect_to = (
             connect_with_retry(self._connect, until=self._stop_requested)
@@ -416,7 +415,13 @@ class Worker(WorkerState):
     async def _run_bootsteps(
         self, steps: BootstepRunner, transport: AsyncTransport, background: trio.Nursery
     ) -> AsyncGenerator[None]:
-        """Start the bootsteps and their consumers, and stop the steps on exit."""
+        """Start the bootsteps with their consumers and timer, and stop the steps on exit."""
+        timer_scope = trio.CancelScope()
+
+        async def run_timer() -> None:
+            with timer_scope:
+                await self.timer.run(self._call_timer_entry)
+
         try:
             for consumer in steps.start():
                 background.start_soon(
@@ -424,9 +429,16 @@ class Worker(WorkerState):
                     transport.connection,
                     partial(run_consumer, self.app, consumer),
                 )
+            background.start_soon(run_timer)
             yield
         finally:
+            timer_scope.cancel()
             steps.stop()
+
+    async def _call_timer_entry(self, entry: TimerEntry) -> None:
+        if not self.asyncio_loop.is_healthy:
+            await self.asyncio_loop.wait_until_free()
+        await self.pools.run_callback(entry)
 
     @asynccontextmanager
     async def _run_lifespan(self) -> AsyncGenerator[None]:

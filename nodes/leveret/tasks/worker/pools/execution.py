@@ -16,7 +16,7 @@ import os
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Sized
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Protocol, TypeVar
 
 import trio
 from outcome import Outcome, capture
@@ -42,6 +42,8 @@ from . import greenlets, thread_pool
 from .processes import OnStart, ProcessPool, TimeLimits
 from .solo import MainThreadRunner
 
+T = TypeVar("T")
+
 THREADS: Final = "threads"
 PROCESSES: Final = "processes"
 PREFORK: Final = "prefork"
@@ -50,6 +52,10 @@ GEVENT: Final = "gevent"
 THREADS_PER_SLOT: Final = 10
 """The maximum number of threads per concurrency slot. It leaves room for threads that were
 abandoned at a hard time limit and are still running."""
+
+
+class _RunFunction(Protocol):
+    def __call__(self, function: Callable[[], T], /) -> Awaitable[T]: ...
 
 
 class ExecutionPools:
@@ -73,7 +79,7 @@ class ExecutionPools:
         self._processes = processes
         self._default_pool = PROCESSES if celery_pool == PREFORK else default_pool
         self.celery_pool = celery_pool
-        self._run_function: Callable[[Callable[[], TaskOutcome]], Awaitable[TaskOutcome]] | None
+        self._run_function: _RunFunction | None
         self._run_function = None
         """Runs a task in a greenlet or in the main thread, for the pools that do so."""
         self._slots = trio.CapacityLimiter(concurrency)
@@ -119,6 +125,13 @@ class ExecutionPools:
             runner.serve(main)
             return
         trio.run(main)
+
+    async def run_callback(self, function: Callable[[], None]) -> None:
+        """Run a function without a slot. As in Celery, it waits for a task of the solo pool."""
+        if self._run_function is None:
+            await thread_pool.run_sync_in_thread(function, abandon_on_cancel=True)
+        else:
+            await self._run_function(function)
 
     def enforced_limits(self, task: Task[..., Any, Any], limits: TimeLimits) -> TimeLimits:
         """Return those of a task's time limits that its pool enforces."""

@@ -1,0 +1,84 @@
+"""Sets up logging for workers, schedulers and monitors."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from pathlib import Path
+from typing import Final
+
+from leveret.cli.exits import BadConfiguration
+from leveret.cli.tasks.app import translate_project_errors
+from leveret.node.logs import set_up_logging
+from leveret.tasks import App, signals
+from leveret.tasks.app.log import ConfiguredFormatter, has_handler
+from leveret.tasks.compat.celery_alias import is_installed_as_celery
+from leveret.tasks.utils.log import get_logger, task_logger
+
+LEVEL_NAMES: Final = frozenset({"DEBUG", "INFO", "WARN", "WARNING", "ERROR", "CRITICAL", "FATAL"})
+
+
+@contextmanager
+def setting_up_logging(level: str, file: Path | None, app: App) -> Iterator[None]:
+    """Set up logging around a block that imports the app's modules.
+
+    A Celery project expects that after its imports, which may add handlers or connect to the
+    logging signals. For other apps, it comes first.
+    """
+    if not is_installed_as_celery():
+        set_up_worker_logging(level, file, app)
+        yield
+        return
+    number = _parse_level(level)
+    _send_output_to(file)
+    yield
+    get_logger("leveret")  # handlers of the logger `celery` get the worker's own lines
+    with translate_project_errors():
+        app.log.setup(number, file and str(file))
+    logging.getLogger("asyncio").setLevel(logging.WARNING)
+
+
+def set_up_worker_logging(level: str, file: Path | None, app: App | None = None) -> None:
+    """Log to `file` or stderr, unless the app handles the `setup_logging` signal."""
+    number, root = _parse_level(level), logging.getLogger()
+    details = {"loglevel": number, "logfile": file and str(file), "format": None, "colorize": False}
+    if not signals.setup_logging.send(**details):
+        with translate_project_errors():  # reading `app.conf` imports the project's settings
+            keeps_handlers = app is not None and app.conf.worker_hijack_root_logger is False
+            if not (keeps_handlers and has_handler(root)):
+                set_up_logging(stream=file.open("a", buffering=1) if file else None)
+                if app is not None:
+                    ours = root.handlers[0].formatter or logging.Formatter()
+                    root.handlers[0].setFormatter(ConfiguredFormatter(app.conf, ours))
+        root.setLevel(number)
+        logging.getLogger("asyncio").setLevel(logging.WARNING)
+        signals.after_setup_logger.send(logger=root, **details)
+        signals.after_setup_task_logger.send(logger=task_logger, **details)
+    _send_output_to(file)
+
+
+@contextmanager
+def logging_printed_lines(app: App) -> Iterator[None]:
+    """Log what the block prints, if `worker_redirect_stdouts` is on."""
+    with redirect_stdout(sys.stdout), redirect_stderr(sys.stderr):  # these restore the streams
+        if app.conf.worker_redirect_stdouts and not signals.setup_logging.has_listeners():
+            app.log.redirect_stdouts(app.conf.worker_redirect_stdouts_level or logging.WARNING)
+        yield
+
+
+def _parse_level(text: str) -> int:
+    name = text.strip().upper()
+    if name not in LEVEL_NAMES:
+        raise BadConfiguration(f"-l must be debug, info, warning or error, not {text!r}")
+    return logging.getLevelNamesMapping()[name]
+
+
+def _send_output_to(file: Path | None) -> None:
+    """Redirect the output of tasks and their subprocesses to the log file, if there is one."""
+    if file is not None:
+        with file.open("a") as stream:
+            os.dup2(stream.fileno(), sys.stdout.fileno())
+            os.dup2(stream.fileno(), sys.stderr.fileno())
