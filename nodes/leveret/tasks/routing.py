@@ -420,7 +420,11 @@ class Routes:
         queues = self.queues
         found = [self.queue(name) for name in queues.selected]
         found = found or list(queues.values() if default is None else default)
-        by_name = {one.name: one for one in (*found, *map(self.queue, queues.added))}
+        for one in queues.added:
+            if isinstance(one, str) and not self._conf.task_create_missing_queues:
+                queues.setdefault(one, self._make_queue(one))  # adding a queue defines it
+            found.append(self.queue(one))
+        by_name = {one.name: one for one in found}
         return [one for one in by_name.values() if not queues.excluded & {one.name, one.alias}]
 
     def queue(self, name: str | Queue) -> Queue:

@@ -9,10 +9,12 @@ from tests.tasks.oracle.comparison import Comparison, listed_rows
 pytest.importorskip("celery", reason="celery is not installed: pip install celery")
 
 SEEDS = {
-    "arguments": (60, 5_000),
-    "messages": (80, 10_000),
-    "retries": (50, 5_000),
+    "arguments": (60, 5000),
+    "messages": (80, 10000),
+    "retries": (50, 5000),
     "stored_states": (12, 500),
+    "command_lines": (20, 300),
+    "schedules": (120, 3000),
 }
 """For each module with a `COMPARISON`: the number of cases in `make test`, and in `make soak`."""
 

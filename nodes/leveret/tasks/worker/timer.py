@@ -72,7 +72,7 @@ class Timer:
         kwargs: Mapping[str, Any] | None = None,
         priority: int = 0,
     ) -> TimerEntry:
-        """Call a function every `secs` seconds."""
+        """Call a function again and again, each time after a pause of `secs` seconds."""
         function = partial(fun, *args or (), **kwargs or {})
         return self._add(TimerEntry(function, float(secs), repeats=True))
 
@@ -97,11 +97,9 @@ class Timer:
         token, lock = trio.lowlevel.current_trio_token(), trio.Lock()
 
         async def serve(entry: TimerEntry) -> None:
-            called_at = trio.current_time()
             while not entry.canceled:
-                await trio.sleep_until(called_at + entry.delay_s)
+                await trio.sleep(max(entry.delay_s, 0))
                 async with lock:
-                    called_at = trio.current_time()
                     await call(entry)
                 if not entry.repeats:
                     return
