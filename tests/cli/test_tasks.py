@@ -136,7 +136,7 @@ def test_nobody_answers_where_no_worker_is(farm):
             "N must be a number, not 'ten'. The usage is: pool_grow N",
         ),
         (["call", "-A", " farm ", "farm.add", "--priority", "999"], "a number from 0 to 255"),
-        (["worker", "-A", "farm", "-c", "0"], "0 is not in the range"),
+        (["worker", "-A", "farm", "-c", "-1"], "-1 is not in the range"),
         (["beat", "-A", "farm", "-S", "no.such:Scheduler"], "No module named 'no'"),
         (["worker", "-A", "farm", "--uid", "nobody-here"], "name not found"),
     ],
