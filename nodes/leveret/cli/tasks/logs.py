@@ -61,10 +61,10 @@ def set_up_worker_logging(level: str, file: Path | None, app: App | None = None)
 
 
 @contextmanager
-def logging_printed_lines(app: App) -> Iterator[None]:
-    """Log what the block prints, if `worker_redirect_stdouts` is on."""
+def logging_printed_lines(app: App, *, has_own_logging: bool) -> Iterator[None]:
+    """Log what the block prints, if `worker_redirect_stdouts` is on and we set up logging."""
     with redirect_stdout(sys.stdout), redirect_stderr(sys.stderr):  # these restore the streams
-        if app.conf.worker_redirect_stdouts and not signals.setup_logging.has_listeners():
+        if app.conf.worker_redirect_stdouts and not has_own_logging:
             app.log.redirect_stdouts(app.conf.worker_redirect_stdouts_level or logging.WARNING)
         yield
 

@@ -265,6 +265,7 @@ def worker(
                 options |= {name: split_names(options[name]) or None for name in LIST_OPTIONS}
             starting = SimpleNamespace(app=app, hostname=name)  # the worker needs final settings
             signals.celeryd_init.send(name, instance=starting, conf=app.conf, options=options)
+        has_own_logging = signals.setup_logging.has_listeners()
         _apply_options(app, settings)  # again, because they beat what the handlers have set
         choice = choose_pool(app, pool)
         app.routes.queues.select(split_names(queues))
@@ -293,7 +294,7 @@ def worker(
         echo_escaped(_worker_banner(instance, pool=choice.name, beat=beat))
         _warn_about_settings(app)
         warn_about_pool(app, choice)
-        with logging_printed_lines(app):
+        with logging_printed_lines(app, has_own_logging=has_own_logging):
             instance.run_in_main_thread(
                 partial(run_until_signalled, instance, instance.run, receive_stop_signals(child))
             )
