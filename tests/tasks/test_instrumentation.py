@@ -2,11 +2,13 @@
 
 import sys
 from pathlib import Path
+from textwrap import dedent
 
 import pytest
 
-from tests.tasks.test_installed_celery import INSTALL, run
+from tests.support.tasks.interpreter import python
 
+INSTALL = "from leveret.tasks import install_as_celery; install_as_celery()\n"
 HOOKS = """
 import wrapt
 seen = []
@@ -16,6 +18,10 @@ def patch(module):
 for name in ("celery", "celery.app.task", "celery.app.defaults", "kombu"):
     wrapt.register_post_import_hook(patch, name)
 """
+
+
+def run(program, before):
+    return " ".join(python(dedent(before) + INSTALL + dedent(program)))
 
 
 @pytest.mark.parametrize("before", [HOOKS, INSTALL + HOOKS], ids=["before ours", "after ours"])
@@ -31,11 +37,11 @@ def test_other_import_hooks_can_patch_the_modules_under_celerys_names(before):
 
 
 def test_signals_of_a_celery_that_was_imported_earlier_reach_their_handlers():
-    before = """if True:
+    before = """
         from celery.signals import task_prerun, task_postrun
         def handler(signal, **_): print(signal.name)
         task_prerun.connect(handler)
-    \n"""
+    """
     program = """
         from celery import Celery
         task_postrun.connect(handler)
