@@ -37,7 +37,7 @@ def setting_up_logging(level: str, file: Path | None, app: App) -> Iterator[None
     yield
     get_logger("leveret")  # handlers of the logger `celery` get the worker's own lines
     with translate_project_errors():
-        app.log.setup(number, file and str(file))
+        app.log.setup(number, str(file) if file else None)
     logging.getLogger("asyncio").setLevel(logging.WARNING)
 
 

@@ -66,9 +66,7 @@ class _CeleryCommand(click.Command):
 class _Concurrency(click.IntRange):
     """A number of tasks, or Celery's `auto` for the number of processors."""
 
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> int:
+    def convert(self, value: int, param: click.Parameter | None, ctx: click.Context | None) -> int:
         is_auto = str(value).strip().lower() == "auto"
         return available_cpus() if is_auto else super().convert(value, param, ctx)
 
