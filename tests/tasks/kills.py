@@ -2,6 +2,7 @@
 
     python -m tests.tasks.kills worker 20     # seeds 0 to 19
     python -m tests.tasks.kills node 20 7     # seed 7 alone
+    python -m tests.tasks.kills away 20       # a worker goes away and comes back
 
 All of it is in memory and in virtual time: a seed takes about a second. What went wrong is told
 with its seed, which shows it again.
@@ -16,7 +17,7 @@ from collections import Counter
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from itertools import pairwise
+from itertools import count, pairwise
 from random import Random
 from unittest.mock import patch
 
@@ -24,11 +25,14 @@ import trio
 from trio._core._run import _r
 from trio.testing import MockClock
 
-from leveret.client import ConnectionClosed, connect
+from leveret.client import ConnectionClosed, NotFound, connect
+from leveret.task_protocol.failures import failed_queue_name
 from leveret.tasks import App, chain, chord
 from leveret.tasks.exceptions import ChordError
 from leveret.tasks.worker import Worker
 from leveret.testing import cluster
+from tests.tasks import shapes
+from tests.tasks.workflows.lives import ABSENCE_MAX_S, ABSENCES, OVERLAP_S, Life, current_life
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +43,9 @@ WITHIN_S = 40.0
 """From a call to its result, through all that is killed meanwhile."""
 EPOCH = datetime(2030, 1, 1, tzinfo=UTC)
 """When a round begins for workers and callers; the nodes have the machine's own time."""
+
+SEEDED_ORDER = patch("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", new=True)
+"""Without it, trio wakes the waiters of an event in an order that depends on their addresses."""
 
 
 class Book:
@@ -219,13 +226,137 @@ async def scenario(seed: int, victim: str) -> list[str]:
     return [*wrong, *book.again(), *book.unmarked]
 
 
+class Absence:
+    """A generated canvas and a unique task, during which one worker goes away and comes back.
+
+    If it stays away for long, the tasks that it was running fail or return a wrong value. Nobody
+    may see that, because the other worker has taken them over.
+    """
+
+    WRONG_VALUE = 10**9
+
+    def __init__(self, seed: int) -> None:
+        self.seed, self.rng = seed, Random(f"away {seed}")
+        self.kind = (*ABSENCES, "short cut")[seed % 3]
+        self.shape = shapes.random_shape(self.rng, 2)
+        self.leaves_at = self.rng.randint(1, 1 + str(self.shape).count(shapes.ADD))
+        self.begun: list[tuple[float, str]] = []
+        self.running: set[tuple[str, Life]] = set()
+        self.interrupted: set[tuple[str, Life]] = set()
+        self.taken_over = trio.Event()
+        self.wrong: list[str] = []
+
+    async def work(self, id_: str, value):
+        own = id_, current_life.get()
+        is_repeat = any(id_ == other for _, other in self.begun)
+        self.begun.append((trio.current_time(), id_))
+        self.running.add(own)
+        if shapes.total(value) >= self.WRONG_VALUE:
+            self.wrong.append("former owner: its successor ran")
+        if len(self.begun) == self.leaves_at:
+            self.nursery.start_soon(self.leave, own[1])
+        if is_repeat and self.kind not in ABSENCES:
+            self.wrong.append("a task ran twice, although its worker was back at once")
+        counts = Counter(other for _, other in self.begun)
+        if self.interrupted and all(counts[other] > 1 for other, _ in self.interrupted):
+            self.taken_over.set()
+        await trio.sleep(OVERLAP_S if is_repeat else self.rng.choice((0.1, 0.2, 2)))
+        self.running.discard(own)
+        if own in self.interrupted and self.rng.random() < 0.5:
+            raise ConnectionError
+        return self.WRONG_VALUE if own in self.interrupted else value
+
+    async def leave(self, life: Life) -> None:
+        await trio.sleep(0.05)
+        if self.kind in ABSENCES:
+            self.interrupted = {one for one in self.running if one[1] is life}
+        await life.stay_away(self.kind, self.taken_over)
+
+    def app(self, url: str) -> App:
+        app = App("farm", broker=url, backend="rpc://", set_as_current=False)
+
+        @app.task(name="add", bind=True, shared=False)
+        async def add(task, value, number):
+            return await self.work(task.request.id, shapes.total(value) + number)
+
+        @app.task(name="same", bind=True, shared=False)
+        async def same(task, value):
+            return await self.work(task.request.id, value)
+
+        @app.task(name="unique", bind=True, shared=False)
+        async def unique(task, value):
+            found = await self.work(task.request.id, value) if value else 0
+            if found == 1:  # The owner is still running, so the key must be taken.
+                await self.caller.call_async(unique.s(0), unique_key="key")
+            elif not found:
+                self.wrong.append("former owner: it freed the unique key")
+            return found
+
+        @app.task(name="errback", shared=False)
+        async def errback(*_):
+            self.wrong.append("former owner: its errback ran")
+
+        return app
+
+    async def call(self, signature, expected, **options) -> None:
+        found = "no result"
+        with trio.move_on_after(WITHIN_S + ABSENCE_MAX_S):
+            try:
+                found = await (await self.caller.call_async(signature, **options))
+            except (ConnectionError, ChordError) as error:
+                found = type(error).__name__
+        if found != expected:
+            self.wrong.append(f"result: {found}, not {expected}")
+
+    async def play(self) -> None:
+        async with (
+            cluster(1 + 2 * (self.seed % 4 == 3), seed=self.seed) as group,
+            trio.open_nursery() as self.nursery,
+        ):
+            for _ in range(2):
+                await self.nursery.start(Life(self.app(group.url)).run)
+            app = self.caller = self.app(group.url)
+            add, same, unique, errback = map(app.tasks.get, ("add", "same", "unique", "errback"))
+            canvas = chain(same.s(1), shapes.built(self.shape, add, same), add.s(0))
+            expected = shapes.total(shapes.expected(self.shape, 1))
+            async with app.open():
+                async with trio.open_nursery() as calls:
+                    calls.start_soon(self.call, canvas, expected)
+                    links = {"link": same.s(), "link_error": errback.s()}
+                    await self.call(unique.s(1), 1, unique_key="key", **links)
+                await trio.sleep(ABSENCE_MAX_S)
+            async with connect(group.url) as connection, connection.channel() as channel:
+                with suppress(NotFound):
+                    if await channel.get(failed_queue_name("celery")):
+                        self.wrong.append("former owner: its failure is listed")
+            self.nursery.cancel_scope.cancel()
+
+
+@SEEDED_ORDER
+def run_absence(seed: int) -> Absence:
+    _r.seed(seed)
+    absence, passes = Absence(seed), MockClock(autojump_threshold=0)
+
+    def now() -> datetime:
+        return EPOCH + timedelta(seconds=passes.current_time())
+
+    with (
+        patch("leveret.task_protocol.clock.now", now),
+        patch("leveret.task_protocol.ids._counter", count()),
+    ):
+        trio.run(absence.play, clock=passes)
+    return absence
+
+
 def run(seed: int, victim: str) -> list[str]:
+    if victim == "away":
+        return sorted(set(run_absence(seed).wrong))
     _r.seed(seed)  # the order in which trio runs its tasks
     return trio.run(scenario, seed, victim, clock=MockClock(autojump_threshold=0))
 
 
 if __name__ == "__main__":
-    logging.getLogger("leveret").setLevel(logging.CRITICAL)
+    logging.disable(logging.ERROR)
     killed, seeds = sys.argv[1], [int(seed) for seed in sys.argv[3:]]
     for seed in seeds or range(int(sys.argv[2])):
         begun = time.perf_counter()

@@ -2,9 +2,33 @@
 
 import pytest
 
-from tests.tasks.kills import run
+from chaos.simulation.mutations import SourceEdit, source_edits_applied
+from tests.tasks.kills import run, run_absence
 
 
 @pytest.mark.parametrize(("seed", "victim"), [(4, "worker"), (1, "node"), (6, "node")])
 def test_what_is_killed_loses_nothing_and_what_has_ended_does_not_run_again(seed, victim):
     assert [] == run(seed, victim)
+
+
+@pytest.mark.parametrize(
+    "seeds", [range(9), pytest.param(range(9, 300), marks=pytest.mark.soak)], ids=["few", "many"]
+)
+def test_a_former_owner_of_generated_tasks_has_no_effect(seeds):
+    assert {} == {seed: wrong for seed in seeds if (wrong := run(seed, "away"))}
+
+
+@pytest.mark.parametrize("seed", [0, 1])
+def test_a_takeover_repeats_exactly(seed):
+    first, second = run_absence(seed), run_absence(seed)
+
+    assert first.taken_over.is_set()
+    assert first.begun == second.begun
+
+
+def test_generated_tasks_find_a_missing_fence():
+    missing = SourceEdit(
+        "leveret.broker.queues.replicated.owners:Owner.claim", "return None", "return 0"
+    )
+    with source_edits_applied([missing]):
+        assert any("former owner" in one for seed in range(20) for one in run(seed, "away"))

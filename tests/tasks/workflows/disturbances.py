@@ -2,6 +2,7 @@
 
     python -m tests.tasks.workflows.disturbances 0 100        # the seeds 0 to 99
     python -m tests.tasks.workflows.disturbances 0 100 every  # and a crash at every point
+    python -m tests.tasks.workflows.disturbances 0 100 away   # workers go away and come back
 
 A *point* is a moment before or after a worker's write, or within a step. Real workers and a real
 node run in memory and in virtual time, so a seed repeats its run. A failure is shrunk.
@@ -13,7 +14,6 @@ import logging
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
-from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import count
@@ -27,9 +27,9 @@ from trio.testing import MockClock
 from leveret.management.operations.workflows.watchdog import RunWatchdog
 from leveret.task_protocol import clock
 from tests.support.http_api import managed
-from tests.tasks.kills import EPOCH
+from tests.tasks.kills import EPOCH, SEEDED_ORDER
 from tests.tasks.workflows import programs
-from tests.tasks.workflows.lives import Life, at_each_write
+from tests.tasks.workflows.lives import ABSENCES, Life, at_each_write, current_life
 from tests.tasks.workflows.programs import FUNCTIONS, SIGNALS, STEPS, Node, World, walk
 
 LOSSES = ("crash", "cut", "node", "crash and deploy")
@@ -48,8 +48,6 @@ RUN = "/api/workflow-runs/%2F/main/first"
 LATE_S = 3.0
 """When the remaining signals are sent, and how often the operator looks at the run."""
 WITHIN_S = 90.0
-
-_life: ContextVar[Life | None] = ContextVar("life", default=None)
 
 
 @dataclass(frozen=True)
@@ -106,14 +104,13 @@ class Scenario:
         """Run a worker, and replace it with the deployed code whenever it ends."""
         while True:
             life = Life(self.new_app(is_new=self.is_deployed))
-            _life.set(life)
             self.lives.append(life)
             await life.run()
             await trio.sleep(0.1)
 
     async def reach(self, point: str) -> None:
         """Let the disturbances of this point happen to the worker that has reached it."""
-        life, number = _life.get(), len(self.points)
+        life, number = current_life.get(), len(self.points)
         if life is None or point in self.points:
             return
         self.points[point] = None
@@ -123,7 +120,7 @@ class Scenario:
             await is_over.wait()
 
     async def disturb(self, kind: str, life: Life, is_over: trio.Event) -> None:
-        _life.set(None)  # what follows isn't the worker's doing
+        current_life.set(None)  # what follows isn't the worker's doing
         if kind in DEPLOYMENTS and not self.is_deployed:
             self.is_deployed = True
             self.nursery.start_soon(self.replace_old_workers, list(self.lives), kind)
@@ -136,6 +133,9 @@ class Scenario:
             is_over.set()
             await trio.sleep(1.5)
             come_back()
+        elif kind in {*ABSENCES, "short cut"} and life.is_connected:
+            self.nursery.start_soon(life.stay_away, kind, self.world.taken_over)
+            await trio.sleep(0.001)
         elif kind == "node":
             async with self._sending:
                 await self.here.cluster.restart(1)
@@ -206,7 +206,8 @@ class Scenario:
                     await self.operate()
                     for run in runs:
                         with suppress(Exception):
-                            await run
+                            if await run in self.world.superseded:
+                                self.world.problems.add("former owner: its result counts")
                 self.has_ended = not scope.cancelled_caught
                 self.nursery.cancel_scope.cancel()
 
@@ -251,7 +252,7 @@ class Scenario:
         case, program = self.case, self.case.program
         if case.has("cancel", "force", "lose tasks"):
             return
-        may_be_old = case.has(*DEPLOYMENTS, *LOSSES)
+        may_be_old = case.has(*DEPLOYMENTS, *LOSSES, *ABSENCES)
         failing = {"first"} | ({"version"} if may_be_old else set())
         if any(
             one.kind == "fail"
@@ -268,10 +269,11 @@ class Scenario:
             sorted(call.step for call in one.world.calls if call.step in names)
             for one in (self, undisturbed)
         )
-        if set(done) != set(expected) or (done != expected and not case.has(*LOSSES)):
+        if set(done) != set(expected) or (done != expected and not case.has(*LOSSES, *ABSENCES)):
             yield f"steps: {done}, but undisturbed {expected}"
 
 
+@SEEDED_ORDER
 def play(case: Case) -> Scenario:
     _r.seed(0)  # the order in which trio runs its tasks
     virtual, scenario = MockClock(autojump_threshold=0), Scenario(case)
@@ -294,10 +296,13 @@ def problems_of(case: Case) -> list[str]:
     return play(case).problems(play(replace(case, disturbances=())))
 
 
-def failures(seed: int, *, tries: int = 4, every: bool = False) -> Iterator[tuple[Case, str]]:
+def failures(
+    seed: int, *, tries: int = 4, every: bool = False, away: bool = False
+) -> Iterator[tuple[Case, str]]:
     """Run a seed's program undisturbed, and then `tries` times disturbed. Yield what is wrong.
 
     every: also crash, or crash and deploy, at each point.
+    away: instead, let a worker go away and come back.
     """
     rng = Random(seed)
     favoured_nodes, favoured = THEMES[seed % len(THEMES)]
@@ -322,6 +327,8 @@ def failures(seed: int, *, tries: int = 4, every: bool = False) -> Iterator[tupl
     crash = "crash and deploy" if "version" in kinds else "crash"
     plans += [((point, crash),) for point in points if every]
     plans += [((0, "lose tasks"),)] * ("task" in kinds)
+    if away:
+        plans = [(disturbance([kind]),) for kind in (*ABSENCES, "short cut") for _ in range(tries)]
     for plan in [(), *plans]:
         disturbed = replace(case, disturbances=plan)
         for problem in (play(disturbed) if plan else undisturbed).problems(undisturbed)[:1]:
@@ -342,7 +349,7 @@ if __name__ == "__main__":
     logging.getLogger("leveret").setLevel(logging.CRITICAL)
     failed_count = 0
     for number in range(int(sys.argv[1]), int(sys.argv[2])):
-        if failure := next(failures(number, every="every" in sys.argv), None):
+        if failure := next(failures(number, **dict.fromkeys(sys.argv[3:], True)), None):
             failed_count += 1
             print(f"seed {number}:", *shrink(*failure), flush=True)
     sys.exit(failed_count > 0)

@@ -1,19 +1,29 @@
-"""Workers that die, or are cut off, at chosen moments; and a payment service that honours keys."""
+"""Workers that die, freeze or are cut off at chosen moments, and a payment service with keys."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partialmethod
 from unittest.mock import patch
 
 import trio
+from trio._core._run import GLOBAL_RUN_CONTEXT
 
 from leveret.client import Channel, Connection, ConnectionClosed, connect
 from leveret.tasks import App
 from leveret.tasks.worker import Worker
 from leveret.tasks.workflows import activation
+
+ABSENCES = ("long cut", "freeze")
+"""The ways to be away until another worker has taken over."""
+ABSENCE_MAX_S = 25.0
+OVERLAP_S = 6.0
+"""How long the work takes for the second worker, so that the first one is back before its end."""
+
+current_life: ContextVar[Life | None] = ContextVar("life", default=None)
 
 
 class Payments:
@@ -30,6 +40,22 @@ class Payments:
         return list(self.charged).index(key)
 
 
+class _Freezer(trio.abc.Instrument):
+    """Keeps the tasks of one worker out of trio's run queue."""
+
+    def __init__(self, life: Life) -> None:
+        self._life, self._held = life, []
+        trio.lowlevel.add_instrument(self)
+
+    def task_scheduled(self, task: trio.lowlevel.Task) -> None:
+        if task.context.get(current_life) is self._life:
+            self._held.append(GLOBAL_RUN_CONTEXT.runner.runq.pop())
+
+    def thaw(self) -> None:
+        trio.lowlevel.remove_instrument(self)
+        GLOBAL_RUN_CONTEXT.runner.runq.extend(self._held)
+
+
 class Life:
     """One worker from its start to its death."""
 
@@ -38,6 +64,7 @@ class Life:
         self._scope = trio.CancelScope()
         self._worker = Worker(app, concurrency=4, heartbeats=False, connect_to=self._connect)
         self._away: trio.Event | None = None
+        self.is_absent = False
 
     def _connect(self, *args: object, **options: object) -> Connection:
         self._connection = connect(*args, **options)
@@ -52,6 +79,7 @@ class Life:
         return self._connection
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        current_life.set(self)
         try:
             with self._scope:
                 await self._worker.run(task_status=task_status)
@@ -78,6 +106,21 @@ class Life:
         self._away = trio.Event()
         self._connection._stream._socket.reset()
         return self._away.set
+
+    async def stay_away(self, kind: str, until: trio.Event) -> None:
+        """Be cut off, or frozen as by SIGSTOP. A "short cut" is over before anybody takes over."""
+        current_life.set(None)  # or this task would freeze too
+        self.is_absent = kind in ABSENCES
+        come_back = _Freezer(self).thaw if kind == "freeze" else self.cut_off()
+        try:
+            await trio.sleep(0.3)
+            if kind == "freeze":  # as when the node misses its heartbeats
+                self._connection._stream._socket.reset()
+            with trio.move_on_after(ABSENCE_MAX_S if self.is_absent else 0):
+                await until.wait()
+        finally:
+            self.is_absent = False
+            come_back()
 
 
 @contextmanager

@@ -13,6 +13,7 @@ import trio
 from leveret.tasks import App
 from leveret.tasks.exceptions import Ignore
 from leveret.tasks.workflows import current_step
+from tests.tasks.workflows.lives import OVERLAP_S, Life, current_life
 
 FUNCTIONS = ("call", "keyed", "flaky")
 STEPS = (*FUNCTIONS, "task", "child", "fail")
@@ -100,6 +101,22 @@ class World:
     is_bug_fixed: bool = False
     loses_tasks: bool = False
     retry_count: int = 0
+    executions: list[tuple[str, int, Life]] = field(default_factory=list)
+    """The key, attempt and worker of each call. A call's outcome is its index."""
+    superseded: set[int] = field(default_factory=set)
+    """The calls that another worker has begun again while their own worker was absent."""
+    taken_over: trio.Event = field(default_factory=trio.Event)
+
+    async def begin(self, key: str, attempt: int) -> int:
+        """Return the index of a new call. If it supersedes one, let the former worker come back."""
+        own, life = len(self.executions), current_life.get()
+        self.executions.append((key, attempt, life))
+        for index, (*same, other) in enumerate(self.executions[:own]):
+            if same == [key, attempt] and other.is_absent and other is not life:
+                self.superseded.add(index)
+                self.taken_over.set()
+                await trio.sleep(OVERLAP_S)
+        return own
 
 
 def app_for(world: World, url: str, *, is_new: bool, **options: object) -> App:
@@ -113,17 +130,19 @@ def app_for(world: World, url: str, *, is_new: bool, **options: object) -> App:
         world.calls.append(
             Call(step, key or context.key, opened_s, is_protected, world.retry_count)
         )
+        index = await world.begin(context.key, context.attempt)
         await trio.sleep(0.05)
         await world.during_step(f"in {step} {context.attempt}")
         await trio.sleep(0.1 * (sum(step.encode()) % 4))
         if kind == "fail" or (kind == "flaky" and context.attempt == 1):
-            raise ConnectionError(step)
+            raise ConnectionError(index)
+        return index
 
     task = app.task(name="work", shared=False)(work)
 
     @app.workflow(name="child")
     async def child(flow, *arguments):
-        await flow.call(work, *arguments, flow.id)
+        return await flow.call(work, *arguments, flow.id)
 
     @app.workflow(name="main", pause_on_changed_arguments=True, **options)
     async def main(flow, account, start=0, seen=()):
@@ -135,8 +154,7 @@ def app_for(world: World, url: str, *, is_new: bool, **options: object) -> App:
                 await flow.wait_until(flow.handlers_finished)
                 await flow.restart(account, index + 1, code.seen)
             await code.run(node, is_protected=False)
-        await code.step("ship", "call", is_protected=False)
-        return "shipped"
+        return await code.step("ship", "call", is_protected=False)
 
     return app
 
@@ -148,15 +166,29 @@ class Code:
         self.flow, self.world, self.remote, self.work = flow, world, remote, work
         self.seen, self.is_new = seen, is_new
 
-    async def step(self, name: str, kind: str, *, is_protected: bool) -> None:
+    async def step(self, name: str, kind: str, *, is_protected: bool) -> int:
+        try:
+            index = await self.call(name, kind, is_protected=is_protected)
+        except ConnectionError as error:
+            self.check_outcome(name, *error.args)
+            raise
+        self.check_outcome(name, index)
+        return index
+
+    def check_outcome(self, step: str, index: int) -> None:
+        # The former owner's own code may get an outcome before the broker refuses it.
+        is_own = self.world.executions[index][2] is current_life.get()
+        if index in self.world.superseded and not is_own:
+            self.world.problems.add(f"former owner: its outcome of {step} counts")
+
+    async def call(self, name: str, kind: str, *, is_protected: bool) -> int:
         flow = self.flow
         arguments = name, kind, flow.now().timestamp(), is_protected
         if kind == "keyed":
-            await flow.call(self.work, *arguments, flow.key)
-        elif kind == "flaky":
-            await flow.with_options(retries=3, backoff=2).call(self.work, *arguments)
-        else:
-            await flow.call(self.remote.get(kind, self.work), *arguments)
+            return await flow.call(self.work, *arguments, flow.key)
+        if kind == "flaky":
+            return await flow.with_options(retries=3, backoff=2).call(self.work, *arguments)
+        return await flow.call(self.remote.get(kind, self.work), *arguments)
 
     def receive(self, number: int | None, names: str) -> None:
         """Check that a signal is the oldest one that could have come."""

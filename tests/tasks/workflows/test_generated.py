@@ -4,6 +4,7 @@ import pytest
 
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
 from tests.tasks.workflows.disturbances import THEMES, Case, failures, play, shrink
+from tests.tasks.workflows.lives import ABSENCES
 from tests.tasks.workflows.programs import Node, walk
 
 HERE = "leveret.tasks.workflows"
@@ -36,6 +37,13 @@ MISTAKES = {
     ),
 }
 """For each invariant, a mistake that breaks it, and the seed at which the search begins."""
+
+
+MISSING_FENCE = SourceEdit(
+    "leveret.broker.queues.replicated.machine:_renewed_owner",
+    " and queue.owners.of_queue.renew(number)",
+    "",
+)
 
 
 def found_with(seeds, **options):
@@ -85,6 +93,33 @@ def test_the_generator_finds_a_planted_mistake(invariant):
     seeds = range(first, first + 200, len(THEMES))
     with source_edits_applied([edit]):
         assert any(found.startswith(invariant) for seed in seeds for _, found in failures(seed))
+
+
+def test_generated_workflows_keep_all_invariants_when_workers_come_back():
+    assert found_with(range(len(THEMES)), tries=1, away=True) is None
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("first", range(0, 200, 50))
+def test_many_generated_workflows_keep_all_invariants_when_workers_come_back(first):
+    assert found_with(range(first, first + 50), away=True) is None
+
+
+def test_the_generator_finds_a_missing_fence():
+    with source_edits_applied([MISSING_FENCE]):
+        problems = (found for seed in range(20) for _, found in failures(seed, away=True))
+        assert any(found.startswith("former owner") for found in problems)
+
+
+@pytest.mark.parametrize("absence", ABSENCES)
+def test_a_takeover_repeats_exactly(absence):
+    program = (Node("gather", 1, (Node("call", 2), Node("task", 3), Node("child", 4))),)
+    point = list(play(Case(program)).points).index("in call2 1")
+
+    first, second = (play(Case(program, disturbances=((point, absence),))) for _ in range(2))
+
+    assert first.world.superseded
+    assert (first.world.calls, list(first.points)) == (second.world.calls, list(second.points))
 
 
 def test_a_failure_shrinks_to_the_step_that_shows_it():
