@@ -14,11 +14,12 @@ import logging
 import sys
 import time
 from collections import Counter
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count, pairwise
 from random import Random
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import trio
@@ -44,8 +45,17 @@ WITHIN_S = 40.0
 EPOCH = datetime(2030, 1, 1, tzinfo=UTC)
 """When a round begins for workers and callers; the nodes have the machine's own time."""
 
-SEEDED_ORDER = patch("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", new=True)
-"""Without it, trio wakes the waiters of an event in an order that depends on their addresses."""
+
+@contextmanager
+def repeatable():
+    """Fix what a seed doesn't: the order of an event's waiters, back-offs and the nodes' date."""
+    seeds, date = count(), SimpleNamespace(time_ns=lambda: 1_800_000_000 * 10**9)
+    with (
+        patch("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", new=True),
+        patch("leveret.client.connection.Random", lambda: Random(next(seeds))),
+        patch("leveret.testing.environment.time", date),
+    ):
+        yield
 
 
 class Book:
@@ -332,7 +342,7 @@ class Absence:
             self.nursery.cancel_scope.cancel()
 
 
-@SEEDED_ORDER
+@repeatable()
 def run_absence(seed: int) -> Absence:
     _r.seed(seed)
     absence, passes = Absence(seed), MockClock(autojump_threshold=0)

@@ -27,7 +27,7 @@ from trio.testing import MockClock
 from leveret.management.operations.workflows.watchdog import RunWatchdog
 from leveret.task_protocol import clock
 from tests.support.http_api import managed
-from tests.tasks.kills import EPOCH, SEEDED_ORDER
+from tests.tasks.kills import EPOCH, repeatable
 from tests.tasks.workflows import programs
 from tests.tasks.workflows.lives import ABSENCES, Life, at_each_write, current_life
 from tests.tasks.workflows.programs import FUNCTIONS, SIGNALS, STEPS, Node, World, walk
@@ -273,7 +273,7 @@ class Scenario:
             yield f"steps: {done}, but undisturbed {expected}"
 
 
-@SEEDED_ORDER
+@repeatable()
 def play(case: Case) -> Scenario:
     _r.seed(0)  # the order in which trio runs its tasks
     virtual, scenario = MockClock(autojump_threshold=0), Scenario(case)
