@@ -172,6 +172,17 @@ async def test_a_retry_is_published_if_the_broker_has_no_outcomes(app, autojump_
         assert {"acknowledged": 3} == (await balance_of(here))["removed"]
 
 
+@pytest.mark.parametrize("arguments", [{}, {"x-dead-letter-exchange": "missing"}])
+@pytest.mark.drops("expired", count=0)
+async def test_an_expired_call_passes_the_check_for_drops(app, autojump_clock, arguments):
+    app.conf.task_queues = [Queue("celery", queue_arguments=arguments)]
+    flaky, _ = add_flaky(app)
+    async with managed() as here, worker(app, here.cluster.url):
+        await flaky.s([1]).set(countdown=2, expires=1).send()
+
+        assert {"expired": 1} == (await balance_of(here))["dropped"]
+
+
 async def test_failed_and_expired_calls_count_as_such(app, autojump_clock, leveret_drops):
     leveret_drops.expect("expired", "celery", count=2)
     app.conf.task_unknown_timeout = 0

@@ -98,7 +98,6 @@ async def test_a_task_is_tried_again_until_it_has_no_tries_left(
         assert [2, 4, 8] == waits
 
 
-@pytest.mark.drops("expired", "celery", count=1)
 async def test_an_expired_call_does_not_run(app, leveret_worker, autojump_clock):
     @app.task
     async def hold():

@@ -47,6 +47,7 @@ def watch_broker(services: BrokerServices, *, cluster: object) -> None:
         queues.brokers.append(services)
         services.catalog.on_change(partial(queues.on_event, services))
         services.drops.unroutable = check._drops
+        services.drops.expired_by_consumers = queues.expired_by_consumers
 
 
 class DropCheck:
@@ -71,15 +72,20 @@ class DropCheck:
 
     def _verify(self) -> None:
         drops = sum((one.count_drops() for one in self._clusters.values()), self._drops)
+        # A worker reports an expired call as revoked, so a test may declare it, but needn't.
+        silent = drops.copy()
+        for one in self._clusters.values():
+            silent -= one.count_expired_by_consumers()
         self._clusters.clear()
-        unexpected, errors = {key for key in drops if not is_bookkeeping(key[1])}, []
+        unexpected, errors = {key for key in silent if not is_bookkeeping(key[1])}, []
         for reason, pattern, count in self._expected:
             keys = {key for key in drops if key[0] == reason and fnmatchcase(key[1], pattern)}
-            found = sum(drops[key] for key in keys if not is_bookkeeping(key[1]))
+            keys = {key for key in keys if not is_bookkeeping(key[1])}
+            found = sum(drops[key] for key in keys)
             unexpected -= keys
-            if count not in {None, found}:
+            if count not in {None, found, sum(silent[key] for key in keys)}:
                 errors.append(f"{reason} at {pattern!r}: {found}, but the test expects {count}")
-        errors += [f"{reason} at {name!r}: {drops[reason, name]}" for reason, name in unexpected]
+        errors += [f"{reason} at {name!r}: {silent[reason, name]}" for reason, name in unexpected]
         if errors:
             raise AssertionError(
                 f"the dropped messages aren't the expected ones ({'; '.join(sorted(errors))}). "
@@ -92,6 +98,7 @@ class _ClusterQueues:
 
     def __init__(self) -> None:
         self.brokers: list[BrokerServices] = []
+        self.expired_by_consumers: set[tuple[int, int]] = set()
         self._replicas: dict[int, tuple[Queue, list[QueueState]]] = {}
         self._deleted: set[int] = set()
 
@@ -119,3 +126,8 @@ class _ClusterQueues:
             for reason, count in totals.to_balance().dropped.items():
                 drops[reason, queue.name] += count
         return drops
+
+    def count_expired_by_consumers(self) -> Counter[tuple[str, str]]:
+        """Return how many messages consumers have found too old. Call `count_drops` first."""
+        uids = (uid for uid, _ in self.expired_by_consumers if uid in self._replicas)
+        return Counter(("expired", self._replicas[uid][0].name) for uid in uids)

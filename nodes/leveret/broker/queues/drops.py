@@ -83,6 +83,8 @@ class RecentDrops:
         """The drops that no queue's balance shows, by cause, until that list looks."""
         self.unroutable: Counter[tuple[str, str]] | None = None
         """Only for tests, because it has no bound: the drops by exchange or missing queue."""
+        self.expired_by_consumers: set[tuple[int, int]] | None = None
+        """Also only for tests: the queue's uid and the sequence number of each such message."""
 
     def examples(self, vhost: str) -> list[Drop]:
         """Return the examples of a virtual host."""

@@ -77,6 +77,8 @@ class OutcomeHandler:
                 self._keep(sequence, outcome)
         elif taken := messages.withdraw_held(consumer, sequences):
             if isinstance(outcome, protocol.Expire):
+                if (expired := self._context.drops.expired_by_consumers) is not None:
+                    expired.update((messages.state.uid, sequence) for sequence in taken)
                 self._settler.dead_letter_or_drop(taken, "expired")
             else:
                 self.streaks.record(messages.state, outcome, self._context.now_ms())
