@@ -183,3 +183,24 @@ async def test_a_retry_with_an_eta_looks_like_a_new_message(arguments, autojump_
         assert (again.headers, again.redelivered) == ({"retries": 1, "eta": "2030"}, False)
         await again.nack(requeue=True)
         assert (await channel.get("q")).redelivered
+
+
+@pytest.mark.parametrize("destination", ["q", "other"])
+@pytest.mark.parametrize(
+    ("eta", "headers"), [("", {"x-leveret-attempts": 3}), ("2030", {"retries": 3, "eta": "2030"})]
+)
+async def test_a_moved_retry_keeps_its_attempts_and_does_not_expire(
+    destination, eta, headers, autojump_clock
+):
+    async with managed() as here, connect(here.cluster.url) as one, one.channel() as channel:
+        for name in "q", "other":
+            await channel.declare_queue(name)
+        await channel.publish(b"", "q", properties=Properties(expiration="5000"))
+        await outcomes.retry(channel, await channel.get("q"), 600, outcomes.Attempt(3, eta=eta))
+        await trio.sleep(1)
+
+        move = {"destination": destination, "sequences": [1]}
+        await here.api.call("POST", "/api/queues/%2F/q/move", move)
+        await trio.sleep(10)
+
+        assert repr((await channel.get(destination)).headers) == repr(headers)

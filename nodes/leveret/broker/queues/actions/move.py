@@ -10,12 +10,15 @@ random label, which is recorded with the move. No leader uses another's label fo
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.actors import tell
 from leveret.amqp.delivery import Record
+from leveret.amqp.editing import HeaderEditor
+from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import Properties
 from leveret.broker.queues.group_headers import turns_groups_on
 from leveret.broker.queues.messages import QueueGone
@@ -182,7 +185,10 @@ class _MoveTask:
     def start(self, random_bytes: Callable[[int], bytes]) -> None:
         leader, destination = self._leader, self._destination
         self._delayed = withdraw_messages(leader, self._sequences)
-        if destination.is_in_same_log and not _restores_routes(leader, destination):
+        has_retries = any(sequence in leader.state.retries for sequence in self._sequences)
+        if destination.is_in_same_log and not (
+            has_retries or _restores_routes(leader, destination)
+        ):
             acquire_fencing_token(leader, self._move_within_shard, self._fail)
         else:
             bounds = [bound for pair in to_ranges(self._sequences) for bound in pair]
@@ -402,7 +408,7 @@ def _publish_and_settle(
         if (location := leader.state.locate(sequence)) is not None
     ]
     for group in _consecutive_groups(located):
-        records = [mark_delay_elapsed(leader.read_record(location)) for _, _, location in group]
+        records = [_read_for_move(leader, sequence, location) for _, sequence, location in group]
         if _restores_routes(leader, destination):
             records = list(map(with_original_route, records))
         batch = MoveBatch(leader.uid, label, group[0][0], records, on_complete)
@@ -412,6 +418,18 @@ def _publish_and_settle(
     for batch in list(batches):
         if not tell(destination.ref, batch):
             batch.on_queue_deleted()
+
+
+def _read_for_move(leader: QueueLeader, sequence: int, location: Location) -> bytes:
+    """Return a message as its new queue stores it. A retry keeps its attempts, and can't expire."""
+    stored: bytes | memoryview = leader.read_record(location)
+    if sequence in leader.state.retries:
+        record = Record(leader.settler.annotations.merge_into(leader.state, sequence, stored))
+        with suppress(AmqpError):
+            editor = HeaderEditor(record.header)
+            editor.discard_property("expiration")
+            stored = record.with_other(editor.encode())
+    return mark_delay_elapsed(stored)
 
 
 def _consecutive_groups(located: Iterable[_LocatedMessage]) -> list[list[_LocatedMessage]]:

@@ -115,7 +115,7 @@ class MessageAnnotations:
 
 def _with_attempts(data: bytes | memoryview, retry: RetryState) -> bytes | memoryview:
     if not retry.eta:
-        return with_header(data, ATTEMPTS_HEADER, Long(retry.attempts))
+        return with_header(data, ATTEMPTS_HEADER, retry.attempts)
     record = Record(data)
     try:
         edited = HeaderEditor(record.header)
