@@ -204,3 +204,22 @@ async def test_a_moved_retry_keeps_its_attempts_and_does_not_expire(
         await trio.sleep(10)
 
         assert repr((await channel.get(destination)).headers) == repr(headers)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_a_purge_removes_retries_once_their_consumer_has_stopped(nodes, autojump_clock):
+    async with managed(nodes) as here, connect(here.cluster.url) as one, one.channel() as channel:
+        await channel.declare_queue("q")
+        for _ in range(2):
+            await channel.publish(b"", "q")
+        async with one.channel() as consuming:
+            deliveries = consuming.consume("q")
+            first, second = await anext(deliveries), await anext(deliveries)
+            await outcomes.retry(consuming, first, 30, outcomes.Attempt(1))
+            await trio.sleep(1)
+            assert await channel.purge_queue("q") == 0
+            await outcomes.retry(consuming, second, 30, outcomes.Attempt(1))
+
+        assert await channel.purge_queue("q") == 2
+        await trio.sleep(60)
+        assert await channel.get("q") is None

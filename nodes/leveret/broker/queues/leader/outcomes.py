@@ -104,11 +104,13 @@ class OutcomeHandler:
         command = machine.retry(self._messages.state.uid, to_ranges(withdrawn), delay_ms, retry)
         on_applied = partial(self._on_retry_applied, withdrawn, retry)
         self.pending_count += 1
+        self._settler.pending_retries.update(dict.fromkeys(withdrawn, retry))
         self._log.submit(command, on_applied, self._messages.features.durability)
 
     def _on_retry_applied(self, sequences: Sequence[int], retry: RetryState, _: object) -> None:
         self.pending_count -= 1
-        self._messages.restore_to_delayed(sequences, is_new_attempt=bool(retry.eta))
+        unpurged = [one for one in sequences if self._settler.pending_retries.pop(one, None)]
+        self._messages.restore_to_delayed(unpurged, is_new_attempt=bool(retry.eta))
         tell(self._ref, ResumeWork())
 
     def _keep(self, sequence: int, outcome: protocol.Fail) -> None:

@@ -961,6 +961,8 @@ class QueueLeader(Leader):
             self.incremental_work,
             lambda count: reply(protocol.Purged(count)),
             purge_id=message.purge_id,
+            # Without outcomes, a consumer holds its retries, and they are ready once it stops.
+            with_retries=not self.dispatcher.subscribed_count,
         )
 
     def _annotate(self, node: int, message: protocol.Annotate, sequences: Iterable[int]) -> None:
