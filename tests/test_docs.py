@@ -418,16 +418,15 @@ def test_the_guide_to_tasks_has_programs_that_run(
                 Path(f"{program}.py").write_text(block.text, encoding="utf-8")
             else:
                 printed[program] = run_program(block, tmp_path, numbers)
-        plugin = ["-p", "no:leveret", "-p", "leveret.pytest_plugin"]
+        plugin = ["-p", "no:leveret", "-p", "leveret.pytest_plugin", "-p", "no:trio"]
         subprocess.run([sys.executable, "-m", "pytest", "-q", *plugin], check=True, timeout=120)
         assert set() == listed_problems(tmp_path / "data")
     finally:
         worker.stop()
         assert broker.stop() == 0
 
-    (output,) = [block for block in shown if block.kind == "output"]
-    assert output.text == printed["order"]
-    assert "often <every 60 s>" in printed["timetable"]
+    assert "often <every 60 s>" in printed.pop("timetable")
+    assert [block.text for block in shown if block.kind == "output"] == list(printed.values())
 
 
 def test_the_guide_to_tasks_has_a_django_project_that_works(
