@@ -197,10 +197,9 @@ def test_the_guides_quote_only_messages_that_exist() -> None:
             if not span.startswith(("leveret ", "celery ", "python ", "pip "))
             for phrase in PHRASE.findall(span)
         }
-    of_the_first_build = {"catalog snapshot of unknown version"}
 
     assert "the disk has free space again" in quoted
-    assert of_the_first_build == {phrase for phrase in quoted if phrase not in texts}
+    assert set() == {phrase for phrase in quoted if phrase not in texts}
 
 
 def test_decision_records_are_numbered_without_gaps_and_listed() -> None:
