@@ -225,8 +225,9 @@ def test_the_reference_of_commands_and_routes_is_up_to_date(page: Path, written:
     assert written == page.read_text(encoding="utf-8"), "run: make docs"
 
 
-def test_the_readme_compares_by_the_measured_figures() -> None:
-    assert write_readme.README.read_text(encoding="utf-8") == write_readme.page(), "run: make docs"
+def test_the_summaries_follow_from_the_measured_figures() -> None:
+    for file, text in write_readme.files().items():
+        assert text == file.read_text(encoding="utf-8"), "run: make docs"
 
 
 def test_the_figures_compare_with_one_version_of_rabbitmq() -> None:

@@ -174,7 +174,7 @@ def main() -> None:
     print(table_of(rates))
     if options.save and disks:
         save(write_readme.FIGURES, rates, version=version, seconds=options.seconds, sync_ms=sync_ms)
-        write_readme.README.write_text(write_readme.page(), encoding="utf-8")
+        write_readme.write()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Writes the README's comparison from the tables in `docs/reference/figures.md`.
+"""Writes the README's comparison, and the opening of the figures, from `docs/reference/figures.md`.
 
     python -m tests.support.write_readme
 
@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from itertools import pairwise
+from math import log
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,6 +19,8 @@ ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
 FIGURES = ROOT / "docs/reference/figures.md"
 TABLE = re.compile(r"^\| Load \| Compared with \|.*?\n\n", re.MULTILINE | re.DOTALL)
+PICTURE = FIGURES.parent / "images/summary.svg"
+SUMMARY = re.compile(r"^\| Compared with \| Leveret's weakest .*?\n\n", re.MULTILINE | re.DOTALL)
 EVERYDAY_LOADS = {
     "one queue": "One busy queue",
     "window 1, no headers": "One message at a time",
@@ -144,7 +147,8 @@ def compare_streams(figures: str) -> Iterator[Comparison]:
             yield Comparison(load, "RabbitMQ's streams", speed, with_spread(method, ratio))
 
 
-def table(figures: str) -> str:
+def compare_all(figures: str) -> list[Comparison]:
+    """Return the comparisons of all everyday loads, Leveret's best first."""
     comparisons = [
         comparison
         for compare in (
@@ -157,21 +161,78 @@ def table(figures: str) -> str:
         for comparison in compare(figures)
     ]
     assert HEADLINES <= {(one.load, one.peer) for one in comparisons}
-    comparisons.sort(key=lambda one: -one.speed)
+    return sorted(comparisons, key=lambda one: -one.speed)
+
+
+def headlines(figures: str) -> list[Comparison]:
+    comparisons = compare_all(figures)
     weakest = {one.peer: one.load for one in comparisons}
+    return [
+        one
+        for one in comparisons
+        if (one.load, one.peer) in HEADLINES or one.load in {*ORDINARY_HEADLINES, weakest[one.peer]}
+    ]
+
+
+def table(figures: str) -> str:
     lines = ["| Load | Compared with | Leveret's speed | Measured as |", "|---|---|---|---|"]
-    for load, peer, speed, method in comparisons:
-        if (load, peer) in HEADLINES or load in {*ORDINARY_HEADLINES, weakest[peer]}:
-            shown = f"**{speed:.2f} times**" if speed < 1 else f"{speed:.2f} times"
-            lines.append(f"| {load} | {peer} | {shown} | {method} |")
+    for load, peer, speed, method in headlines(figures):
+        shown = f"**{speed:.2f} times**" if speed < 1 else f"{speed:.2f} times"
+        lines.append(f"| {load} | {peer} | {shown} | {method} |")
     return "\n".join(lines) + "\n\n"
 
 
-def page() -> str:
-    """Return the README with the table that follows from the figures."""
+def summary(figures: str) -> str:
+    cells: dict[str, list[str]] = {}
+    for load, peer, speed, _ in compare_all(figures):
+        cells.setdefault(peer, []).append(f"{load}: **{speed:.2f}**")
+    lines = ["| Compared with | Leveret's weakest everyday load | Its best |", "|---|---|---|"]
+    lines += [f"| {peer} | {loads[-1]} | {loads[0]} |" for peer, loads in sorted(cells.items())]
+    return "\n".join(lines) + "\n\n"
+
+
+def picture(figures: str) -> str:
+    """Draw the headlines on a log scale, so that half and double the speed get equal bars."""
+    rows = headlines(figures)
+    axis, height = 760, 50 + 24 * len(rows)
+    scale = 150 / max(abs(log(one.speed)) for one in rows)
+    lines = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 960 {height}" width="960"',
+        ' font-family="sans-serif" font-size="13">',
+        f'<rect width="960" height="{height}" fill="#ffffff"/>',
+        '<g font-weight="bold"><text x="12" y="24">Load</text>',
+        '<text x="410" y="24">Compared with</text>',
+        f'<text x="{axis}" y="24" text-anchor="middle">Speed of Leveret (log scale)</text></g>',
+    ]
+    for index, (load, peer, speed, _) in enumerate(rows):
+        y = 52 + 24 * index
+        left, right = sorted((axis, axis + round(scale * log(speed))))
+        color = "#e69f00" if speed < 1 else "#0072b2"
+        lines += [
+            f'<text x="12" y="{y}">{load.replace("`", "")}</text>',
+            f'<text x="410" y="{y}">{peer}</text>',
+            f'<rect x="{left}" y="{y - 12}" width="{right - left}" height="15" fill="{color}"/>',
+            f'<text x="{right + 6}" y="{y}">{speed:.2f}</text>',
+        ]
+    return "\n".join([*lines, f'<path d="M{axis} 34V{height - 12}" stroke="#555"/>', "</svg>\n"])
+
+
+def files() -> dict[Path, str]:
+    """Return the text that each file should have, according to the measured tables."""
+    figures = FIGURES.read_text(encoding="utf-8")
     before, after = TABLE.split(README.read_text(encoding="utf-8"))
-    return before + table(FIGURES.read_text(encoding="utf-8")) + after
+    opening, details = SUMMARY.split(figures)
+    return {
+        README: before + table(figures) + after,
+        FIGURES: opening + summary(figures) + details,
+        PICTURE: picture(figures),
+    }
+
+
+def write() -> None:
+    for file, text in files().items():
+        file.write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":
-    README.write_text(page(), encoding="utf-8")
+    write()
