@@ -415,7 +415,8 @@ def test_the_guide_to_tasks_has_programs_that_run(
         printed = {}
         for program, block in others:
             if program.startswith("test_"):
-                Path(f"{program}.py").write_text(block.text, encoding="utf-8")
+                source = with_numbers(block.text, numbers)
+                Path(f"{program}.py").write_text(source, encoding="utf-8")
             else:
                 printed[program] = run_program(block, tmp_path, numbers)
         plugin = ["-p", "no:leveret", "-p", "leveret.pytest_plugin", "-p", "no:trio"]
