@@ -381,10 +381,7 @@ def test_redbeat_sends_its_entries_and_another_scheduler_takes_over(redis_url, p
     project.wait_until(lambda: project.notes().count(["by worker"]) >= 3)
 
 
-@pytest.mark.soak
-@pytest.mark.addon("tenant-schemas-celery")
-@pytest.mark.parametrize("pool", ["prefork", "threads"])
-def test_each_task_queries_the_schema_of_its_tenant(postgres_socket_folder, project, pool, canvas):
+def send_for_two_tenants(postgres_socket_folder, project, source):
     project.write(
         "settings.py",
         SETTINGS,
@@ -411,7 +408,7 @@ def test_each_task_queries_the_schema_of_its_tenant(postgres_socket_folder, proj
     project.define(
         "from tenant_schemas_celery.app import CeleryApp as Celery",
         DJANGO_APP,
-        canvas,
+        source,
         """
         def observe():
             from django.db import connection
@@ -430,9 +427,55 @@ def test_each_task_queries_the_schema_of_its_tenant(postgres_socket_folder, proj
             with Farm.objects.create(schema_name=name):
                 send_canvas()
     """)
+
+
+@pytest.mark.soak
+@pytest.mark.addon("tenant-schemas-celery")
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_each_task_queries_the_schema_of_its_tenant(postgres_socket_folder, project, pool, canvas):
+    send_for_two_tenants(postgres_socket_folder, project, canvas)
     project.start("worker", "-P", pool, "-c", "2")
 
     assert canvas_notes("north", "south") == project.notes(2 * len(CANVAS_NAMES))
+
+
+@pytest.mark.soak
+@pytest.mark.addon("tenant-schemas-celery")
+def test_workflows_unique_tasks_and_late_errbacks_keep_their_tenant(
+    postgres_socket_folder, project
+):
+    source = """
+        import asyncio
+        from asgiref.sync import sync_to_async
+
+        def record(*args): note(args[-1], observe())
+        async def record_async(name): await sync_to_async(record)(name)
+        job = app.task(name="job", unique=True)(record)
+
+        @app.task(soft_time_limit=0.5)
+        async def hang(): await asyncio.Event().wait()
+
+        @app.workflow
+        async def child(flow): await flow.call(record, "child")
+
+        @app.workflow
+        async def parent(flow):
+            await flow.call(record_async, "step")
+            await flow.call(job, "task")
+            await flow.call(child)
+
+        def send_canvas():
+            parent.delay()
+            job.delay("unique")
+            hang.apply_async(link_error=job.s("errback"))
+    """
+    send_for_two_tenants(postgres_socket_folder, project, source)
+    project.start("worker", "-P", "threads", "-c", "4")
+
+    names = "child", "errback", "step", "task", "unique"
+    assert [[name, one] for name in names for one in ("north", "south")] == sorted(
+        project.notes(10)
+    )
 
 
 @pytest.mark.soak

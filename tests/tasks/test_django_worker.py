@@ -65,6 +65,32 @@ def test_async_tasks_share_a_connection_that_is_replaced_when_it_breaks(
     """)
 
 
+def test_a_broken_connection_is_replaced_while_another_async_task_runs(project):
+    project.define(
+        APP,
+        """
+        @app.task
+        async def hold():
+            await TaskResult.objects.acount()
+            await sync_to_async(lambda: connection.connection.close())()
+            await sync_to_async(setattr)(connection, "is_usable", lambda: False)  # unlike SQLite
+            count.delay()
+            await has_counted.wait()
+
+        @app.task
+        async def count():
+            note(await TaskResult.objects.acount())
+            has_counted.set()
+
+        has_counted = asyncio.Event()
+        """,
+    )
+    project.start("worker", "-P", "threads", "-c", "2")
+    project.call("hold.delay()")
+
+    assert [[0]] == project.notes(1)
+
+
 def test_concurrent_async_tasks_each_see_what_their_hooks_have_set_up(project):
     project.define(
         APP,

@@ -95,7 +95,7 @@ RECORD_FORMAT: Final = 3
 """The `format` of the start records and the workers' records that this version writes."""
 
 _STRING_HEADERS: Final = (
-    *("run", "place", "name", "step", "epoch", "traceparent"),
+    *("run", "place", "name", "step", "epoch", "traceparent", "tenant"),
     *("qualname", "arguments", "key", "child", "reason", "ordered_group", "versions", "types"),
 )
 _INTEGER_HEADERS: Final = ("at_ms", "after", "due_ms", "tries", "format")
@@ -157,6 +157,8 @@ class Record:
     """The type tags of the typed values in the body."""
     ordered_group: str = ""
     """The message group in a start record, if the workflow has `ordered_by`."""
+    tenant: str = ""
+    """The database schema in which the steps run. Only start records set it."""
     position: int = 0
     """The record's position in the history. It isn't stored."""
 

@@ -31,6 +31,7 @@ from leveret.tasks.endpoint.unique_keys import (
 )
 from leveret.tasks.exceptions import DuplicateTaskError, ImproperlyConfigured, OperationalError
 from leveret.tasks.protocol.tagged import untag
+from leveret.tasks.runtime import tenants
 from leveret.tasks.runtime.current import current_call
 from leveret.tasks.runtime.runnable import RunnableTask
 
@@ -206,6 +207,7 @@ def attach_key(app: SignatureApp, batch: OutgoingBatch, task: Signature) -> Uniq
             "unique_key works only for single tasks, not for chains or groups"
         )
     registered_task, value = app.tasks.find(task.task), task.options.get("unique_key")
+    headers: Any = batch.messages[-1].properties.headers
     if value is None:
         if registered_task is None or not registered_task.unique:
             return None
@@ -218,6 +220,8 @@ def attach_key(app: SignatureApp, batch: OutgoingBatch, task: Signature) -> Uniq
         value = key_value(registered_task.unique, registered_task.run, *call)
         if value is None and callable(registered_task.unique):
             return None
+        if tenant := tenants.from_headers(headers):  # its order 7 is not another tenant's
+            value = [tenant, value]
     if types := sorted(_types_in(value)):
         value = [value, types]
     unique_for = task.options.get("unique_for")
@@ -227,7 +231,6 @@ def attach_key(app: SignatureApp, batch: OutgoingBatch, task: Signature) -> Uniq
     raises = task.options.get("raise_on_duplicate")
     if raises is None:
         raises = registered_task is not None and registered_task.raise_on_duplicate
-    headers: Any = batch.messages[-1].properties.headers
     key = UniqueKey(
         key_queue_name(KEY_QUEUE_PREFIX, task.task, value),
         task.options["task_id"],

@@ -7,22 +7,22 @@ something up in its thread, such as a tenant, queries from that thread.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Final
 
 from asgiref.sync import AsyncToSync, SyncToAsync
-from django.conf import settings
 from django.db import close_old_connections, connections
 
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.protocol.message import Request
+from leveret.tasks.runtime import tenants
 from leveret.tasks.runtime.current import current_call
 from leveret.tasks.runtime.hook_thread import Database
 
-TENANT_HEADER: Final = "_schema_name"
-"""Where tenant-schemas-celery puts the tenant."""
+PING_INTERVAL_S: Final = 1.0
+"""How often, at most, a connection that other tasks keep open is tested for a new task."""
 
 
 def submit_query(function: Callable[..., object], *args: object) -> Future[object]:
@@ -39,20 +39,21 @@ class DjangoDatabase(Database):
 
     def __init__(self) -> None:
         self._sharing_tasks: set[object] = set()
-
-    def tenant_of(self, request: Request) -> str | None:
-        tenant = request.headers.get(TENANT_HEADER)
-        return None if tenant == getattr(settings, "PUBLIC_SCHEMA_NAME", "public") else tenant
+        self._next_ping_at = 0.0
 
     @contextmanager
     def shared(self) -> Generator[None]:
-        if (call := current_call.get()) and (tenant := self.tenant_of(call[1])):
+        if (call := current_call.get()) and (tenant := tenants.from_headers(call[1].headers)):
             raise ImproperlyConfigured(
                 f"the schema {tenant!r} can't be selected for an async task that runs on trio, "
                 "with gevent or eventlet, or eagerly. Write the task with a plain def, or run it "
                 "on asyncio in a worker with the pool prefork or threads"
             )
-        self._check_shared_connections()
+        if self._sharing_tasks and (now := time.monotonic()) >= self._next_ping_at:
+            self._next_ping_at = now + PING_INTERVAL_S
+            SyncToAsync.single_thread_executor.submit(close_broken_connections, always_ping=True)
+        else:
+            self._check_shared_connections()
         self._sharing_tasks.add(token := object())
         try:
             yield
@@ -89,10 +90,10 @@ def _in_hook_thread(used: list[Any]) -> Generator[None]:
     yield
 
 
-def close_broken_connections() -> None:
+def close_broken_connections(*, always_ping: bool = False) -> None:
     """Close this thread's connections that the database has ended."""
     for one in connections.all(initialized_only=True):
-        if one.errors_occurred and one.connection is not None:
+        if (always_ping or one.errors_occurred) and one.connection is not None:
             one.errors_occurred = False
             if not one.is_usable():
                 one.close()

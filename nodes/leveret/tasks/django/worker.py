@@ -179,6 +179,8 @@ class _ResultTableWriter:
             # A connection for each async task would be too many.
             SyncToAsync.single_thread_executor.submit(_store_row, fields).result()
         else:
+            if state in states.EXCEPTION_STATES and not request.is_eager:
+                close_broken_connections(always_ping=True)  # that may be why the task has failed
             tables.store_row(fields)
 
 

@@ -18,7 +18,6 @@ from importlib.util import find_spec
 from typing import Any, Final, TypeVar
 
 from leveret.tasks import signals
-from leveret.tasks.protocol.message import Request
 
 from . import thread_locals
 from .async_library import ASYNCIO
@@ -40,11 +39,6 @@ class Database:
     is_used = False
     own_receiver_count = 0
     """The number of signal handlers that need no hook thread."""
-
-    def tenant_of(self, request: Request) -> str | None:
-        """Return the schema that a call needs, unless it is the public one."""
-        del request
-        return None
 
     def shared(self) -> AbstractContextManager[None]:
         """Return a scope for a coroutine that shares the connections of the other coroutines."""

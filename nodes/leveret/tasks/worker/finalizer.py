@@ -56,7 +56,7 @@ from leveret.tasks.execution.runner import (
 )
 from leveret.tasks.execution.step_errors import is_step, step_error_to_dict
 from leveret.tasks.protocol import message, serialization
-from leveret.tasks.runtime import hook_thread
+from leveret.tasks.runtime import tenants
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature, signature
 from leveret.tasks.workflows.messages import convert_result_for_destination
@@ -529,9 +529,8 @@ class TaskFinalizer:
     ) -> OutgoingBatch:
         task, context = self._app.tasks.find(call.task), request.task_context
         is_inline = task is not None and task.takes_failure(call)
-        # Only the failed task's thread has its tenant.
-        needs_thread = context and context.has_paused and hook_thread.database.tenant_of(request)
-        if task is not None and is_inline and task.is_async and not needs_thread:
+        tenant = tenants.is_used() and tenants.from_headers(request.headers)
+        if task is not None and is_inline and task.is_async and not tenant:
             details = (chord_body or request, outcome.value, outcome.traceback, *call.args)
             await call_async_errback(task, outcome.value, task._bind(*details, **call.kwargs))
             return OutgoingBatch()
@@ -544,7 +543,10 @@ class TaskFinalizer:
         run: Callable[[], OutgoingBatch] = partial(
             request.run_in_saved_context, function, self._app, request, outcome
         )
-        return await thread_pool.run_sync_in_thread(run) if is_inline else run()
+        # The thread that had the tenant has ended, for example at a time limit.
+        if tenant and hasattr(self._app.Task, "get_tenant_databases"):
+            run = tenants.selected(tenant, self._app.Task)(run)
+        return await thread_pool.run_sync_in_thread(run) if is_inline or tenant else run()
 
     # Results
 

@@ -16,7 +16,7 @@ import trio
 from leveret.task_protocol.histories import records
 from leveret.tasks import signals, states
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.runtime import hook_thread
+from leveret.tasks.runtime import hook_thread, tenants
 from leveret.tasks.runtime.async_library import (
     ASYNCIO,
     choose_library,
@@ -24,7 +24,7 @@ from leveret.tasks.runtime.async_library import (
     run_on,
 )
 from leveret.tasks.runtime.current import current_call
-from leveret.tasks.signature import Signature, SignatureApp
+from leveret.tasks.signature import Signature
 from leveret.tasks.task import Task, task_from_function
 
 from . import calls, messages
@@ -52,6 +52,7 @@ class Attempt:
         *,
         may_begin: Callable[[], bool],
         may_skip: bool,
+        tenant: str,
     ) -> None:
         assert step.call is not None
         self.is_abandoned = False
@@ -65,6 +66,7 @@ class Attempt:
         self._app = writer.app
         self._in_thread = in_thread
         self._may_skip = may_skip
+        self._tenant = tenant
         self._should_stop = step.is_cancelled
         self._trio_token = trio.lowlevel.current_trio_token()
         remaining_s = (step.options.deadline_ms(step.opened_ms) - messages.now_ms()) / 1000
@@ -163,6 +165,7 @@ class Attempt:
         task = _task_for_step(self._app, self._step.name)
         request = Request(task.name, context.key, call.args, call.keywords)
         request.retries = self._step.failed_attempts
+        request.headers = tenants.to_headers(self._tenant)
         fields = {"task": task, "task_id": context.key, "args": call.args, "kwargs": call.keywords}
         call_token, step_token = current_call.set((task, request)), running_function.set(context)
         results: list[object] = []
@@ -211,9 +214,10 @@ def _after(seconds: float | None) -> float:
 
 
 @lru_cache(maxsize=1024)
-def _task_for_step(app: SignatureApp, name: str) -> Task[..., Any, Any]:
+def _task_for_step(app: Any, name: str) -> Task[..., Any, Any]:
     """Return the unregistered task that signal handlers and log formats see for a function step."""
-    options = {"base": Task, "name": name, "ignore_result": True, "is_workflow_step": True}
+    base = app.Task if tenants.is_used() else Task  # its handlers call methods of that class
+    options = {"base": base, "name": name, "ignore_result": True, "is_workflow_step": True}
     task: Any = task_from_function(lambda: None, options)
     task._app = app
     found: Task[..., Any, Any] = task

@@ -26,6 +26,7 @@ from leveret.tasks.exceptions import UnusableValue
 from leveret.tasks.execution.runner import unstorable_result_error
 from leveret.tasks.execution.step_errors import brief_error_to_dict
 from leveret.tasks.protocol import message
+from leveret.tasks.runtime import tenants
 from leveret.tasks.signature import Signature
 
 from . import calls, messages
@@ -265,6 +266,10 @@ class StepExecutor:
             ):
                 self.reader.notify()
 
+    @property
+    def _tenant(self) -> str:
+        return "" if self._history.start is None else self._history.start.tenant
+
     def _span(self, step: Step) -> AbstractContextManager[None]:
         """Return a context in which a step continues the trace that started the run."""
         start = self._history.start
@@ -277,7 +282,13 @@ class StepExecutor:
     def _new_attempt(self, step: Step) -> Attempt:
         key, may_skip = self._key(step), step not in self._interrupted_steps
         return Attempt(
-            step, key, self._writer, self._in_thread, may_begin=self._may_begin, may_skip=may_skip
+            step,
+            key,
+            self._writer,
+            self._in_thread,
+            may_begin=self._may_begin,
+            may_skip=may_skip,
+            tenant=self._tenant,
         )
 
     def _may_begin(self) -> bool:
@@ -433,7 +444,9 @@ class StepExecutor:
                 await self._reopen_child(call.func.run(run_id or key), key)
             arguments = call.args, call.keywords
             await self._writer.send(
-                call.func.start_message(key, run_id or key, arguments, reply_to)
+                call.func.start_message(
+                    key, run_id or key, arguments, reply_to, tenant=self._tenant
+                )
             )
         else:
             await self._writer.send_task(self._task_message(step))
@@ -452,6 +465,8 @@ class StepExecutor:
             "reply_to": self._writer.run,
             "ignore_result": False,
         }
+        if self._tenant:
+            options["headers"] = tenants.to_headers(self._tenant) | (options.get("headers") or {})
         outgoing = app.outgoing(
             Signature(step.name, call.args, call.keywords, options, app=app), chain=()
         )

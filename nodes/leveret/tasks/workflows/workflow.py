@@ -27,6 +27,7 @@ from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
 from leveret.tasks.result import AsyncResult
 from leveret.tasks.routing import Queue
+from leveret.tasks.runtime import tenants
 from leveret.tasks.runtime.validation import (
     check_arrival,
     convert_arguments,
@@ -197,7 +198,13 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         return ReplayReport(problem, [warning.body.decode() for warning in replay.warnings])
 
     def start_message(
-        self, start_id: str, run_id: str, arguments: tuple[Any, Any], reply_to: str | None
+        self,
+        start_id: str,
+        run_id: str,
+        arguments: tuple[Any, Any],
+        reply_to: str | None,
+        *,
+        tenant: str = "",
     ) -> OutgoingMessage:
         """Return the message that starts a run. Its result goes to `reply_to`, as `start_id`.
 
@@ -207,7 +214,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         # Also a check: a worker would pause the run, because there the class may have changed.
         args, kwargs = convert_arguments(self.function, (None, *arguments[0]), arguments[1])
         start = Record(records.START, start_id, reply_to=reply_to, traceparent=traceparent())
-        start.format = records.RECORD_FORMAT
+        start.format, start.tenant = records.RECORD_FORMAT, tenant
         if self.timeout_s is not None:
             start.due_ms = messages.now_ms() + round(self.timeout_s * 1000)
         messages.set_record_value(start, list(arguments), self.app.conf.task_serializer)
@@ -245,9 +252,14 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
             )
         self.check(call.args, call.kwargs)
         start_id = options["task_id"]
-        run_id = str((options.get("headers") or {}).get(RUN_ID_HEADER, start_id))
+        headers = options.get("headers") or {}
+        run_id = str(headers.get(RUN_ID_HEADER, start_id))
         return self.start_message(
-            start_id, run_id, (call.args, call.kwargs), options.get("reply_to")
+            start_id,
+            run_id,
+            (call.args, call.kwargs),
+            options.get("reply_to"),
+            tenant=tenants.for_call(headers),
         )
 
     def _prepare_start(
@@ -256,7 +268,9 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         self.check(args, kwargs)
         run, start_id, batch = self.run(id_), new_id(), OutgoingBatch()
         batch.messages.append(
-            self.start_message(start_id, run.id, (args, kwargs), self.app.reply_to())
+            self.start_message(
+                start_id, run.id, (args, kwargs), self.app.reply_to(), tenant=tenants.for_call({})
+            )
         )
         run._result = self.app.AsyncResult(start_id)
         return run, batch
