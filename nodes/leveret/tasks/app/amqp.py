@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks.calls.message_builder import build_message
 from leveret.tasks.kombu.connection import Connection, Producer
 from leveret.tasks.protocol import message
@@ -76,7 +75,7 @@ class AMQP:
         # The caller will serialize the arguments itself, so keep them away from the app's
         # serializer.
         for key, value in (("argsrepr", args or ()), ("kwargsrepr", dict(kwargs or {}))):
-            options[key] = options.get(key) or truncated_repr(value)
+            options[key] = message.shown_arguments(options.get(key), value)
         call = Signature(name, (), {}, options, task_id=task_id, serializer="json", app=self.app)
         request, outgoing = build_message(self.app, call, options.get("chain") or ())
         request.args, request.kwargs = args or (), kwargs or {}

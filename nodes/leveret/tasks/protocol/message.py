@@ -174,8 +174,8 @@ class Request:
     timelimit: tuple[float | None, float | None] = (None, None)
     root_id: str | None = None
     parent_id: str | None = None
-    argsrepr: str = ""
-    kwargsrepr: str = ""
+    argsrepr: str | None = None
+    kwargsrepr: str | None = None
     origin: str | None = None
     ignore_result: bool | None = False
     """None means that the task's own setting applies."""
@@ -363,6 +363,11 @@ _PORTABLE_NAMES: Final = tuple(
 _portable_values: Final = attrgetter(*_PORTABLE_NAMES)
 
 
+def shown_arguments(text: str | None, arguments: object) -> str:
+    """Return what logs and monitors show. The caller's text hides the arguments, even if empty."""
+    return truncated_repr(arguments) if text is None else text
+
+
 def encode(
     request: Request,
     *,
@@ -391,8 +396,8 @@ def encode(
         "id": request.id,
         "retries": request.retries,
         "root_id": request.root_id or request.id,
-        "argsrepr": request.argsrepr or truncated_repr(tuple(request.args)),
-        "kwargsrepr": request.kwargsrepr or truncated_repr(dict(request.kwargs)),
+        "argsrepr": shown_arguments(request.argsrepr, tuple(request.args)),
+        "kwargsrepr": shown_arguments(request.kwargsrepr, dict(request.kwargs)),
         "origin": request.origin,
         "ignore_result": request.ignore_result,
     }

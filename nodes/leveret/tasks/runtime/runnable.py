@@ -414,9 +414,9 @@ class RunnableTask(Generic[P, R, T]):
             if exc is None:
                 exc = self.MaxRetriesExceededError(
                     f"Can't retry {self.name}[{request.id}] "
-                    f"args:{request.argsrepr or request.args} "
-                    f"kwargs:{request.kwargsrepr or request.kwargs}: "
-                    f"the limit of {limit} retries is reached",
+                    f"args:{request.args if request.argsrepr is None else request.argsrepr} "
+                    f"kwargs:{request.kwargs if request.kwargsrepr is None else request.kwargsrepr}"
+                    f": the limit of {limit} retries is reached",
                     task_args=request.args if args is None else args,
                     task_kwargs=request.kwargs if kwargs is None else kwargs,
                 )
@@ -442,10 +442,12 @@ class RunnableTask(Generic[P, R, T]):
             **{_REQUEST_ATTRIBUTE_BY_OPTION[name]: options[name] for name in changed},
             args=request.args if args is None else tuple(args),
             kwargs=request.kwargs if kwargs is None else dict(kwargs),
-            argsrepr=options.get("argsrepr")
-            or _repr_for_retry(request.argsrepr, tuple(request.args), args),
-            kwargsrepr=options.get("kwargsrepr")
-            or _repr_for_retry(request.kwargsrepr, dict(request.kwargs), kwargs),
+            argsrepr=_repr_for_retry(
+                options.get("argsrepr"), request.argsrepr, tuple(request.args), args
+            ),
+            kwargsrepr=_repr_for_retry(
+                options.get("kwargsrepr"), request.kwargsrepr, dict(request.kwargs), kwargs
+            ),
             retries=request.retries + 1,
             eta=due,
             report_state=None,  # the callback can't be sent to another process
@@ -600,9 +602,11 @@ def _replace_arguments(
     return values, keywords
 
 
-def _repr_for_retry(shown: str, old: object, new: object) -> str:
+def _repr_for_retry(given: str | None, shown: str | None, old: object, new: object) -> str | None:
     """Keep the caller's text, which may hide a secret, unless it only shows replaced arguments."""
-    return "" if new is not None and shown == truncated_repr(old) else shown
+    if given is not None:
+        return given
+    return None if new is not None and shown == truncated_repr(old) else shown
 
 
 def _snapshot(value: object) -> object:
