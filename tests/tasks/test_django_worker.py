@@ -141,8 +141,10 @@ def test_an_async_task_fails_if_its_tenant_cannot_be_selected(project):
 def test_a_command_sends_its_calls_at_exit_and_a_worker_sends_those_of_a_crash(project):
     project.define(APP, 'remind = app.task(name="remind")(note)')
     project.call("""
+        import atexit
+        atexit.register(remind.delay_on_commit, 19)
         with transaction.atomic():
-            for number in range(20):
+            for number in range(19):
                 remind.delay_on_commit(number)
     """)
     assert ["0"] == project.call("""

@@ -156,11 +156,14 @@ class OutboxRelay:
         self._wakeup = threading.Event()
         self._pid: int | None = None
         self._thread: threading.Thread | None = None
-        self._is_closed = self._has_new_calls = self._has_failed = False
+        self._is_closed = self._is_exiting = self._has_new_calls = self._has_failed = False
         self._sent_count = 0
 
     def wake(self) -> None:
         """Make the thread check the outbox, and start the thread if necessary."""
+        if self._is_exiting:  # other threads and exit handlers outlive the main thread
+            self.send_all()
+            return
         with self._lock:
             self._has_new_calls = True
             if self._pid != os.getpid():  # a forked child has none of its parent's threads
@@ -171,8 +174,12 @@ class OutboxRelay:
                 self._thread.start()
                 # `atexit` is too late: from Python 3.12 on, a connection can't start its thread.
                 with suppress(RuntimeError):
-                    threading._register_atexit(self.close)  # type: ignore[attr-defined]  # as concurrent.futures does
+                    threading._register_atexit(self._close_at_exit)  # type: ignore[attr-defined]  # as concurrent.futures does
         self._wakeup.set()
+
+    def _close_at_exit(self) -> None:
+        self._is_exiting = True
+        self.close()
 
     def close(self) -> None:
         """Send the committed calls, for as long as that makes progress, and then stop."""
