@@ -110,6 +110,31 @@ async def test_a_former_owner_cannot_fail_a_step(app, done, is_id_reused):
     assert 2 + is_id_reused == len(done)
 
 
+async def test_a_hanging_step_of_a_former_owner_does_not_hold_up_the_run(app, done):
+    async def step():
+        done.append("step")
+        if len(done) == 1:
+            await trio.sleep_forever()
+
+    @app.workflow
+    async def main(flow):
+        await flow.call(step)
+        for _ in range(4):
+            await flow.sleep(10)
+
+    async with workers(app) as (start_worker, _):
+        first, run = await start_worker(), await main.send()
+        await trio.sleep(1)
+        come_back = first.cut_off()
+        await start_worker()
+        await trio.sleep(10)
+        come_back()
+        with trio.fail_after(50):
+            await run
+
+    assert ["step", "step"] == done
+
+
 @pytest.mark.parametrize("kind", ["start", "None", "ended", "paused", "cancel"])
 async def test_a_late_message_of_a_former_owner_has_no_effect(app, done, kind):
     """It is a child's start, a task, the end, a pause or a time-out; the run's ID is used again."""

@@ -90,6 +90,8 @@ class WorkflowWorkerContext:
     """A function that stops the next batch of runs from waiting for the given run."""
     has_lone_run: Callable[[], bool]
     """A function that returns whether runs come one at a time, so that they can't share syncs."""
+    postpone_wakeups: Callable[[list[DeliveredRecord]], Awaitable[None]]
+    """A function that empties a list of wake-ups, and lets any worker get them a little later."""
 
 
 class WorkflowActivation:
@@ -358,6 +360,9 @@ class WorkflowActivation:
             is_forced = self._history.forced_cancel is not None
             if is_forced and (handled_wakeups is None or not steps.is_cleaning_up):
                 steps.abandon_functions()
+            if handled_wakeups is not None and self._lock.ownership and self._lock.is_lost:
+                # The run must not wait for a former owner's functions, which may hang.
+                await self._worker.postpone_wakeups(self._wakeups)
             await reader.wait()
 
     async def _step_loop(self, steps: StepExecutor) -> list[DeliveredRecord] | None:

@@ -121,7 +121,13 @@ class WakeupConsumer:
         self._transport = transport
         self._stop = stop
         self._worker = WorkflowWorkerContext(
-            transport, in_thread, stop, self._has_backlog, self._leave_batch, self._has_lone_run
+            transport,
+            in_thread,
+            stop,
+            self._has_backlog,
+            self._leave_batch,
+            self._has_lone_run,
+            self._postpone_wakeups,
         )
         self._wakeups: dict[str, list[DeliveredRecord]] = {}
         """The pending wake-ups of each run, by the name of its history queue."""
@@ -286,6 +292,9 @@ class WakeupConsumer:
         """Move wake-ups to the end of their queue if other runs may be waiting there."""
         if self._has_backlog() and not self._stop.is_set():
             await self._settle_wakeups(wakeups, list(wakeups), lambda _: 0)
+
+    async def _postpone_wakeups(self, wakeups: list[DeliveredRecord]) -> None:
+        await self._settle_wakeups(wakeups, list(wakeups), lambda _: LOCKED_RUN_DELAY_MS)
 
     async def _settle_wakeups(
         self,
