@@ -384,8 +384,15 @@ async def test_a_custom_schedule_gets_the_last_run_of_the_previous_scheduler(
     starts = "01T12:00", "02T12:00", "02T12:01", "02T23:59:50"
 
     assert [0, 1, 0, 1] == [await runs_from(leveret_broker.url, one, Daily()) for one in starts]
-    with pytest.raises(ImproperlyConfigured, match="Define it in beat_schedule"):
-        to_wire(Daily(5))
+
+
+def test_the_timetable_warns_that_it_ignores_a_schedules_own_methods(caplog):
+    class Never(schedule):
+        def is_due(self, last_run_at):
+            return False, 2
+
+    assert {"every": 5} == to_wire(Never(5))
+    assert "Define it in beat_schedule" in caplog.text
 
 
 async def test_a_clock_that_is_set_forward_causes_no_burst_of_runs(leveret_broker, autojump_clock):

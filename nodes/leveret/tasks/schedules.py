@@ -7,6 +7,7 @@ Celery's methods: the scheduler has to ask its `is_due`.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, tzinfo
@@ -531,8 +532,12 @@ def to_wire(written: BaseSchedule) -> dict[str, Any]:
         >>> to_wire(crontab(minute=30))
         {'crontab': ['30', '*', '*', '*', '*'], 'tz': None}
     """
-    if not has_fixed_times(written):
-        raise _custom_schedule_error(written)
+    if isinstance(written, schedule | crontab | solar) and not has_fixed_times(written):
+        logging.getLogger("leveret.tasks.beat").warning(
+            "the timetable keeps only the times of a %s, and ignores its own methods, such as "
+            "is_due. Define it in beat_schedule instead",
+            type(written).__name__,
+        )
     if isinstance(written, schedule):
         return {"every": written.run_every.total_seconds()}
     if isinstance(written, crontab):
