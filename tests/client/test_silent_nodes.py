@@ -331,7 +331,7 @@ async def test_a_queue_keeps_its_messages_until_a_node_counts_as_lost(
             assert bodies == {b"held", b"ready"}
 
 
-async def test_the_checks_of_a_redelivered_task_take_three_round_trips(
+async def test_a_redelivered_task_takes_three_round_trips_for_checks_and_one_for_its_claim(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They add to each failover, when nodes are busy and round trips are slow."""
@@ -354,7 +354,8 @@ async def test_the_checks_of_a_redelivered_task_take_three_round_trips(
             await started.wait()
             round_trips = round((trio.current_time() - began_s) / round_trip_s)
 
-    assert round_trips == 3
+    # The claim comes last, or it would fence a worker that has already finished the task.
+    assert round_trips == 3 + 1
 
 
 async def slow_link(here: Scene, channel: Channel) -> None:

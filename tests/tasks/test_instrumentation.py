@@ -55,6 +55,7 @@ def test_signals_of_a_celery_that_was_imported_earlier_reach_their_handlers():
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
+@pytest.mark.addon("opentelemetry-instrument")
 def test_opentelemetry_instrument_gets_the_spans_of_one_trace(celery_project, pool):
     celery_project.define("""
         from opentelemetry import trace
