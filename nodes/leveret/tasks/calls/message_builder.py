@@ -155,8 +155,11 @@ def _merge_options(app: SignatureApp, call: Signature, task: Any, routes: Routes
 def _apply_uncommon_options(request: Request, options: Mapping[str, Any], now: datetime) -> None:
     """Copy the less common options, such as time limits, ETA and callbacks, into `request`."""
     request.timelimit = options.get("time_limit"), options.get("soft_time_limit")
-    countdown = options.get("countdown")
-    due = ("countdown", countdown) if countdown else ("eta", options.get("eta") or None)
+    countdown, eta = options.get("countdown"), options.get("eta")
+    unset = None, 0, ""
+    due = ("countdown", countdown)
+    if countdown in unset:
+        due = ("eta", None if eta in unset else eta)
     request.eta = message.parse_time_option(*due, now)
     request.expires = message.parse_time_option("expires", options.get("expires"), now)
     request.origin = str(options.get("origin") or request.origin)
