@@ -66,11 +66,11 @@ def test_a_call_goes_on_when_the_broker_had_no_majority_for_its_queue(
 ):
     ask, asked = publish_planner.declare_queue, []
 
-    def refuse_once(channel, queue):
+    def refuse_once(channel, queue, **options):
         asked.append(queue.name)
         if queue.name == name and asked.count(name) == 1:
             raise ConnectionClosed("506 RESOURCE_ERROR", reply_code=506)
-        return ask(channel, queue)
+        return ask(channel, queue, **options)
 
     monkeypatch.setattr(publish_planner, "declare_queue", refuse_once)
     with farm(leveret_blocking_broker.url) as app:
