@@ -35,8 +35,8 @@ def deletions(monkeypatch):
     """A list: for each of its items, the queue is deleted once, right after its declaration."""
     pending, declare = [], publish_planner.declare_queue
 
-    async def declare_and_delete(channel, queue):
-        declared = await declare(channel, queue)
+    async def declare_and_delete(channel, queue, **options):
+        declared = await declare(channel, queue, **options)
         if queue.name == "celery" and pending:
             await channel.delete_queue(pending.pop())
         return declared
