@@ -92,17 +92,17 @@ STREAM_FEATURES: Final[Sequence[Feature]] = (
 )
 
 
-def generate_script(seed: int) -> Script:
-    """Return the script for `seed`."""
-    generator = _Generator(seed)
+def generate_script(seed: int, *, with_outcomes: bool = True) -> Script:
+    """Return the script for `seed`. Without outcomes, consumers use only AMQP's own answers."""
+    generator = _Generator(seed, uses_requests=with_outcomes and seed % 3 == 0)
     is_stream, is_race = seed % 5 == 4, seed % 5 >= 2
     script = generator.stream_script() if is_stream else generator.queue_script(is_race=is_race)
     return replace(script, has_small_steps=seed % 3 == 0)
 
 
 class _Generator:
-    def __init__(self, seed: int) -> None:
-        self._seed = seed
+    def __init__(self, seed: int, *, uses_requests: bool) -> None:
+        self._seed, self._uses_requests = seed, uses_requests
         self._rng = rng = Random(f"script/{seed}")
         self._ids = itertools.count(1)
         self._nodes = rng.choice((1, 1, 1, 3))
@@ -200,7 +200,6 @@ class _Generator:
             colours, priorities = ["", "red", "red", "blue"], [0]
             self._fields["colour"] = colours
         outcomes: Any = ["ack", *self._some(("reject", "requeue", "requeue"), 0.6)]
-        uses_requests = self._seed % 3 == 0
 
         def consume() -> Step:
             prefetch, via = rng.choice((0, 0, 1, 3, 20)), rng.choice(self._protocols)
@@ -212,7 +211,7 @@ class _Generator:
             elif via == "mqtt":
                 prefetch, priority, answers = prefetch or MQTT_PREFETCH_MAX, 0, ("ack",)
                 no_ack &= is_race  # With QoS 0, the node frees the prefetch at an unknown time.
-            elif via == "amqp" and uses_requests:
+            elif via == "amqp" and self._uses_requests:
                 answers += ("failed", "retry")
             step = Consume(name, prefetch, priority, no_ack, via, self._node(), colour=colour)
             think_ms = rng.choice((0, 0, 3, 30, 700))
@@ -224,7 +223,7 @@ class _Generator:
             name, outcome = rng.choice([*names, "get"]), rng.choice(outcomes)
             if outcome == "requeue" and self._seed % 2:
                 outcome = rng.choice(("requeue", "release", "release", "marked_release"))
-            if uses_requests and rng.random() < 0.7:
+            if self._uses_requests and rng.random() < 0.7:
                 outcome = rng.choice(("retry", "retry", *REQUESTS))
             return Settle(name, outcome, which, in_transaction, then_get=rng.random() < 0.3)
 

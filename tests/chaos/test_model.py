@@ -94,6 +94,11 @@ def script(arguments: dict[str, Any], *steps: Step, **options: Any) -> Script:
     return Script(arguments, steps, **options)
 
 
+def recorded_script(seed: int) -> Script:
+    """Return the script with which a seed found its fault."""
+    return generate_script(seed, with_outcomes=False)
+
+
 def keyed(*keys: str, first: int = 1, via: str = "amqp") -> Publish:
     """Write these keys. A key with a minus sign is deleted."""
     messages = (
@@ -392,7 +397,7 @@ FAULTS_OF_THE_PAST = {
         Wait(100),
         is_race=True,
     ),
-    "a burst with priorities overflows while dead letters leave": generate_script(1_403_505),
+    "a burst with priorities overflows while dead letters leave": recorded_script(1_403_505),
     **{
         f"a standby consumer gets all that the active one on node {node} held": script(
             {"single-active-consumer": True, "max-length": 1},
@@ -405,10 +410,10 @@ FAULTS_OF_THE_PAST = {
         for node in range(3)
     },
     "a count shows no excess while expired messages leave": replace(
-        generate_script(2_106_615), steps=generate_script(2_106_615).steps[:5]
+        recorded_script(2_106_615), steps=recorded_script(2_106_615).steps[:5]
     ),
     "a long requeue drops the same messages as a short one": replace(
-        generate_script(3_307_275), has_small_steps=True
+        recorded_script(3_307_275), has_small_steps=True
     ),
     **{
         f"a multiple {outcome} counts although an earlier delivery has timed out": script(
@@ -438,7 +443,7 @@ FAULTS_OF_THE_PAST = {
         for wait_ms in range(0, 12, 3)
     },
     "a burst that arrives before its leader overflows one by one": replace(
-        generate_script(2_422_735), steps=generate_script(2_422_735).steps[:1]
+        recorded_script(2_422_735), steps=recorded_script(2_422_735).steps[:1]
     ),
     **{
         f"the balance doesn't count {step} as acknowledging": script(
