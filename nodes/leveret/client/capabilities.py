@@ -1,4 +1,4 @@
-"""What a broker has announced that it can do."""
+"""The capabilities that a broker has announced."""
 
 from __future__ import annotations
 

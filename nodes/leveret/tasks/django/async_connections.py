@@ -62,7 +62,7 @@ class DjangoDatabase(Database):
             self._check_shared_connections()
 
     def _check_shared_connections(self) -> None:
-        # Another task may be reading from a cursor. Later queries queue up behind the check.
+        # Another task may be reading from a cursor. Later queries run after the check.
         check = close_broken_connections if self._sharing_tasks else close_old_connections
         SyncToAsync.single_thread_executor.submit(check)
 

@@ -34,7 +34,7 @@ _is_abandoned: Final[ContextVar[threading.Event | None]] = ContextVar("abandoned
 
 
 class Database:
-    """What async tasks need for their database connections. Without Django, that is nothing."""
+    """Manages the database connections of async tasks. Without Django, it does nothing."""
 
     is_used = False
     own_receiver_count = 0

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class Resource(Enum):
-    """What an attempt can wait for while it may still be given back to the broker."""
+    """The waits during which an attempt may still be given back to the broker."""
 
     ITS_TURN = auto()
     """Its ETA, its unique key, its rate limit or a permit."""
