@@ -93,10 +93,10 @@ async def test_a_task_id_finds_the_whole_timeline_after_any_node_died(autojump_c
 
     own = [step for step in before["steps"] if not step["is_child"]]
     assert [step["state"] or step["kind"] for step in own] == [
-        *("published", "delivered", "published", "RETRY", "acknowledged"),
-        *("delivered", "FAILURE", "acknowledged"),
+        *("published", "delivered", "requeued", "RETRY"),
+        *("redelivered", "FAILURE", "acknowledged"),
     ]
-    assert own[2]["text"] == 'Published to "celery" for retry 1; delayed for 3 s'
+    assert own[2]["text"] == 'Requeued in "celery" for retry 1; delayed for 3 s'
     assert own[0]["user"] == "guest"
     children = [step["text"][:25] for step in before["steps"] if step["is_child"]]
     assert children == ["Called the task notify", "The task notify succeeded"]

@@ -33,7 +33,7 @@ async def test_a_new_user_finds_a_task_by_its_id_after_the_node_of_its_clients_d
         visitor.fill(id=f" {result.id} ")
         visitor.click("Find")
         visitor.see("The task charge failed with KeyError", "//h2")
-        visitor.see('Published to "celery" for retry 1')
+        visitor.see('Requeued in "celery" for retry 1')
         visitor.see("node-1 did not answer")
 
     async with cluster(3, settings={"management.listen": "127.0.0.1:0"}) as here:

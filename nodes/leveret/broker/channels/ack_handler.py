@@ -187,7 +187,10 @@ class AckHandler:
             self.shared_prefetch.on_settled(unacked)
         if unacked.uid not in self._recorder.untraced_queues:
             kind = _TRACE_EVENTS.get(type(outcome), "rejected")
-            self._recorder.on_settled(unacked.uid, self.client_identity, kind, outcome.sequences)
+            details = (outcome.attempts, outcome.delay_ms) if isinstance(outcome, Retry) else ()
+            self._recorder.on_settled(
+                unacked.uid, self.client_identity, kind, outcome.sequences, *map(str, details)
+            )
         if not isinstance(outcome, Retry):
             self._counters.settled += 1
             if self._connection.flow.earns_reserve:

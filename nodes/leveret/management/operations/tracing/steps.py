@@ -227,6 +227,12 @@ def _state_text(subject: str, fingerprint: ParsedFingerprint, state: str) -> str
     return text
 
 
+def _delay_text(delay_ms: object) -> str:
+    if isinstance(delay_ms, int) and delay_ms > 0:
+        return f"; delayed for {delay_ms / 1000:g} s"
+    return ""
+
+
 def _event_text(group: EventGroup, fingerprint: ParsedFingerprint) -> str:
     queue = f'"{group.queue}"'
     first, second, third = (*group.details, "", "", "")[:3]
@@ -239,10 +245,7 @@ def _event_text(group: EventGroup, fingerprint: ParsedFingerprint) -> str:
                 text = f"Published to {queue} for retry {_retry_count(fingerprint)}"
             if first:
                 text += f' with the key "{second}", through {third or f"the exchange {first!r}"}'
-            delay_ms = fingerprint.headers.get("x-delay")
-            if isinstance(delay_ms, int) and delay_ms > 0:
-                text += f"; delayed for {delay_ms / 1000:g} s"
-            return text
+            return text + _delay_text(fingerprint.headers.get("x-delay"))
         case "refused":
             return f"Refused by {queue}, because the queue was full or its node was down"
         case "unroutable":
@@ -266,7 +269,9 @@ def _event_text(group: EventGroup, fingerprint: ParsedFingerprint) -> str:
             to = f'the queue "{second[1:]}"' if second[:1] == " " else f'the exchange "{second}"'
             return f"Processed into {first} new message{'' if first == '1' else 's'} for {to}"
         case "requeued":
-            return f"Requeued in {queue} by its consumer"
+            attempts, delay_ms = int(first or 0), int(second or 0)
+            reason = f"for retry {attempts}" if attempts else "by its consumer"
+            return f"Requeued in {queue} {reason}{_delay_text(delay_ms)}"
         case "returned":
             return f"Returned to {queue}, because the consumer's channel closed without an ack"
         case "timed_out":
