@@ -330,7 +330,8 @@ def test_pytest_exits_after_it_has_used_celerys_fixtures(project, monkeypatch):
 @pytest.mark.soak
 @pytest.mark.addon("celery-once", "celery-singleton")
 @pytest.mark.parametrize("base", ["QueueOnce", "Singleton"])
-def test_a_locked_task_runs_once_and_can_then_be_called_again(redis_url, project, base):
+@pytest.mark.parametrize("keyword", ["def", "async def"])
+def test_a_locked_task_runs_once_and_can_then_be_called_again(redis_url, project, base, keyword):
     project.define(f"""
         from celery_once import QueueOnce
         from celery_singleton import Singleton
@@ -339,7 +340,7 @@ def test_a_locked_task_runs_once_and_can_then_be_called_again(redis_url, project
         app.conf.ONCE = dict(backend="celery_once.backends.Redis", settings=dict(url=url))
 
         @app.task(base={base}, bind=True, once=dict(graceful=True))
-        def feed(self, name):
+        {keyword} feed(self, name):
             if not self.request.retries:
                 raise self.retry(countdown=0)
             note(name)
@@ -455,6 +456,19 @@ def test_workflows_unique_tasks_and_late_errbacks_keep_their_tenant(
         @app.task(soft_time_limit=0.5)
         async def hang(): await asyncio.Event().wait()
 
+        async def later(task):
+            await asyncio.wait([task])
+            await record_async("background")
+            job.delay("background call")
+
+        @app.task
+        async def spawn():
+            asyncio.create_task(later(asyncio.current_task()))
+            raise LookupError
+
+        @app.task
+        async def async_errback(request, error, traceback): await record_async("async errback")
+
         @app.workflow
         async def child(flow): await flow.call(record, "child")
 
@@ -467,14 +481,16 @@ def test_workflows_unique_tasks_and_late_errbacks_keep_their_tenant(
         def send_canvas():
             parent.delay()
             job.delay("unique")
-            hang.apply_async(link_error=job.s("errback"))
+            spawn.apply_async(link_error=async_errback.s())
+            hang.apply_async(link_error=[job.s("errback"), async_errback.s()])
     """
     send_for_two_tenants(postgres_socket_folder, project, source)
     project.start("worker", "-P", "threads", "-c", "4")
 
-    names = "child", "errback", "step", "task", "unique"
-    assert [[name, one] for name in names for one in ("north", "south")] == sorted(
-        project.notes(10)
+    names = ["child", "errback", "step", "task", "unique", "background", "background call"]
+    names += ["async errback"] * 2
+    assert sorted([name, one] for name in names for one in ("north", "south")) == sorted(
+        project.notes(2 * len(names))
     )
 
 

@@ -126,6 +126,104 @@ def test_concurrent_async_tasks_each_see_what_their_hooks_have_set_up(project):
     """)
 
 
+def test_hooks_use_the_loop_and_then_the_orm(project, monkeypatch):
+    monkeypatch.setenv("PYTHONASYNCIODEBUG", "1")
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", "django-db")
+    project.define(
+        APP,
+        """
+        tasks = set()
+
+        async def report(name, has_started):
+            has_started.set()
+            note(name, await TaskResult.objects.acount())
+
+        def use_both(name):
+            tasks.add(asyncio.current_task())
+            job.update_state(state="BUSY")
+            asyncio.get_running_loop().create_task(report(name, has_started := threading.Event()))
+            count = TaskResult.objects.count()
+            has_started.wait()
+            note(name, count)
+
+        class Hooked(app.Task):
+            def before_start(self, *_): use_both("before_start")
+            def on_success(self, *_): use_both("on_success")
+
+        @signals.task_postrun.connect
+        def finish(**_):
+            use_both("postrun")
+            note("tasks", len(tasks))
+
+        @app.task(base=Hooked)
+        async def job():
+            tasks.add(asyncio.current_task())
+        """,
+    )
+    project.start("worker", "-P", "threads")
+    project.call("job.delay()")
+
+    names = sorted(["before_start", "on_success", "postrun"] * 2 + ["tasks"])
+    assert [[name, 1] for name in names] == sorted(project.notes(7))
+
+
+def test_background_work_keeps_its_tenant_after_the_task_or_cannot_query(project):
+    project.define(
+        APP,
+        """
+        local, have_ended = threading.local(), asyncio.Event()
+
+        @signals.task_prerun.connect
+        def select(args, **_):
+            if args:
+                local.tenant = connection.tenant = args[0]
+            if args and args[0] == "sql":
+                cursor = connection.cursor()
+                connection.connection.create_function("set_config", 0, str)
+                cursor.execute("SELECT set_config()")
+
+        @signals.task_postrun.connect
+        def reset(**_):
+            local.tenant = connection.tenant = "public"
+
+        def observe():
+            return getattr(local, "tenant", "-") + getattr(connection, "tenant", "-")
+
+        async def later():
+            await have_ended.wait()
+            try:
+                await TaskResult.objects.acount()
+            except Exception as error:
+                return type(error).__name__
+            return observe() + await sync_to_async(observe)()
+
+        class Hooked(app.Task):
+            def before_start(self, _, args, kwargs):
+                if args[0] == "h":
+                    started.append(asyncio.create_task(later()))
+                    raise LookupError
+
+        @app.task(base=Hooked)
+        async def job(tenant):
+            started.append(asyncio.create_task(later()))
+
+        @app.task
+        async def collect():
+            have_ended.set()
+            return [*await asyncio.gather(*started), await later()]
+
+        started = []
+        """,
+    )
+    project.start("worker", "-P", "threads")
+
+    assert ["aaaa", "bbbb", "hhhh", "ImproperlyConfigured", "----"] == project.call("""
+        for tenant in "a", "b", "h", "sql":
+            job.delay(tenant).get(50, propagate=False)
+        print(*collect.delay().get(50))
+    """)
+
+
 def test_an_async_task_fails_if_its_tenant_cannot_be_selected(project):
     project.define(APP, "@app.task(async_library='trio')\nasync def job(): note('ran')")
     project.start("worker", "-P", "threads")

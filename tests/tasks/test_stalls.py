@@ -28,7 +28,7 @@ async def until(condition):
 @contextmanager
 def blocked_loop():
     has_begun, release = threading.Event(), threading.Event()
-    shared_loop._get_loop().call_soon_threadsafe(lambda: (has_begun.set(), release.wait()))
+    shared_loop.get_loop().call_soon_threadsafe(lambda: (has_begun.set(), release.wait()))
     try:
         has_begun.wait()
         yield

@@ -21,6 +21,7 @@ from functools import partial
 from types import CoroutineType
 from typing import Any, Final, NamedTuple, TypeVar, overload
 
+from .support import hooks
 from .support.introspection import signature_of
 
 log = logging.getLogger(__name__)
@@ -145,7 +146,7 @@ class Signal:
         responses: list[tuple[Handler, object]] = []
         for handler in self._handlers_for(sender) if self.receivers else ():
             try:
-                response = handler(signal=self, sender=sender, **said)
+                response = hooks.call(handler, signal=self, sender=sender, **said)
                 if type(response) is CoroutineType and self.name.startswith("worker_"):
                     response.close()
                     raise TypeError(_USE_HOOKS)  # noqa: TRY301 - logged like the handler's errors

@@ -7,28 +7,31 @@ something up in its thread, such as a tenant, queries from that thread.
 
 from __future__ import annotations
 
+import asyncio
+import os
+import re
 import time
 from collections.abc import Callable, Generator
-from concurrent.futures import Future
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
-from asgiref.sync import AsyncToSync, SyncToAsync
+import django.utils.asyncio
+from asgiref.sync import SyncToAsync
 from django.db import close_old_connections, connections
+from django.db.backends.signals import connection_created
+from django.utils.connection import ConnectionProxy
 
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.runtime import tenants
+from leveret.tasks.runtime import hook_thread, loop_bridge, tenants
 from leveret.tasks.runtime.current import current_call
-from leveret.tasks.runtime.hook_thread import Database
+from leveret.tasks.runtime.database import Connections, Database
 
 PING_INTERVAL_S: Final = 1.0
 """How often, at most, a connection that other tasks keep open is tested for a new task."""
-
-
-def submit_query(function: Callable[..., object], *args: object) -> Future[object]:
-    """Call a function in the thread in which the current coroutine's queries run."""
-    thread = getattr(AsyncToSync.executors, "current", None) or SyncToAsync.single_thread_executor
-    return thread.submit(function, *args)
+_SELECTS_TENANT: Final = re.compile(
+    r"\s*(USE\s|SELECT\s+set_config|SET\s+(SESSION\s+)?(search_path|SCHEMA|ROLE|\w+\.))",
+    re.IGNORECASE,
+)
 
 
 class DjangoDatabase(Database):
@@ -40,6 +43,9 @@ class DjangoDatabase(Database):
     def __init__(self) -> None:
         self._sharing_tasks: set[object] = set()
         self._next_ping_at = 0.0
+        # Django has no signal that comes before its check for a running loop.
+        vars(django.utils.asyncio)["get_running_loop"] = _release_and_get_running_loop
+        connection_created.connect(_watch_statements)
 
     @contextmanager
     def shared(self) -> Generator[None]:
@@ -66,28 +72,69 @@ class DjangoDatabase(Database):
         check = close_broken_connections if self._sharing_tasks else close_old_connections
         SyncToAsync.single_thread_executor.submit(check)
 
-    def for_hook_thread(self, *, has_locals: bool) -> AbstractContextManager[None]:
-        used = connections.all(initialized_only=True)
-        return _in_hook_thread(used) if used or has_locals else self._in_shared_thread()
+    def current(self) -> Connections:
+        return {one.alias: one for one in connections.all(initialized_only=True)}
+
+    def use(self, used: Connections) -> None:
+        for alias, one in used.items():
+            connections[alias] = one
+
+    def follow(self, used: Any) -> None:
+        # A call of another task reads the tenant from `connection`.
+        self.use({alias: ConnectionProxy(used, alias) for alias in list(used)})
 
     @contextmanager
-    def _in_shared_thread(self) -> Generator[None]:
-        hook_thread, AsyncToSync.executors.current = AsyncToSync.executors.current, None
-        try:
-            with self.shared():
-                yield
-        finally:
-            AsyncToSync.executors.current = hook_thread
+    def selected_like(self, used: Connections) -> Generator[None]:
+        with ExitStack() as stack:
+            for alias, one in used.items():
+                stack.enter_context(_selected_like(connections[alias], one))
+            yield
 
     def close_in_thread(self) -> None:
         connections.close_all()
 
 
+def _release_and_get_running_loop() -> asyncio.AbstractEventLoop:
+    if (bridge := loop_bridge.holding()) and not os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
+        bridge.release_loop()
+    return asyncio.get_running_loop()
+
+
+def _watch_statements(connection: Any, **_: object) -> None:
+    if hook_thread.is_current() and _note_tenant not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _note_tenant)
+
+
+def _note_tenant(execute: Callable[..., object], sql: object, *args: Any) -> object:
+    if _SELECTS_TENANT.match(str(sql)):
+        args[-1]["connection"].leveret_has_session_tenant = True
+    return execute(sql, *args)
+
+
+def _refuse_query(*_: object) -> None:
+    raise ImproperlyConfigured(
+        "this query comes after the end of its task, whose tenant was selected by SQL or in the "
+        "connection's settings. Await the work before the task returns, or make it a task"
+    )
+
+
 @contextmanager
-def _in_hook_thread(used: list[Any]) -> Generator[None]:
-    for one in used:  # A call of another task reads the tenant from `connection`.
-        connections[one.alias] = one
-    yield
+def _selected_like(shared: Any, own: Any) -> Generator[None]:
+    """Give the shared connection the tenant of a task's own, or else make it refuse queries."""
+    with ExitStack() as stack:
+        if hasattr(shared, "include_public_schema"):  # django-tenants
+            stack.callback(shared.set_tenant, shared.tenant, shared.include_public_schema)
+            shared.set_tenant(own.tenant, own.include_public_schema)
+            stack.callback(lambda: own.set_tenant(shared.tenant, shared.include_public_schema))
+        elif (
+            hasattr(own, "leveret_has_session_tenant") or own.settings_dict != shared.settings_dict
+        ):
+            stack.enter_context(shared.execute_wrapper(_refuse_query))
+        for name in vars(own).keys() - vars(shared).keys():  # what hooks have added
+            if not hasattr(type(shared), name):
+                setattr(shared, name, getattr(own, name))
+                stack.callback(vars(shared).pop, name, None)
+        yield
 
 
 def close_broken_connections(*, always_ping: bool = False) -> None:

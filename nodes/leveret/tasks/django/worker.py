@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -20,10 +21,10 @@ from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import signals, states
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.execution.runner import exception_to_dict
-from leveret.tasks.runtime import hook_thread
+from leveret.tasks.runtime import hook_thread, loop_bridge
 
 from . import outbox, tables
-from .async_connections import DjangoDatabase, close_broken_connections, submit_query
+from .async_connections import DjangoDatabase, close_broken_connections
 from .tables import RESULTS_APP
 
 if TYPE_CHECKING:
@@ -173,15 +174,22 @@ class _ResultTableWriter:
                 "worker": request.hostname,
                 "periodic_task_name": request.headers.get("periodic_task_name"),
             }
-        if trio.lowlevel.in_trio_run() or asyncio._get_running_loop():
-            submit_query(_store_row, fields)
-        elif hook_thread.is_current() and not connections.all(initialized_only=True):
-            # A connection for each async task would be too many.
-            SyncToAsync.single_thread_executor.submit(_store_row, fields).result()
-        else:
-            if state in states.EXCEPTION_STATES and not request.is_eager:
-                close_broken_connections(always_ping=True)  # that may be why the task has failed
-            tables.store_row(fields)
+        _write_row(fields, has_failed=state in states.EXCEPTION_STATES and not request.is_eager)
+
+
+def _write_row(fields: dict[str, Any], *, has_failed: bool) -> None:
+    """Store a row from a thread that may query."""
+    if bridge := loop_bridge.holding():
+        bridge.after_release.append(partial(_write_row, fields, has_failed=has_failed))
+    elif trio.lowlevel.in_trio_run() or asyncio._get_running_loop():
+        loop_bridge.submit_query(_store_row, fields)
+    elif hook_thread.is_current() and not connections.all(initialized_only=True):
+        # A connection for each async task would be too many.
+        SyncToAsync.single_thread_executor.submit(_store_row, fields).result()
+    else:
+        if has_failed:
+            close_broken_connections(always_ping=True)  # that may be why the task has failed
+        tables.store_row(fields)
 
 
 def _store_row(fields: dict[str, Any]) -> None:

@@ -119,7 +119,7 @@ class _Dispatcher:
     """Passes the jobs of one trio loop to the shared loop, and their outcomes back."""
 
     def __init__(self) -> None:
-        self._loop = _get_loop()
+        self._loop = get_loop()
         self._trio_token = trio.lowlevel.current_trio_token()
         self._submitted: list[_Job] = []
         self._running: dict[asyncio.Task[None], _Job] = {}
@@ -171,7 +171,7 @@ class _Dispatcher:
             self._trio_token.run_sync_soon(self._wake_callers, jobs)
 
 
-def _get_loop() -> asyncio.AbstractEventLoop:
+def get_loop() -> asyncio.AbstractEventLoop:
     """Return this process's shared loop, starting it on first use."""
     with _lock:
         if os.getpid() not in _loops_by_pid:

@@ -37,6 +37,7 @@ from leveret.tasks.runtime.async_library import ASYNCIO, TRIO, explain_wrong_lib
 from leveret.tasks.runtime.current import current_call
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature
+from leveret.tasks.support import hooks
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -134,7 +135,7 @@ def _before_run(task: RunnableTask[..., Any, Any], request: Request) -> None:
     """Send `task_prerun`, and call the task's `before_start` hook."""
     if signals.task_prerun.receivers:
         signals.task_prerun.send(task, task=task, **_call_fields(request))
-    task.before_start(request.id, request.args, request.kwargs)
+    hooks.call(task.before_start, request.id, request.args, request.kwargs)
 
 
 tracer_finders: Final[list[Callable[[Any], Callable[..., TaskOutcome] | None]]] = []
@@ -186,6 +187,8 @@ def run_untraced(
             if type(value) is CoroutineType and not request.is_eager:
                 _refuse_coroutine(value)
         except BaseException as error:
+            if blocking:  # the coroutine may not have started
+                hook_thread.detach_background_work()
             if _should_propagate(request, error):
                 raise
             return _handle_exception(task, request, error, started_at, may_autoretry=has_begun)
@@ -360,7 +363,7 @@ def _handle_return(
     finishing_tasks[request.id] = states.SUCCESS, value, None
     call = request.id, request.args, request.kwargs
     try:
-        task.on_success(value, *call)
+        hooks.call(task.on_success, value, *call)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - logged
         if _is_hook_error(request, error):
             return _handle_exception(task, request, error, started_at)
@@ -369,7 +372,7 @@ def _handle_return(
     if request.chain or request.callbacks or request.chord:
         _pause_for_follow_ups(task, request, outcome)
     try:
-        task.after_return(states.SUCCESS, value, *call, None)
+        hooks.call(task.after_return, states.SUCCESS, value, *call, None)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - logged
         if _is_hook_error(request, error):
             return _handle_exception(task, request, error, started_at)
@@ -443,7 +446,7 @@ def _handle_exception(
 def _call_hook(request: Request, hook: Callable[..., object], *args: object) -> str:
     """Call a hook. Return its error as a text for the traceback, so that it hides no failure."""
     try:
-        hook(*args)
+        hooks.call(hook, *args)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - returned
         if error is not request.next_attempt:
             return f"\nand its hook raised:\n{traceback.format_exc()}"

@@ -2,7 +2,7 @@
 
 Django's ORM refuses to run on an event loop, and keeps its connection and tenant per thread.
 Tracers wrap a blocking call. So with these, an async task runs like a plain one, in a thread of its
-own, and only its coroutine goes to the loop. asgiref passes contexts and cancellation between them.
+own, and only its coroutine goes to the loop.
 """
 
 from __future__ import annotations
@@ -10,17 +10,19 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, nullcontext
-from contextvars import ContextVar
-from functools import cache
+from contextvars import Context, copy_context
+from functools import cache, partial
 from importlib.util import find_spec
 from typing import Any, Final, TypeVar
 
-from leveret.tasks import signals
+from outcome import Outcome
 
-from . import thread_locals
+from leveret.tasks import signals
+from leveret.tasks.endpoint import shared_loop
+from leveret.tasks.support import hooks
+
 from .async_library import ASYNCIO
+from .database import Database
 
 T = TypeVar("T")
 
@@ -30,28 +32,6 @@ _SIGNALS: Final = (
     *(signals.task_prerun, signals.task_postrun, signals.before_task_publish),
     *(signals.task_success, signals.task_failure, signals.task_retry),
 )
-_is_abandoned: Final[ContextVar[threading.Event | None]] = ContextVar("abandoned", default=None)
-
-
-class Database:
-    """Manages the database connections of async tasks. Without Django, it does nothing."""
-
-    is_used = False
-    own_receiver_count = 0
-    """The number of signal handlers that need no hook thread."""
-
-    def shared(self) -> AbstractContextManager[None]:
-        """Return a scope for a coroutine that shares the connections of the other coroutines."""
-        return nullcontext()
-
-    def for_hook_thread(self, *, has_locals: bool) -> AbstractContextManager[None]:
-        """Return a scope for a coroutine whose hooks have run in the current thread."""
-        del has_locals
-        return nullcontext()
-
-    def close_in_thread(self) -> None:
-        """Close the connections of the current thread, which is about to end."""
-
 
 database = Database()
 """Django's worker set-up replaces it."""
@@ -64,10 +44,7 @@ def is_needed(task: Any, library: str, *, is_traced: bool = False) -> bool:
     return (
         is_traced
         or sum(len(one.receivers) for one in _SIGNALS) > database.own_receiver_count
-        or not all(
-            str(getattr(getattr(task, name), "__module__", "")).startswith("leveret.tasks.")
-            for name in _HOOKS
-        )
+        or not all(hooks.is_built_in(getattr(task, name)) for name in _HOOKS)
     )
 
 
@@ -85,29 +62,40 @@ def is_current() -> bool:
 
 async def run(function: Callable[[], T]) -> T:
     """Call a function in a new hook thread. Call this from asyncio."""
-    from asgiref.sync import sync_to_async  # noqa: PLC0415 - Django brings it
+    from .loop_bridge import LoopBridge  # noqa: PLC0415 - it needs asgiref
 
-    thread, is_abandoned = ThreadPoolExecutor(1, _THREAD_NAME), threading.Event()
-    _is_abandoned.set(is_abandoned)
-    try:
-        return await sync_to_async(function, thread_sensitive=False, executor=thread)()
-    finally:
-        is_abandoned.set()
-        thread.submit(database.close_in_thread)
-        thread.shutdown(wait=False)
+    bridge = LoopBridge(sys.modules["asyncio"].get_running_loop(), database)
+    outcomes: list[Outcome[T]] = []
+
+    def main() -> None:
+        bridge.run(function, outcomes.append)
+        database.close_in_thread()
+
+    threading.Thread(target=copy_context().run, args=[main], name=_THREAD_NAME, daemon=True).start()
+    await bridge.serve()
+    return outcomes.pop().unwrap()
 
 
 def wait_for(function: Callable[..., Awaitable[T]], /, *args: Any, **kwargs: Any) -> T:
-    """Run an async function on the loop, with what the hooks have set up in the current thread."""
-    from asgiref.sync import async_to_sync  # noqa: PLC0415 - likewise
+    """Run the coroutine of this hook thread's task, with what the hooks have set up."""
+    from .loop_bridge import current  # noqa: PLC0415 - likewise
 
-    values = thread_locals.current_values()
-    scope = database.for_hook_thread(has_locals=bool(values))
+    return current().wait_for(partial(function, *args, **kwargs))
 
-    async def call() -> T:
-        if (is_abandoned := _is_abandoned.get()) and is_abandoned.is_set():
-            raise sys.modules["asyncio"].CancelledError
-        with scope:
-            return await function(*args, **kwargs)
 
-    return async_to_sync(thread_locals.run_with)(values, call())
+def wait_for_errback(function: Callable[[], Awaitable[object]]) -> None:
+    """Run an async errback on the loop, with the tenant of the current thread, whichever it is."""
+    from .loop_bridge import LoopBridge  # noqa: PLC0415 - likewise
+
+    bridge = LoopBridge(loop := shared_loop.get_loop(), database)
+    outcomes: list[Outcome[object]] = []
+    loop.call_soon_threadsafe(loop.create_task, bridge.serve(), context=Context())
+    copy_context().run(bridge.run, partial(bridge.wait_for, function), outcomes.append)
+    outcomes.pop().unwrap()
+
+
+def detach_background_work() -> None:
+    """Keep later hooks from changing the tenant of the asyncio tasks that hooks have started."""
+    from .loop_bridge import current  # noqa: PLC0415 - likewise
+
+    current().queries.detach()

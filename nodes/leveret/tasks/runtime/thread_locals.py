@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Coroutine, Generator
-from contextvars import ContextVar
+from contextlib import contextmanager
 from functools import cache, lru_cache
 from types import ModuleType, coroutine
 from typing import Any, Final, TypeAlias, TypeVar
@@ -20,7 +20,6 @@ Values: TypeAlias = list[tuple[threading.local, dict[str, Any]]]
 
 _RUNTIMES: Final = sys.stdlib_module_names | {"asgiref", "leveret", "sniffio", "trio"}
 """Their thread-locals describe the thread itself."""
-_carried: Final[ContextVar[Values | None]] = ContextVar("carried", default=None)
 
 
 def current_values() -> Values:
@@ -45,34 +44,34 @@ def _find_in(module: ModuleType) -> list[threading.local]:
     return [one for one in values if issubclass(type(one), threading.local)]
 
 
-async def run_with(values: Values, work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine on asyncio. It sees `values`, and so do the asyncio tasks that it starts."""
-    if not values:
-        return await work
-    _carried.set(values)
-    _install_task_factory(sys.modules["asyncio"].get_running_loop())
-    return await _step_with(values, work)
+@contextmanager
+def applied(values: Values) -> Generator[None]:
+    """Make `values` visible in the current thread, and keep the block's changes in them."""
+    swapped = [(vars(local), dict(vars(local)), own, dict(own)) for local, own in values]
+    for visible, _, _, initial in swapped:
+        _replace(visible, initial)
+    try:
+        yield
+    finally:
+        for visible, earlier, own, initial in swapped:
+            # Another thread may be using `own`, so write only the changes.
+            own.update((k, v) for k, v in visible.items() if initial.get(k, own) is not v)
+            for name in initial.keys() - visible.keys():
+                own.pop(name, None)
+            _replace(visible, earlier)
 
 
 @coroutine
-def _step_with(values: Values, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+def run_with(values: Values, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+    """Run a coroutine that sees `values`."""
     sent: Outcome[Any] = Value(None)
     while True:
-        swapped = [(vars(local), dict(vars(local)), own, dict(own)) for local, own in values]
-        for visible, _, own, _ in swapped:
-            _replace(visible, own)
-        try:
-            awaited: object = sent.send(work)  # type: ignore[arg-type]  # a coroutine has the same methods
-        except StopIteration as end:
-            result: T = end.value
-            return result
-        finally:
-            for visible, earlier, own, initial in swapped:
-                # The hook thread may be using `own`, so write only the changes.
-                own.update((k, v) for k, v in visible.items() if initial.get(k, own) is not v)
-                for name in initial.keys() - visible.keys():
-                    own.pop(name, None)
-                _replace(visible, earlier)
+        with applied(values):
+            try:
+                awaited: object = sent.send(work)  # type: ignore[arg-type]  # a coroutine has the same methods
+            except StopIteration as end:
+                result: T = end.value
+                return result
         try:
             sent = Value((yield awaited))
         except BaseException as error:  # noqa: BLE001 - passed on
@@ -82,17 +81,3 @@ def _step_with(values: Values, work: Coroutine[Any, Any, T]) -> Generator[Any, A
 def _replace(target: dict[str, Any], values: dict[str, Any]) -> None:
     target.clear()
     target.update(values)
-
-
-@lru_cache(maxsize=1)
-def _install_task_factory(loop: Any) -> None:
-    earlier = loop.get_task_factory()
-
-    def create(loop: Any, work: Coroutine[Any, Any, Any], **options: Any) -> Any:
-        if values := _carried.get():
-            work = run_with(values, work)
-        if earlier is not None:
-            return earlier(loop, work, **options)
-        return sys.modules["asyncio"].Task(work, loop=loop, **options)
-
-    loop.set_task_factory(create)

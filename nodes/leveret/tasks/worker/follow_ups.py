@@ -192,7 +192,7 @@ def call_errback(
                 error.__traceback__ = traceback
                 run = task._bind(request, error, outcome.traceback, *call.args, **call.kwargs)
                 if task.is_async:
-                    hook_thread.wait_for(run)
+                    hook_thread.wait_for_errback(run)
                 else:
                     run()
             finally:
