@@ -133,18 +133,28 @@ async def test_task_finished_has_the_value_or_the_error(leveret_worker, database
     assert [5, [LookupError]] == seen
 
 
-@pytest.mark.parametrize(("levels", "expected"), [(200, [150, 101, 100, 99]), (10, [7, 5, 5, 4])])
-def test_priorities_use_all_levels_of_the_queue(leveret_blocking_broker, levels, expected):
+@pytest.mark.parametrize(
+    ("is_new", "expected"),
+    [(True, [100, 20, 19, 1, 0, -1, -99, -100]), (False, [100, 20, 0, 1, 19, -1, -100, -99])],
+)
+def test_priorities_apply_in_a_queue_that_1_1_declares_too(
+    leveret_blocking_broker, is_new, expected
+):
     backend = type(task_backends["default"])(
-        f"levels {levels}", {"OPTIONS": {"broker": leveret_blocking_broker.url}}
+        f"new {is_new}", {"OPTIONS": {"broker": leveret_blocking_broker.url}}
     )
     with connect(leveret_blocking_broker.url) as connection, closing(backend.app):
         channel = connection.channel()
-        channel.declare_queue("default", arguments={"x-max-priority": levels})
-        for priority in -1, 0, 1, 50:
-            backend.enqueue(add.using(priority=priority), (1, 1), {})
+        declare = partial(channel.declare_queue, "default", arguments={"x-max-priority": 10})
+        if not is_new:
+            declare()
+        priorities = {
+            backend.enqueue(add.using(priority=one), (1, 1), {}).id: one
+            for one in sorted(expected)
+        }
+        declare()
 
-        assert expected == [channel.get("default").properties.priority for _ in expected]
+        assert expected == [priorities[channel.get("default").headers["id"]] for _ in expected]
 
 
 def test_a_project_without_time_zones_means_its_own(monkeypatch):

@@ -80,6 +80,7 @@ class Format:
     PENDING_CHANGES: Final = 9  # the answer to a quorum read names them
     CLOCK_STEPS: Final = 9
     OWNERS: Final = 9
+    SUBPRIORITIES: Final = 9
     LINK_HEALTH: Final = 9
     COUNT_SUBMITTED: Final = 9
     PROVISIONAL_DEADLINES: Final = 9

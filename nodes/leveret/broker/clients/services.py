@@ -37,7 +37,7 @@ from leveret.catalog.delay_queues import delaying_exchange
 from leveret.catalog.model import Queue
 from leveret.consensus import ClockCorrections
 from leveret.storage import SyncBarrier
-from leveret.transport import Peers
+from leveret.transport import Format, Peers
 
 from .counters import NodeCounters
 
@@ -247,6 +247,8 @@ class BrokerServices:
             default_delivery_limit=self.default_delivery_limit,
             system_kind=self.system_queues.get(queue.uid),
         )
+        if features.subpriorities > 1 and not self.supports_format(Format.SUBPRIORITIES):
+            features = replace(features, subpriorities=1)
         if not self._negates_delay:
             features = replace(features, negates_delay=False)
         exchange = delaying_exchange(queue)

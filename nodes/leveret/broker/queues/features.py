@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, Literal, cast
 
+from leveret.amqp.subpriorities import SUBPRIORITIES_ARGUMENT
 from leveret.amqp.system_queues import SystemKind
 from leveret.broker.arguments import is_valid_rate
 from leveret.broker.policies.merge import (
@@ -104,6 +105,8 @@ class QueueFeatures:
     negates_delay: bool = True
     """False if consumers get `x-delay` as it was sent."""
     max_priority: int = 0
+    subpriorities: int = 1
+    """The number of levels within each priority."""
     single_active_consumer: bool = False
     tracks_delivery_count: bool = False
     """Whether deliveries carry a count of how often the message was requeued."""
@@ -254,6 +257,7 @@ def resolve_features(
         dead_letters_at_least_once=text("x-dead-letter-strategy") == "at-least-once"
         and overflow == "reject-publish",
         max_priority=number("x-max-priority") or 0,
+        subpriorities=_subpriorities(arguments, number("x-max-priority") or 0),
         single_active_consumer=arguments.get("x-single-active-consumer") is True,
         tracks_delivery_count=limit is not None or arguments.get("x-queue-type") == "quorum",
         delivery_limit=None if limit is None or limit < 0 else limit,
@@ -309,6 +313,13 @@ def _group_settings(
         return None
     rate = max(min(valid_rates), RATE_MIN) if valid_rates else 0.0
     return GroupSettings(group_by or GROUP_HEADER, max(limit or 0, 0), rate)
+
+
+def _subpriorities(arguments: Mapping[str, object], max_priority: int) -> int:
+    wanted = arguments.get(SUBPRIORITIES_ARGUMENT)
+    if not isinstance(wanted, int):
+        return 1
+    return max(1, min(wanted, 256 // (max_priority + 1)))  # a message's level is stored in a byte
 
 
 def _delayed_retry(

@@ -7,6 +7,7 @@ This needs Django 6, or the package django-tasks. Within a transaction, and with
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import traceback
 from datetime import datetime
@@ -17,6 +18,7 @@ from django.db import connection, transaction
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
+from leveret.amqp.subpriorities import SUBPRIORITIES_ARGUMENT, SUBPRIORITY_HEADER
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
@@ -52,10 +54,10 @@ from collections.abc import Mapping, Sequence
 
 log = logging.getLogger("leveret.tasks")
 
-QUEUE_PRIORITY_MAX: Final = 200
+PRIORITY_RANGE: Final = 200
 """Django's priorities go from -100 to 100."""
-EARLIER_PRIORITY_MAX: Final = 10
-"""Up to 1.1.0, queues were declared with this."""
+QUEUE_PRIORITY_MAX: Final = 10
+"""Every release must declare the same maximum, so subpriorities provide the other levels."""
 _STATUS_BY_STATE: Final = {
     states.PENDING: TaskResultStatus.READY,
     states.RETRY: TaskResultStatus.READY,
@@ -101,24 +103,28 @@ class LeveretBackend(BaseTaskBackend):
 
     def _create_app(self, options: dict[str, Any]) -> App:
         names = sorted(self.queues) or ["default"]
+        levels = int(options.get("task_queue_max_priority") or QUEUE_PRIORITY_MAX)
+        arguments = {SUBPRIORITIES_ARGUMENT: math.ceil(PRIORITY_RANGE / levels)}
         settings = {
             "backend": "rpc://",
             "task_default_queue": names[0],
-            "task_queues": [Queue(name) for name in names],
+            "task_queues": [Queue(name, queue_arguments=arguments) for name in names],
             "task_queue_max_priority": QUEUE_PRIORITY_MAX,
         }
-        earlier = {**settings, "task_queue_max_priority": EARLIER_PRIORITY_MAX, **options}
-        routes = App("django", set_as_current=False, **earlier).routes
-        settings["task_queues"] = [Queue(name, fallback=routes.queue(name)) for name in names]
         return App("django", set_as_current=False, **{**settings, **options})
 
-    def _priority_of(self, task: Any) -> int:
+    def _priority_options(self, task: Any) -> dict[str, Any]:
         """Map Django's priority to the levels of the task's queue."""
         queue = self.app.routes.queue(self._queue_of(task) or self.app.conf.task_default_queue)
         levels = int(queue.arguments.get("x-max-priority") or 0)
-        if task.priority and levels < QUEUE_PRIORITY_MAX:
+        count = int(queue.arguments.get(SUBPRIORITIES_ARGUMENT) or 1)
+        if task.priority and levels * count < PRIORITY_RANGE:
             _warn_of_few_levels(queue.name, levels)
-        return int(task.priority + 100) * (levels or EARLIER_PRIORITY_MAX) // QUEUE_PRIORITY_MAX
+        level = int(task.priority + 100) * (levels or QUEUE_PRIORITY_MAX) * count // PRIORITY_RANGE
+        priority, subpriority = divmod(level, count)
+        if subpriority:
+            return {"priority": priority, "headers": {SUBPRIORITY_HEADER: subpriority}}
+        return {"priority": priority}
 
     def _queue_of(self, task: Any) -> str | None:
         """Return the task's queue name, or None for the app's default queue.
@@ -144,7 +150,7 @@ class LeveretBackend(BaseTaskBackend):
             "task_id": id_,
             "queue": self._queue_of(task),
             "eta": when,
-            "priority": self._priority_of(task),
+            **self._priority_options(task),
             "shadow": task.module_path,
             "track_called": True,
         }
@@ -249,7 +255,7 @@ def _warn_of_few_levels(queue: str, levels: int) -> None:
         "apart. Use a new queue with task_queue_max_priority=%d",
         queue,
         levels,
-        QUEUE_PRIORITY_MAX,
+        PRIORITY_RANGE,
     )
 
 

@@ -41,13 +41,10 @@ class PublishPlanner:
 
     def __init__(self) -> None:
         self._declared: set[tuple[str, str]] = set()
-        self._with_fewer_priorities: set[str] = set()
-        """The queues that already existed with the maximum priority of their fallback."""
 
     def forget_declaration(self, queue: Queue) -> None:
         """Forget that a queue was declared, so that its next use declares it again."""
         self._declared.discard(("queue", queue.name))
-        self._with_fewer_priorities.discard(queue.name)
 
     def is_declared(self, batch: OutgoingBatch) -> bool:
         """Return whether all queues and exchanges that a batch needs are already declared."""
@@ -84,21 +81,8 @@ class PublishPlanner:
     def queue_declarations(self, queue: Queue) -> Iterator[Operation[object]]:
         """Yield the declaration of one queue, unless this connection has already made it."""
         if ("queue", queue.name) not in self._declared:
-            yield partial(declare_queue, queue=queue, on_fallback=self._on_fallback)
+            yield partial(declare_queue, queue=queue)
             self._declared.add(("queue", queue.name))
-
-    def _on_fallback(self, queue: Queue) -> None:
-        if queue.fallback and _priority_max(queue.fallback) < _priority_max(queue):
-            self._with_fewer_priorities.add(queue.name)
-
-    def _scale_priority(self, outgoing: OutgoingMessage) -> OutgoingMessage:
-        queue, properties = outgoing.queue, outgoing.properties
-        if not (queue and queue.fallback and queue.name in self._with_fewer_priorities):
-            return outgoing
-        properties = properties.copy()
-        scaled = (properties.priority or 0) * _priority_max(queue.fallback)
-        properties.priority = scaled // _priority_max(queue)
-        return outgoing._replace(queue=queue.fallback, properties=properties)
 
     async def send(
         self,
@@ -120,8 +104,6 @@ class PublishPlanner:
         for _ in range(PUBLISH_ATTEMPTS_MAX):
             if not self.is_declared(batch):
                 await declare(batch)
-            if self._with_fewer_priorities:
-                batch.messages = list(map(self._scale_priority, batch.messages))
             errors = await publish(batch)
             returned: list[OutgoingMessage] = []
             for outgoing, error in zip(batch.messages, errors, strict=True):
@@ -148,10 +130,6 @@ class PublishPlanner:
             raise refusal
 
 
-def _priority_max(queue: Queue) -> int:
-    return int(queue.arguments.get("x-max-priority") or 0)
-
-
 def is_mandatory(outgoing: OutgoingMessage) -> bool:
     """Whether the broker must return the message if its queue is missing."""
     return outgoing.queue is not None and not outgoing.exchange
@@ -167,9 +145,7 @@ def publish_error(error: ClientError | TimeoutError, timeout_s: float) -> Operat
     return OperationalError(f"the broker did not accept the task: {reason}")
 
 
-async def declare_queue(
-    channel: OperationChannel, queue: Queue, on_fallback: Callable[[Queue], None] | None = None
-) -> DeclaredQueue:
+async def declare_queue(channel: OperationChannel, queue: Queue) -> DeclaredQueue:
     """Declare a queue with its exchanges and bindings, as Celery does."""
     try:
         return await _declare_and_bind(channel, queue)
@@ -177,8 +153,6 @@ async def declare_queue(
         if queue.fallback is None:
             raise
         log.warning("the settings cannot change the type of the queue %r: %s", queue.name, error)
-    if on_fallback is not None:
-        on_fallback(queue)
     return await _declare_and_bind(channel, queue.fallback)
 
 

@@ -19,6 +19,7 @@ from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import encode_table
 from leveret.amqp.properties import EXPIRATION, HEADERS, PRIORITY, Properties, flags
+from leveret.amqp.subpriorities import SUBPRIORITY_HEADER
 from leveret.broker.policies.merge import stricter_limit
 from leveret.broker.queues.features import GroupSettings, QueueFeatures
 from leveret.broker.queues.group_headers import (
@@ -131,6 +132,8 @@ def read_attributes(
                 ttl = _effective_ttl(expiration, ttl)
             if features.max_priority and properties.priority:
                 priority = min(properties.priority, features.max_priority)
+            if (count := features.subpriorities) > 1:
+                priority = priority * count + min(_subpriority(properties), count - 1)
         attributes.ttls.append(_NO_DURATION if ttl is None else ttl + 1)
         attributes.delays.append(_NO_DURATION if delay is None else delay + 1)
         attributes.priorities.append(priority)
@@ -140,6 +143,11 @@ def read_attributes(
     if margin_ms:
         attributes.add_margin(margin_ms)
     return attributes
+
+
+def _subpriority(properties: Properties) -> int:
+    value = (properties.headers or {}).get(SUBPRIORITY_HEADER)
+    return max(value, 0) if isinstance(value, int) and properties.priority is not None else 0
 
 
 def read_kinds(records: Sequence[bytes], features: QueueFeatures) -> Kinds:
