@@ -357,6 +357,43 @@ def test_a_locked_task_runs_once_and_can_then_be_called_again(redis_url, project
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize("base", ["QueueOnce", "Singleton"])
+def test_a_rollback_of_the_outbox_leaves_no_lock(redis_url, project, base):
+    project.write(
+        "settings.py",
+        SETTINGS,
+        """
+        INSTALLED_APPS = ["leveret.tasks.django"]
+        DATABASES = dict(default=dict(ENGINE="django.db.backends.sqlite3", NAME="db"))
+        """,
+    )
+    project.define(
+        DJANGO_APP,
+        f"""
+        from celery_once import QueueOnce
+        from celery_singleton import Singleton
+        url = app.conf.singleton_backend_url = {redis_url!r}
+        app.conf.ONCE = dict(backend="celery_once.backends.Redis", settings=dict(url=url))
+        feed = app.task(name="feed", base={base}, once=dict(graceful=True))(lambda x: note(x))
+        """,
+    )
+    project.call("""
+        import django; django.setup()
+        from django.core.management import call_command
+        from django.db import transaction
+        call_command("migrate")
+        for fails in True, False:
+            with transaction.atomic():
+                for name in "aab":
+                    feed.delay_on_commit(name)
+                transaction.set_rollback(fails)
+    """)
+    project.start("worker", "-c", "1")
+
+    assert [["a"], ["b"]] == project.notes(2)
+
+
+@pytest.mark.soak
 @pytest.mark.addon("celery-redbeat")
 def test_redbeat_sends_its_entries_and_another_scheduler_takes_over(redis_url, project):
     project.define(f"""

@@ -2,12 +2,14 @@
 
 import threading
 import time
+from unittest.mock import Mock
 
 import pytest
 import trio
 from sqlalchemy import create_engine, func, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
+from leveret.tasks import Task, signals
 from leveret.tasks.calls.outbox import OutboxRelay, send_stored_call, serialize_call
 from leveret.tasks.exceptions import DuplicateTaskError, ImproperlyConfigured, OperationalError
 from leveret.tasks.protocol import message
@@ -176,14 +178,57 @@ def test_invalid_arguments_and_options_raise_in_the_caller(app, shop):
             outbox.start()
 
 
-def test_a_row_of_1_1_is_sent(app, monkeypatch):
+def test_a_row_of_1_1_is_sent(app, shop, monkeypatch):
+    engine, _, outbox = shop
+    outbox.engine = engine
     sent = []
     monkeypatch.setattr(app, "reply_to", lambda: "replies")
     monkeypatch.setattr(app, "_send", lambda batch: sent.extend(requests_in(batch)))
+    with engine.begin() as connection:
+        text = '{"task": "pack", "args": [1], "options": {"task_id": "7"}}'
+        connection.execute(outbox.table.insert().values(call=text))
 
-    assert not send_stored_call(app, '{"task": "pack", "args": [1], "options": {"task_id": "7"}}')
+    assert outbox.send_one()
 
     assert [("pack", "7", "replies")] == [(one.task, one.id, one.reply_to) for one in sent]
+
+
+def test_a_lock_is_taken_once_and_only_after_the_commit(app, shop, monkeypatch):
+    engine, _, outbox = shop
+    outbox._on_commit = lambda session: None
+    locks, sent, tenant = set(), [], "north"
+
+    class Locked(Task):
+        def apply_async(self, args, kwargs, **options):
+            if args[0] not in locks:
+                locks.add(args[0])
+                super().apply_async(args, kwargs, **options)
+
+    @app.task(base=Locked, apply_after_commit=True)
+    def pack(number): ...
+
+    def add_tenant(headers, **_):
+        headers["tenant"] = tenant
+
+    monkeypatch.setattr(app, "reply_to", lambda: "replies")
+    monkeypatch.setattr(app, "_send", Mock(side_effect=OperationalError))
+    signals.before_task_publish.connect(add_tenant)
+    try:
+        with Session(engine) as session:
+            outbox.delay(session, pack, 1)
+            session.rollback()
+            first, _ = outbox.delay(session, pack, 1), outbox.delay(session, pack, 1)
+            assert not locks
+            session.commit()
+        tenant = "public"
+        with pytest.raises(OperationalError):
+            outbox.send_one()
+        monkeypatch.setattr(app, "_send", lambda batch: sent.extend(requests_in(batch)))
+        assert [True, True, False] == [outbox.send_one() for _ in range(3)]
+    finally:
+        signals.before_task_publish.disconnect(add_tenant)
+
+    assert [(first.id, "north")] == [(one.id, one.headers["tenant"]) for one in sent]
 
 
 def test_a_chain_gets_the_senders_reply_queue_if_the_broker_has_no_result_stream(app, monkeypatch):

@@ -148,10 +148,12 @@ class Outbox:
             ).first()
             if row is None:
                 return False
-            row_filter = table.c.id == row.id
+            row_filter = (table.c.id == row.id) & (table.c.call == row.call)
             # Deleting the row claims it, even in databases without row locks.
-            if connection.execute(delete(table).where(row_filter)).rowcount:
-                error = send_stored_call(self.app, row.call)
-                if error is not None:
-                    connection.execute(table.insert().values(id=row.id, call=row.call, error=error))
+            if not connection.execute(delete(table).where(row_filter)).rowcount:
+                return True
+            if columns := send_stored_call(self.app, row.call):
+                connection.execute(table.insert().values(id=row.id, **columns))
+        if columns and "error" not in columns:
+            self.send_one()
         return True

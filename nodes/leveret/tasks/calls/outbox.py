@@ -5,7 +5,9 @@ transaction. After the commit, a thread sends them and deletes the row. If the p
 before sending, a worker or the next caller does that. If it crashes between the broker's confirm
 and the deletion, the call is sent twice with the same ID.
 
-A row is a signature in JSON, which is all that 1.1.0 reads and writes, with two more keys.
+A row is a signature in JSON, which is all that 1.1.0 reads and writes, with two more keys. If a
+task's `apply_async` must wait for the commit, the messages are only a draft. The sender then builds
+them again, and copies the draft's custom headers, which carry the caller's tenant and trace.
 
 `leveret.tasks.sqlalchemy` and `leveret.tasks.django` share this code.
 """
@@ -27,14 +29,14 @@ from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks import states
-from leveret.tasks.endpoint.batch import refresh_delays
+from leveret.tasks.endpoint.batch import OutgoingBatch, refresh_delays
 from leveret.tasks.exceptions import DuplicateTaskError, ImproperlyConfigured, OperationalError
 from leveret.tasks.execution.runner import exception_to_dict
-from leveret.tasks.protocol import serialization
+from leveret.tasks.protocol import message, serialization
 from leveret.tasks.runtime.current import current_call
 from leveret.tasks.signature import Signature, SignatureApp, signature
 
-from .planner import freeze
+from .planner import freeze, skipped_overrides
 from .producer import Producer
 from .stored_messages import decode_batch, encode_batch, with_reply_to
 from .unique import send_unique
@@ -50,6 +52,7 @@ CLOSE_TIMEOUT_S: Final = 5.0
 RETRY_DELAY_S: Final = 2.0
 """The delay before retrying when the broker or the database is unavailable."""
 MESSAGES_KEY: Final = "leveret_messages"
+DRAFT_KEY: Final = "leveret_draft"
 APP_KEY: Final = "leveret_app"
 
 
@@ -81,37 +84,48 @@ def serialize_call(
     result = freeze(call, app, None)
     if result is None:
         raise ImproperlyConfigured("an empty chain cannot be called")
-    messages = encode_batch(*app.build_unsent(call))
+    token = skipped_overrides.set(skipped := set[str]())
+    try:
+        messages = encode_batch(*app.build_unsent(call))
+    finally:
+        skipped_overrides.reset(token)
     try:
         encoded = serialization.encode(call, "json")
         if types := serialization.type_headers(call, encoded):
             encoded = serialization.encode({**call, **types}, "json")
         stored = json.loads(encoded.body)
     except (TypeError, ValueError):  # the task has another serializer
+        if skipped:
+            raise
         stored = {}
-    return result, json.dumps({**stored, APP_KEY: app.main, MESSAGES_KEY: messages})
+    stored[DRAFT_KEY if skipped else MESSAGES_KEY] = messages
+    return result, json.dumps({**stored, APP_KEY: app.main})
 
 
 def deserialize_call(text: str, app: SignatureApp) -> Signature:
     """Return the signature that `serialize_call` stored as `text`."""
     accept = serialization.content_types(["json"])
     call = serialization.decode(None, text.encode(), accept)
-    call.pop(APP_KEY, None)
-    call.pop(MESSAGES_KEY, None)
+    for key in APP_KEY, MESSAGES_KEY, DRAFT_KEY:
+        call.pop(key, None)
     if types := call.pop(TYPES_HEADER, None):
         call = serialization.decode(None, serialization.encode(call, "json").body, accept, types)
     return signature(call, app=app)
 
 
-def send_stored_call(app: Producer, text: str) -> str | None:
-    """Send a stored call. Return the error text if it can never be sent, otherwise None.
+def send_stored_call(app: Producer, text: str) -> dict[str, str] | None:
+    """Send a stored call and return None, or else return the columns of a row that replaces it.
+
+    That row has an `error` if the call can never be sent. Otherwise, it has the finished messages
+    that the call lacked. Commit it before sending it, because a second `apply_async` would find
+    the lock of the first, and drop the call.
 
     Raises:
         OperationalError: the broker didn't confirm the call.
     """
     try:
         if (messages := json.loads(text).get(MESSAGES_KEY)) is None:
-            messages = encode_batch(*app.build_unsent(deserialize_call(text, app)))
+            return {"call": _finish_call(app, text)}
         _send_messages(app, messages)
     except (OperationalError, RuntimeError):  # Python may refuse new threads while it exits
         raise
@@ -120,8 +134,24 @@ def send_stored_call(app: Producer, text: str) -> str | None:
             "could not send a task from the outbox; the task stays in the outbox, and the error "
             "is stored with it"
         )
-        return repr(error)
+        return {"call": text, "error": repr(error)}
     return None
+
+
+def _finish_call(app: Producer, text: str) -> str:
+    stored = json.loads(text)
+    batch, key = app.build_unsent(deserialize_call(text, app))
+    if draft := stored.pop(DRAFT_KEY, None):
+        drafted = _headers_by_task_id(decode_batch(draft)[0])
+        for id_, headers in _headers_by_task_id(batch).items():
+            for name in drafted.get(id_, {}).keys() - message.PROTOCOL_HEADERS:
+                headers[name] = drafted[id_][name]
+    return json.dumps({**stored, MESSAGES_KEY: encode_batch(batch, key)})
+
+
+def _headers_by_task_id(batch: OutgoingBatch) -> dict[object, dict[str, Any]]:
+    tables = (one.properties.headers or {} for one in batch.messages)
+    return {headers["id"]: headers for headers in tables if "id" in headers}
 
 
 def _send_messages(app: Producer, text: str) -> None:

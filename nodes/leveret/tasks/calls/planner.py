@@ -9,7 +9,7 @@ last, so it sends the body. Nothing polls, and if a worker dies, its task is red
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
@@ -44,6 +44,9 @@ T = TypeVar("T")
 Resumable: TypeAlias = Generator[None, None, T]
 """A computation written as a generator. It yields between steps, so that processing a huge
 signature doesn't block the event loop."""
+
+skipped_overrides: Final[ContextVar[set[str] | None]] = ContextVar("skipped", default=None)
+"""Before an outbox's commit, this collects the tasks whose `apply_async` must not run yet."""
 
 ACCUMULATE_TASK: Final = "celery.accumulate"
 _CHORD_BODY_OPTIONS: Final = frozenset({*TASK_ATTRIBUTE_OPTIONS, "headers"})
@@ -257,14 +260,7 @@ def plan_single_task(
     """Add the message for a single task to `batch`. Its arguments and options must be complete."""
     options, registered_task = call.options, app.tasks.find(call.task)
     next_steps = [*next_steps, *as_list(options.pop("chain", None))]
-    if not call.is_through and (
-        app.has_own_send_task if registered_task is None else registered_task.calls_itself
-    ):
-        send = (
-            partial(app.send_task, call.task)
-            if registered_task is None
-            else registered_task.apply_async
-        )
+    if not call.is_through and (send := _find_override(app, call.task)):
         token = capturing_batch.set(batch)
         try:
             send(call.args, call.kwargs, chain=next_steps or None, **options)
@@ -279,6 +275,17 @@ def plan_single_task(
     ):
         batch.messages.append(pending_state_message(call, app.conf.result_serializer))
     batch.messages.append(app.outgoing(call, chain=next_steps))
+
+
+def _find_override(app: SignatureApp, name: str) -> Callable[..., object] | None:
+    """Return the program's own `apply_async` or `send_task`, if a call must go through it."""
+    task = app.tasks.find(name)
+    if task is not None and task.calls_itself:
+        skipped = skipped_overrides.get()
+        if skipped is None or not task.applies_after_commit():
+            return task.apply_async
+        skipped.add(name)
+    return partial(app.send_task, name) if app.has_own_send_task else None
 
 
 def _remaining_chain(next_steps: Sequence[Mapping[str, Any]]) -> Signature:

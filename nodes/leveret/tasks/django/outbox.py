@@ -124,8 +124,11 @@ def send_one(app: Producer, using: str = DEFAULT_DB_ALIAS) -> bool:
         if row is None:
             return False
         # Deleting the row claims it, even in databases without row locks.
-        if OutboxCall.objects.using(using).filter(pk=row.pk).delete()[0]:
-            row.error = send_stored_call(app, row.call)
-            if row.error is not None:
-                row.save(using=using, force_insert=True)
+        rows = OutboxCall.objects.using(using)
+        if not rows.filter(pk=row.pk, call=row.call).delete()[0]:
+            return True
+        if columns := send_stored_call(app, row.call):
+            rows.create(pk=row.pk, **columns)
+    if columns and "error" not in columns:
+        send_one(app, using)
     return True

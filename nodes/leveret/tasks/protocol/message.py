@@ -43,7 +43,7 @@ FENCING_TOKEN_HEADER: Final = "x-fencing-token"  # noqa: S105 - not a secret
 
 _DELAY_MAX: Final = timedelta(days=3650)
 """The broker refuses longer delays. A worker returns a task that arrives before its ETA."""
-_PROTOCOL_HEADERS: Final = frozenset(
+PROTOCOL_HEADERS: Final = frozenset(
     {
         "lang",
         "task",
@@ -483,7 +483,7 @@ def decode(properties: Properties, body: bytes, accept: frozenset[str]) -> Reque
     request = Request(str(headers["task"]), id_, list(args), kwargs)
     request.ignore_result = None
     for name, value in headers.items():
-        if name not in _PROTOCOL_HEADERS:
+        if name not in PROTOCOL_HEADERS:
             request.headers[name] = value
         elif value is not None and (parser := _HEADER_PARSERS.get(name)) is not None:
             setattr(request, parser[0], value if parser[1] is None else parser[1](value))

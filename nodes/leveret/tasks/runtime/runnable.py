@@ -91,6 +91,9 @@ class RunnableTask(Generic[P, R, T]):
     `task_reject_on_worker_lost` applies."""
     send_events: bool = True
     """Whether a worker that sends events also sends them for this task."""
+    apply_after_commit: bool | None = None
+    """Whether an outbox runs the overridden `apply_async` only after the commit. None means that it
+    does so for celery-once and celery-singleton, whose locks would outlast a rollback."""
     track_called: bool | None = None
     """Whether to store a PENDING state as soon as the task is called. None means that the setting
     `task_track_called` applies."""
@@ -252,6 +255,13 @@ class RunnableTask(Generic[P, R, T]):
     def calls_itself(self) -> bool:
         """Whether the task overrides `apply_async`, so that every call must go through it."""
         return False
+
+    def applies_after_commit(self) -> bool:
+        """Return `apply_after_commit`, or its default for this task's class."""
+        if self.apply_after_commit is not None:
+            return self.apply_after_commit
+        packages = {base.__module__.partition(".")[0] for base in type(self).__mro__}
+        return bool(packages & {"celery_once", "celery_singleton"})
 
     def ignores_result(self, conf: Any) -> bool:
         """Return whether the task's results are discarded by default."""
