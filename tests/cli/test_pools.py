@@ -407,7 +407,7 @@ def test_a_project_that_gevent_patches_works_in_every_pool(mill, pool):
 def test_the_option_comes_before_the_setting_and_the_default(
     monkeypatch, is_celery, option, setting, expected
 ):
-    monkeypatch.setenv("LEVERET_AS_CELERY", "celery" if is_celery else "")
+    monkeypatch.setattr("leveret.cli.tasks.pool_choice.runs_as_celery", lambda: is_celery)
     app = App("mill", worker_pool=setting, set_as_current=False)
 
     assert expected == choose_pool(app, option)[1:]

@@ -96,6 +96,22 @@ def test_the_last_state_counts_but_a_success_stays(backend):
     assert ("[1, 2, KeyError('fox')]", None) == (repr(results), missing)
 
 
+@pytest.mark.parametrize(
+    ("state", "is_forgotten", "expected"),
+    [("FAILURE", False, 1), ("REVOKED", False, 1), ("SUCCESS", True, 1), ("SUCCESS", False, 0)],
+)
+def test_a_reused_id_gets_its_new_result_unless_a_success_is_stored(
+    backend, state, is_forgotten, expected
+):
+    backend.store_result("task", 0 if state == "SUCCESS" else KeyError(), state)
+    if is_forgotten:
+        backend.forget("task")
+
+    finish(backend, "task")
+
+    assert expected == backend.get_result("task") == backend.wait_for("task", 60)["result"]
+
+
 def test_a_hook_does_not_hide_the_success_at_the_end_of_a_long_history(backend):
     for depth in range(12):
         backend.store_result("task", depth, "DIGGING")

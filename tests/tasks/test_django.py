@@ -149,8 +149,7 @@ def test_priorities_apply_in_a_queue_that_1_1_declares_too(
         if not is_new:
             declare()
         priorities = {
-            backend.enqueue(add.using(priority=one), (1, 1), {}).id: one
-            for one in sorted(expected)
+            backend.enqueue(add.using(priority=one), (1, 1), {}).id: one for one in sorted(expected)
         }
         declare()
 

@@ -63,11 +63,6 @@ def _losing_first_acks() -> AbstractContextManager[object]:
 def _repeating_tasks() -> AbstractContextManager[object]:
     find_tracer, run_async = runner.tracer_finders[0], runner._run_in_current_loop
 
-    def run(task: RunnableTask[..., Any, Any], request: Request) -> runner.TaskOutcome:
-        if tracer := find_tracer(task):
-            return tracer(request.id, request.args, request.kwargs, request)
-        return runner.run_untraced(task, request)
-
     def find_repeater(task: RunnableTask[..., Any, Any]) -> object:
         return find_tracer(task) if task.is_async else lambda *call: run_twice(task, call[-1])
 
@@ -82,7 +77,8 @@ def _repeating_tasks() -> AbstractContextManager[object]:
 
     def run_twice(task: RunnableTask[..., Any, Any], request: Request) -> runner.TaskOutcome:
         for _ in deliveries(request):
-            if (outcome := run(task, request)).state != states.SUCCESS:
+            outcome = runner.run_with_tracer(task, request, find_tracer(task))
+            if outcome.state != states.SUCCESS:
                 break
         return outcome
 

@@ -37,7 +37,8 @@ from leveret.tasks import App, signals
 from leveret.tasks.app import INCLUDE_ENV_VARIABLE, URL_ENV_VARIABLES
 from leveret.tasks.app.loader import import_path_of
 from leveret.tasks.beat import Beat
-from leveret.tasks.compat.celery_alias import is_installed_as_celery
+from leveret.tasks.compat.celery_alias import AS_CELERY_ENV_VARIABLE
+from leveret.tasks.config.settings import runs_as_celery
 from leveret.tasks.endpoint.async_transport import connect_with_retry
 from leveret.tasks.endpoint.urls import DJANGO_DB, broker_urls, external_backend, results_enabled
 from leveret.tasks.worker import Worker
@@ -58,7 +59,7 @@ class _CeleryCommand(click.Command):
     """A command that, with `--as-celery`, also reads variables such as `CELERY_WORKER_QUEUES`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        if "--as-celery" in args or is_installed_as_celery():
+        if "--as-celery" in args or os.environ.get(AS_CELERY_ENV_VARIABLE):  # no app is loaded yet
             ctx.auto_envvar_prefix = f"CELERY_{self.name}".upper()
         return super().parse_args(ctx, args)
 
@@ -259,7 +260,7 @@ def worker(
             with translate_project_errors():
                 app.import_modules()
             options = {**click.get_current_context().params, **own_options}
-            if is_installed_as_celery():
+            if runs_as_celery():
                 options |= {name: split_names(options[name]) or None for name in LIST_OPTIONS}
             starting = SimpleNamespace(app=app, hostname=name)  # the worker needs final settings
             signals.celeryd_init.send(name, instance=starting, conf=app.conf, options=options)

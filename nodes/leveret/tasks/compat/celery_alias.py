@@ -200,11 +200,6 @@ def _alias_billiard() -> None:
     ExceptionInfo.__bases__ = (importlib.import_module("billiard.einfo").ExceptionInfo,)
 
 
-def is_installed_as_celery() -> bool:
-    """Return whether this program or its parent process has called `install_as_celery`."""
-    return bool(os.environ.get(AS_CELERY_ENV_VARIABLE))
-
-
 def install_if_requested() -> None:
     """Call `install_as_celery` if the environment variable requests it."""
     wanted = os.environ.get(AS_CELERY_ENV_VARIABLE)

@@ -166,7 +166,14 @@ class BlockingTask:
 
 def run_task(task: RunnableTask[..., Any, Any], request: Request) -> TaskOutcome:
     """Run a task in the current thread. Its exceptions are captured in the outcome."""
-    if tracer_finders and (tracer := tracer_finders[0](task)):
+    return run_with_tracer(task, request, tracer_finders[0](task) if tracer_finders else None)
+
+
+def run_with_tracer(
+    task: AnyTask, request: Request, tracer: Callable[..., TaskOutcome] | None
+) -> TaskOutcome:
+    """Run a task in the current thread, through `tracer` if there is one."""
+    if tracer:
         return tracer(request.id, request.args, request.kwargs, request)
     return run_untraced(task, request)
 
