@@ -168,7 +168,7 @@ def test_only_amqp091_knows_the_frames_and_methods_of_its_protocol() -> None:
     shared = re.compile(
         r"leveret\.amqp(\.(definitions|editing|errors|fields|owners|properties|system_queues)(\.\w+)?"
         r"|\.delivery(\.(Record|encode_record|encode_route|record_offsets|\w*with_\w+))?"
-        r"|\.codec(\.summarize_records)?|\.events(\.split_route)?)?"
+        r"|\.codec(\.summarize_records)?|\.events(\.split_route)?|\.subpriorities(\.\w+)?)?"
     )
     guilty = [
         f"{name(path)} imports {imported}"

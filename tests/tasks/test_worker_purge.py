@@ -1,7 +1,8 @@
 """The worker's option `--purge`."""
 
 
-def test_purge_empties_only_the_workers_own_queues(celery_project):
+def test_purge_empties_only_the_workers_own_queues(celery_project, leveret_drops):
+    leveret_drops.expect("purged", "a")
     celery_project.define("""
         from kombu import Queue
         app = Celery("proj", task_queues=[Queue(one, routing_key=one) for one in "abc"])

@@ -142,7 +142,9 @@ def _finish_call(app: Producer, text: str) -> str:
     stored = json.loads(text)
     batch, key = app.build_unsent(deserialize_call(text, app))
     if draft := stored.pop(DRAFT_KEY, None):
-        drafted = _headers_by_task_id(decode_batch(draft)[0])
+        draft_batch, draft_key = decode_batch(draft)
+        key = key and (draft_key or key)  # it depends on the tenant, and a header names it
+        drafted = _headers_by_task_id(draft_batch)
         for id_, headers in _headers_by_task_id(batch).items():
             for name in drafted.get(id_, {}).keys() - message.PROTOCOL_HEADERS:
                 headers[name] = drafted[id_][name]
