@@ -231,7 +231,9 @@ class BaseConsumer(Generic[C, H]):
 
     def _start_run(self, channel: AnyChannel, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
-        self._publish = fallback.publish_beside(self._connection, self._second_channel)
+        self._publish = fallback.publish_on_second_connection(
+            self._connection, self._second_channel
+        )
         self._held = fallback.HeldRetries(channel, self._queue, self._held_max, self._publish)
 
     def _end_run(self) -> None:

@@ -83,7 +83,7 @@ def publish_on(
     return publish
 
 
-def publish_beside(
+def publish_on_second_connection(
     connection: AnyConnection, second_channel: Callable[[], Awaitable[AnyChannel]]
 ) -> Publish:
     """Return the function that publishes a consumer's copies, and never waits for an alarm.
