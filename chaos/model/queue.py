@@ -442,9 +442,9 @@ class QueueModel:
         self.removed[why] += len(entries)
         self._serve()
 
-    def reject(self, consumer: Consumer, entries: Sequence[Entry], why: str = "rejected") -> None:
+    def reject(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
         for entry in entries:
-            self._dead_letter(entry.message, why)
+            self._dead_letter(entry.message, "rejected")
             del consumer.held[entry]
         self._serve()
 
@@ -464,7 +464,7 @@ class QueueModel:
         self.ack(consumer, entries, "retried")
 
     def expired(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
-        self.reject(consumer, entries, "expired")
+        self.ack(consumer, entries, "expired")
 
     def failed(self, consumer: Consumer, entries: Sequence[Entry]) -> None:
         for entry in entries:

@@ -183,6 +183,23 @@ async def test_an_expired_call_passes_the_check_for_drops(app, autojump_clock, a
         assert {"expired": 1} == (await balance_of(here))["dropped"]
 
 
+async def test_an_expired_call_is_no_dead_letter(app, autojump_clock):
+    arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "alerts"}
+    app.conf.task_queues = [Queue("celery", queue_arguments=arguments)]
+    flaky, _ = add_flaky(app)
+    async with (
+        managed() as here,
+        worker(app, here.cluster.url),
+        connect(here.cluster.url) as connection,
+        connection.channel() as channel,
+    ):
+        await channel.declare_queue("alerts")
+        await flaky.s([1]).set(countdown=2, expires=1).send()
+
+        assert {"expired": 1} == (await balance_of(here))["removed"]
+        assert 0 == (await channel.declare_queue("alerts")).message_count
+
+
 async def test_failed_and_expired_calls_count_as_such(app, autojump_clock, leveret_drops):
     leveret_drops.expect("expired", "celery", count=2)
     app.conf.task_unknown_timeout = 0

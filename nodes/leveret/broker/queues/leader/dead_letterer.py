@@ -61,7 +61,6 @@ REASON_BY_DEADLINE: Final[dict[int, DeadLetterReason]] = {
     1: "rejected",
     2: "maxlen",
     3: "delivery_limit",
-    4: "expired",
 }
 """The expiry times of waiting dead letters. These numbers are stored."""
 
@@ -313,10 +312,9 @@ class DeadLetterer:
         now_ms = self._log.now_ms()
         self._next_retry_ms = min(self._next_retry_ms, now_ms + RETRY_DELAY_MS)
         self.deadline_ms = min(self.deadline_ms, self._next_retry_ms)
-        deadline_ms = self._state.attribute("deadline", sequence)
         if (
-            not (reason == "expired" and 0 < deadline_ms <= now_ms)  # A consumer may have said so.
-            and deadline_ms not in REASON_BY_DEADLINE
+            reason != "expired"
+            and self._state.attribute("deadline", sequence) not in REASON_BY_DEADLINE
             and self._context.cluster_format() >= Format.SET_DEADLINE
         ):
             self._unmarked[sequence], self.deadline_ms = reason, 0

@@ -79,7 +79,7 @@ class OutcomeHandler:
             if isinstance(outcome, protocol.Expire):
                 if (expired := self._context.drops.expired_by_consumers) is not None:
                     expired.update((messages.state.uid, sequence) for sequence in taken)
-                self._settler.dead_letter_or_drop(taken, "expired")
+                self._settler.drop_expired(taken)
             else:
                 self.streaks.record(messages.state, outcome, self._context.now_ms())
                 self._retry(taken, outcome.delay_ms, RetryState(outcome.attempts, outcome.eta))

@@ -78,14 +78,23 @@ class Settler:
         """Dead-letter withdrawn messages, or drop them if there is no dead-letter exchange."""
         if sequences:
             features = self._messages.features
-            remove = partial(self._remove, sequences, reason, features)
-            if self._messages.state.speculation and (
-                self._removals_awaiting_commit or max(sequences) >= self._first_reusable_sequence()
-            ):
-                self._removals_awaiting_commit += 1
-                cast("Shard", self._log).call_when_committed(partial(self._on_committed, remove))
-            else:
-                self._rule_check.run(remove)
+            self._when_safe(sequences, partial(self._remove, sequences, reason, features))
+
+    def drop_expired(self, sequences: Sequence[int]) -> None:
+        """Drop withdrawn messages that their consumer has found too old.
+
+        They aren't dead letters, because on other brokers that consumer acknowledges them.
+        """
+        self._when_safe(sequences, partial(self._trace_and_drop, sequences, "expired"))
+
+    def _when_safe(self, sequences: Sequence[int], remove: Callable[[], None]) -> None:
+        if self._messages.state.speculation and (
+            self._removals_awaiting_commit or max(sequences) >= self._first_reusable_sequence()
+        ):
+            self._removals_awaiting_commit += 1
+            cast("Shard", self._log).call_when_committed(partial(self._on_committed, remove))
+        else:
+            self._rule_check.run(remove)
 
     def _first_reusable_sequence(self) -> int:
         """Return from which message on a removal could hit other messages under the next leader."""
@@ -107,11 +116,14 @@ class Settler:
             self.finish_requeue(sequences)
             return
         if self._messages.features.dead_letter_exchange is None:
-            if self._uid not in self._context.recorder.untraced_queues:
-                self.prepare_removal_trace(sequences).report("dropped", reason)
-            self.drop(sequences, outcome_of(reason))
+            self._trace_and_drop(sequences, reason)
         else:
             self.dead_letterer.dead_letter(sequences, reason)
+
+    def _trace_and_drop(self, sequences: Sequence[int], reason: DeadLetterReason) -> None:
+        if self._uid not in self._context.recorder.untraced_queues:
+            self.prepare_removal_trace(sequences).report("dropped", reason)
+        self.drop(sequences, outcome_of(reason))
 
     def prepare_removal_trace(
         self, sequences: Iterable[int], *, to: int | None = None
