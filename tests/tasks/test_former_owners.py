@@ -216,9 +216,10 @@ async def test_a_refused_task_runs_again_if_its_new_owner_is_lost_too(shop):
         assert ["SUCCESS"] == await shop.stored_states(result.id)
 
 
-async def test_a_former_owner_that_stayed_connected_is_refused_and_requeues(shop):
+@pytest.mark.parametrize("runtime_s", [0, 3])
+async def test_a_former_owner_that_stayed_connected_is_refused_and_requeues(shop, runtime_s):
     async with shop.running(shop.ship.s().set(link_error=[shop.refund.s()])) as result:
-        await trio.sleep(3)
+        await trio.sleep(runtime_s)
         async with connect(shop.url) as connection, connection.channel() as channel:
             await channel.claim(Claim("celery", f"{result.id}.0", "a worker that then dies"))
         await shop.end("first", "fails")
@@ -227,3 +228,13 @@ async def test_a_former_owner_that_stayed_connected_is_refused_and_requeues(shop
 
         assert await result == shop.runs[1]
         assert ([], 0) == (shop.notes, await shop.count_failed_calls())
+
+
+async def test_a_returning_dead_letter_is_not_refused_for_an_earlier_takeover(shop):
+    deaths = [{"queue": "celery", "reason": "rejected", "count": 1}]
+    async with shop.running(shop.ship.s().set(headers={"x-death": deaths})) as result:
+        async with connect(shop.url) as connection, connection.channel() as channel:
+            await channel.claim(Claim("celery", f"{result.id}.0", "the worker that rejected it"))
+        await shop.end("first", "fails")
+
+        assert ["FAILURE"] == await shop.stored_states(result.id)

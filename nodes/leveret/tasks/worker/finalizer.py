@@ -322,6 +322,8 @@ class TaskFinalizer:
                 await self._send_follow_ups(request, batch)
             batch = self._next_attempt(request, outcome.value)
         elif outcome.state in states.PROPAGATE_STATES:
+            if outcome.is_failure:
+                await self._ownership.confirm_failure(request)
             # Send this failure before the failures of the skipped tasks, because their callers look
             # up the cause. It is sent again at the end, to mark the task as finished.
             self._add_result(batch, request, task, *_failure_details(request, outcome))

@@ -39,8 +39,9 @@ if TYPE_CHECKING:
 log = logging.getLogger("leveret.tasks.worker")
 
 UNCHECKED_S: Final = 2.0
-"""How long a delivery on an unbroken connection proves ownership, which saves a sync. A queue waits
-at least 1 s for a silent node, and the next worker waits another second."""
+"""How long a worker on an unbroken connection publishes without a check, which saves a sync. No
+failure is reported without a check, so a quicker takeover only repeats a report. A queue waits at
+least 1 s for a silent node, and the next worker waits another second."""
 GRACE_S: Final = 1.0
 """How long a worker that has claimed an attempt gets to defend it against the next one."""
 CHANNELS_MAX: Final = 100
@@ -60,6 +61,7 @@ class Receipt:
     recoveries: int
     interrupted: Outcome[None]
     unchecked_until: float
+    must_confirm_failure: bool
     is_claimed: bool = False
 
 
@@ -76,7 +78,13 @@ class TaskOwnership:
     def record_delivery(self, request: Request, delivery: Message, *, can_run: bool) -> None:
         """Give a request its receipt. A worker that can't run a task never takes it over."""
         until = self._now() + UNCHECKED_S if can_run else inf
-        request._receipt = Receipt(delivery, self._core.recoveries, self._core.interrupted, until)
+        request._receipt = Receipt(
+            delivery,
+            self._core.recoveries,
+            self._core.interrupted,
+            until,
+            must_confirm_failure=can_run,
+        )
 
     def make_permanent(self, request: Request) -> None:
         """Stop checking an attempt, because the broker has confirmed its early acknowledgement."""
@@ -108,7 +116,7 @@ class TaskOwnership:
         receipt: Receipt | None = request._receipt
         return receipt is not None and (receipt.interrupted.is_done or receipt.delivery.is_stale)
 
-    def claim_for(self, request: Request) -> Claim | None:
+    def claim_for(self, request: Request, *, must_check: bool = False) -> Claim | None:
         """Return the `owner` for what an attempt publishes now."""
         receipt: Receipt | None = request._receipt
         if receipt is None or not self._connection.supports_owners:
@@ -119,7 +127,8 @@ class TaskOwnership:
             return None
         if self.is_interrupted(request):
             return self._claim(request, receipt)
-        if self._now() < receipt.unchecked_until or not is_generated_id(request.id):
+        may_skip_check = not must_check and self._now() < receipt.unchecked_until
+        if may_skip_check or not is_generated_id(request.id):
             return self._claim(request, receipt, receipt.delivery)
         # The worker's node may have been cut off. A claim without a name isn't stored.
         claim = self._claim(request, receipt)
@@ -132,15 +141,27 @@ class TaskOwnership:
             self._now() >= receipt.unchecked_until or self.is_interrupted(request)
         )
 
-    async def confirm(self, request: Request) -> None:
+    async def confirm(self, request: Request, *, must_check: bool = False) -> None:
         """Check the ownership before an effect that isn't a publish.
 
         Raises:
             OwnershipLost: another worker has taken over.
         """
-        claim = self.claim_for(request)
+        claim = self.claim_for(request, must_check=must_check)
         if claim is not None and claim.delivery is None:
             await retry_until_quorum(self._connection, partial(self._ask, claim))
+
+    async def confirm_failure(self, request: Request) -> None:
+        """Check the ownership once before a failure has effects, however short the attempt was.
+
+        Raises:
+            OwnershipLost: another worker has taken over.
+        """
+        receipt: Receipt | None = request._receipt
+        # In doubt, each effect has a check of its own.
+        if receipt is not None and receipt.must_confirm_failure and not self.is_in_doubt(request):
+            await self.confirm(request, must_check=True)
+            receipt.must_confirm_failure = False
 
     async def run_as_owner(self, request: Request, operation: Operation[None]) -> None:
         """Run an operation that may be repeated. Check the ownership again after a reconnect.
@@ -156,6 +177,8 @@ class TaskOwnership:
 
     def _claim(self, request: Request, receipt: Receipt, delivery: Message | None = None) -> Claim:
         key = attempt_key(request)
+        if deaths := receipt.delivery.headers.get("x-death"):  # a returning dead letter is new work
+            key += repr(deaths)
         if len(key) > KEY_LENGTH_MAX or not key.isascii():
             key = sha256(key.encode(errors="replace")).hexdigest()
         name = f"{self._worker_id}/{receipt.recoveries}"  # a worker may take over from itself

@@ -291,6 +291,7 @@ class OutcomeReporter:
         if self._ownership.is_interrupted(request):
             await self._ownership.confirm(request)  # before monitors hear of the outcome
         if outcome.state == states.FAILURE:  # before the result, which ends all redeliveries
+            await self._ownership.confirm_failure(request)
             await self._failed_calls.keep(
                 request, outcome, delivery, has_run=True, is_rejected=is_rejected
             )
