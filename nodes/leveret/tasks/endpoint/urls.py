@@ -12,6 +12,7 @@ from leveret.tasks.exceptions import ImproperlyConfigured
 
 DEFAULT_BROKER_URL: Final = "amqp://guest:guest@localhost:5672//"
 _SCHEMES: Final = {"amqp": "amqp", "pyamqp": "amqp", "amqps": "amqps", "librabbitmq": "amqp"}
+_SHARED_BACKEND: Final = re.compile(r"leveret($|[:+])", re.IGNORECASE)
 _BROKER_BACKEND_SCHEMES: Final = frozenset({"rpc", "amqp", "amqps", "pyamqp", "disabled"})
 """The `result_backend` schemes that don't name an external store."""
 _CELERY_BACKEND_SCHEMES: Final = frozenset(
@@ -147,7 +148,7 @@ def is_shared_with_celery(setting: object) -> bool:
         >>> is_shared_with_celery("leveret://"), is_shared_with_celery("rpc://")
         (True, False)
     """
-    return re.match(r"leveret($|[:+])", str(setting), re.IGNORECASE) is not None
+    return _SHARED_BACKEND.match(str(setting)) is not None
 
 
 def results_enabled(setting: object) -> bool:

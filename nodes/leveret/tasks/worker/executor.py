@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import logging
-from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -54,8 +53,6 @@ if TYPE_CHECKING:
     from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
-
-_NO_LIMITER: Final = nullcontext()
 
 
 class _Expired(Exception):
@@ -127,14 +124,16 @@ class TaskExecutor:
                     error = WorkerLostError(f"Worker exited prematurely in each of {runs} runs")
                     outcome = await fail_abandoned_task(task, request, error)
                 else:
-                    is_isolated = action is Action.ISOLATE
                     if self._worker.asyncio_loop.is_blocked and self._runs_on_asyncio(task):
                         attempt.claim.wait_for(Resource.ASYNCIO_LOOP)
                         await self._worker.asyncio_loop.wait_until_free()
                     is_limited = task.at_most or task.cluster_rate_limit
                     run = self._run_with_permit if is_limited else self._run_in_slot
-                    async with self._pools.isolation_limiter(runs) if is_isolated else _NO_LIMITER:
-                        outcome = await run(attempt, progress, is_isolated=is_isolated)
+                    if action is Action.ISOLATE:
+                        async with self._pools.isolation_limiter(runs):
+                            outcome = await run(attempt, progress, is_isolated=True)
+                    else:
+                        outcome = await run(attempt, progress, is_isolated=False)
         except _Expired:
             outcome = revoked_outcome(REASON_EXPIRED)
         except RequeueMessage:

@@ -165,7 +165,8 @@ class Leases:
 
     def release(self, request: Request) -> None:
         """Drop the lease of a task that no longer runs here."""
-        self._leased_keys.discard(attempt_key(request))
+        if self._leased_keys:
+            self._leased_keys.discard(attempt_key(request))
 
     # Other workers' leases
 

@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import logging
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
 from math import inf
 from typing import TYPE_CHECKING, Final
 
 import trio
+from msgspec import Struct
 
 from leveret.client import Claim, ClientError, lowlevel
 from leveret.task_protocol.ids import new_id
@@ -49,8 +49,7 @@ CHANNELS_MAX: Final = 100
 KEY_LENGTH_MAX: Final = 200
 
 
-@dataclass(slots=True)
-class Receipt:
+class Receipt(Struct):
     """How a worker got an attempt.
 
     recoveries: how often the worker had reconnected by then.

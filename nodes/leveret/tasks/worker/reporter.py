@@ -253,7 +253,7 @@ class OutcomeReporter:
     async def _settle(
         self, request: Request, delivery: Message, settlement: Settlement, outcome: TaskOutcome
     ) -> None:
-        with suppress(AlreadySettled):
+        try:
             if settlement is not Settlement.ACK:
                 # If a reject is lost, the task runs and fails again, and is then dead-lettered.
                 await delivery.reject(requeue=settlement is Settlement.REQUEUE)
@@ -266,8 +266,10 @@ class OutcomeReporter:
                 is_sent = outcomes.expire(delivery)
             else:
                 is_sent = await delivery.ack()
-            if not is_sent:
-                await self._leases.announce_finished(request)
+        except AlreadySettled:
+            return
+        if not is_sent:
+            await self._leases.announce_finished(request)
 
     async def _report_outcome(
         self,
