@@ -59,6 +59,7 @@ class Shop:
     def __init__(self, url):
         self.url, self.runs, self.notes, self.endings = url, [], [], {}
         self.networks, self._may_end = defaultdict(Network), defaultdict(trio.Event)
+        self.keeps_failed = True
         self.app = self._make_app("caller")
         self.ship, self.note, self.refund = (
             self.app.tasks[one] for one in ("ship", "note", "refund")
@@ -66,6 +67,7 @@ class Shop:
 
     def _make_app(self, name):
         app = App("shop", broker=self.url, backend="rpc://", set_as_current=False)
+        app.conf.task_keep_failed = self.keeps_failed
 
         @app.task(name="ship", bind=True, shared=False)
         async def ship(task):
@@ -228,6 +230,17 @@ async def test_a_former_owner_that_stayed_connected_is_refused_and_requeues(shop
 
         assert await result == shop.runs[1]
         assert ([], 0) == (shop.notes, await shop.count_failed_calls())
+
+
+@pytest.mark.parametrize("keeps_failed", [False, True])
+async def test_a_former_owners_failure_is_refused_however_soon_it_comes(shop, keeps_failed):
+    shop.keeps_failed = keeps_failed
+    async with shop.running(shop.ship.s()) as result:
+        async with connect(shop.url) as connection, connection.channel() as channel:
+            await channel.claim(Claim("celery", f"{result.id}.0", "another worker"))
+        await shop.end("first", "fails")
+
+        assert ([], 0) == (await shop.stored_states(result.id), await shop.count_failed_calls())
 
 
 async def test_a_returning_dead_letter_is_not_refused_for_an_earlier_takeover(shop):

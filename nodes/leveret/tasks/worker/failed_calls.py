@@ -176,8 +176,9 @@ class FailedCallKeeper:
             properties,
             failure,
             publisher=publisher if self._deduplicates else None,
-            owner=self._ownership.claim_for(request),
+            owner=self._ownership.claim_for(request, for_failure=True),
         )
+        self._ownership.on_failure_confirmed(request)
 
 
 def _for_rerun(original: Properties, request: Request) -> Properties:

@@ -115,7 +115,7 @@ class TaskOwnership:
         receipt: Receipt | None = request._receipt
         return receipt is not None and (receipt.interrupted.is_done or receipt.delivery.is_stale)
 
-    def claim_for(self, request: Request, *, must_check: bool = False) -> Claim | None:
+    def claim_for(self, request: Request, *, for_failure: bool = False) -> Claim | None:
         """Return the `owner` for what an attempt publishes now."""
         receipt: Receipt | None = request._receipt
         if receipt is None or not self._connection.supports_owners:
@@ -126,8 +126,10 @@ class TaskOwnership:
             return None
         if self.is_interrupted(request):
             return self._claim(request, receipt)
-        may_skip_check = not must_check and self._now() < receipt.unchecked_until
-        if may_skip_check or not is_generated_id(request.id):
+        needs_check = self._now() >= receipt.unchecked_until or (
+            for_failure and receipt.must_confirm_failure
+        )
+        if not needs_check or not is_generated_id(request.id):
             return self._claim(request, receipt, receipt.delivery)
         # The worker's node may have been cut off. A claim without a name isn't stored.
         claim = self._claim(request, receipt)
@@ -140,13 +142,13 @@ class TaskOwnership:
             self._now() >= receipt.unchecked_until or self.is_interrupted(request)
         )
 
-    async def confirm(self, request: Request, *, must_check: bool = False) -> None:
+    async def confirm(self, request: Request, *, for_failure: bool = False) -> None:
         """Check the ownership before an effect that isn't a publish.
 
         Raises:
             OwnershipLost: another worker has taken over.
         """
-        claim = self.claim_for(request, must_check=must_check)
+        claim = self.claim_for(request, for_failure=for_failure)
         if claim is not None and claim.delivery is None:
             await retry_until_quorum(self._connection, partial(self._ask, claim))
 
@@ -156,11 +158,14 @@ class TaskOwnership:
         Raises:
             OwnershipLost: another worker has taken over.
         """
-        receipt: Receipt | None = request._receipt
-        # In doubt, each effect has a check of its own.
-        if receipt is not None and receipt.must_confirm_failure and not self.is_in_doubt(request):
-            await self.confirm(request, must_check=True)
-            receipt.must_confirm_failure = False
+        if not self.is_in_doubt(request):  # otherwise each effect has a check of its own
+            await self.confirm(request, for_failure=True)
+            self.on_failure_confirmed(request)
+
+    def on_failure_confirmed(self, request: Request) -> None:
+        """Record that the broker has granted a claim that was made `for_failure`."""
+        if request._receipt is not None:
+            request._receipt.must_confirm_failure = False
 
     async def run_as_owner(self, request: Request, operation: Operation[None]) -> None:
         """Run an operation that may be repeated. Check the ownership again after a reconnect.

@@ -293,10 +293,10 @@ class OutcomeReporter:
         if self._ownership.is_interrupted(request):
             await self._ownership.confirm(request)  # before monitors hear of the outcome
         if outcome.state == states.FAILURE:  # before the result, which ends all redeliveries
-            await self._ownership.confirm_failure(request)
             await self._failed_calls.keep(
                 request, outcome, delivery, has_run=True, is_rejected=is_rejected
             )
+            await self._ownership.confirm_failure(request)  # free if the call was kept
         if KEY_HEADER in request.headers:  # release the key first, so the caller can call again
             await self._unique_keys.on_outcome(request, outcome)
         if outcome.state == states.REVOKED:
