@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from leveret.client import connect
+from leveret.protocols.amqp091.handshake import CAPABILITIES
 from leveret.tasks import App, chord
 from leveret.tasks.exceptions import NotRegistered
 from leveret.testing.tasks import worker
@@ -150,6 +151,22 @@ async def test_a_worker_that_may_not_keep_calls_goes_on(autojump_clock, caplog, 
         assert 0 == (await here.api.get("/api/queues/%2F/celery"))["messages"]
         assert is_silent == len(await here.api.get("/api/failed-calls/%2F"))
     assert ["cy"] == mailer.sent
+
+
+async def test_a_restricted_worker_drops_no_unreadable_call_on_rabbitmq(
+    autojump_clock, monkeypatch
+) -> None:
+    for capability in "outcomes", "dead_letter_query":
+        monkeypatch.setitem(CAPABILITIES, capability, value=False)
+    async with managed() as here, worker(Mailer().app, here.cluster.url):
+        await here.api.call(
+            "PUT", "/api/permissions/%2F/guest", {"configure": "", "write": ".*", "read": ".*"}
+        )
+        async with connect(here.cluster.url) as connection, connection.channel() as channel:
+            await channel.publish(b"not a task", "celery")
+        await trio.sleep(12)
+
+        assert 1 == (await here.api.get("/api/queues/%2F/celery"))["messages"]
 
 
 @pytest.mark.parametrize("turns", [20, 45, 70, 110])

@@ -87,7 +87,7 @@ class FailedCallKeeper:
             stays = (
                 delivery is not None
                 and isinstance(refusal, ChannelClosed)
-                and self._connection.capabilities.dead_letter_query
+                and (self._connection.capabilities.dead_letter_query or not has_run)
                 and not (is_reported or delivery.is_settled)
                 and not (
                     is_rejected and await is_dead_lettered(self._task_channel, queue, delivery)
