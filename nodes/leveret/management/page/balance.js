@@ -23,10 +23,12 @@ function part(name, colour, counts) {
 
 export function QueueBalance({ queue: { vhost, name, balance } }) {
   const { removed: { unrecorded, retried, ...removed }, forwarded, dropped } = balance;
-  const finished = Object.entries(removed).filter(([reason]) => !forwarded[reason] && !dropped[reason]);
+  const { failed, ...finished } = Object.fromEntries(
+    Object.entries(removed).map(([reason, count]) => [reason, count - (forwarded[reason] ?? 0) - (dropped[reason] ?? 0)]));
   return html`<${Balance} received=${balance.received} retries=${balance.retries} vhost=${vhost} filter=${{ queue: name }} parts=${[
     part("still here", "--second", balance.present_by_state),
-    part("finished", "--first", Object.fromEntries(finished)),
+    part("finished", "--first", finished),
+    ["reported as failed", "--bad", failed],
     ["replaced by a retry", "--quiet", retried],
     part("taken by another queue", "--third", forwarded),
     part("dropped", "--bad", dropped),
