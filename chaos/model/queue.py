@@ -632,13 +632,10 @@ class QueueModel:
         self.waiting, self.stuck, self.consumers = [], [], {}
 
     def purge(self, reported: int) -> None:
-        """Remove the ready messages, waiting dead letters, and retries that have no consumer."""
+        """Remove the ready messages and the waiting dead letters."""
         stuck, self.stuck = self.stuck, []
         self.removed["purged"] += len(stuck)
-        entries = list(self.ready())
-        if not any(one.is_subscribed for one in self.consumers.values()):
-            entries += [e for e in self.waiting if e.is_delayed and e.message in self._retried]
-        self._discard(entries, reported - len(stuck), "purged")
+        self._discard(list(self.ready()), reported - len(stuck), "purged")
 
     def purge_group(self, group: str, reported: int) -> None:
         """Remove a group's ready messages, and a delayed retry that holds the group up."""

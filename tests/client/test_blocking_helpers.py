@@ -15,7 +15,6 @@ from leveret.client import (
     JSON,
     MSGPACK,
     RAW,
-    ChannelClosed,
     ConsumerCancelled,
     Misuse,
     NotFound,
@@ -332,7 +331,7 @@ def test_what_does_not_end_in_time_goes_on_but_its_message_returns(
     assert has_ended.wait(WITHIN_S)
 
 
-def test_a_retry_keeps_its_delay_when_its_consumer_stops(
+def test_a_message_that_waits_for_its_next_attempt_returns_at_the_end(
     connection: Connection, channel: Channel
 ) -> None:
     def handle(value: object, message: Message) -> None:
@@ -345,9 +344,7 @@ def test_a_retry_keeps_its_delay_when_its_consumer_stops(
     ours = consumer(connection, handle, concurrency=1, retry=Retry(delay_s=3_600))
     ours.run()
 
-    assert left(channel) == []
-    with pytest.raises(ChannelClosed, match="not empty"):
-        channel.delete_queue("q", if_empty=True)
+    assert left(channel) == [b'"bad"']
     assert (ours.statistics().held, ours.statistics().retried) == (0, 0)
 
 

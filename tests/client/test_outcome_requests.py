@@ -20,6 +20,7 @@ from leveret.transport.formats import NEWEST_FORMAT, Format
 from tests.support.http_api import managed
 
 JSON = Properties(content_type="application/json")
+SLOW_RETRY = Retry(delay_s=600, delay_max_s=600)
 DEAD_LETTERS = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
 
 
@@ -58,6 +59,10 @@ async def consuming(url, handler, **options):
         nursery.start_soon(consumer.run)
         yield consumer
         consumer.stop()
+
+
+async def always_fail(value, message):
+    raise ConnectionError
 
 
 async def count(channel, queue):
@@ -132,6 +137,70 @@ async def test_a_restricted_consumer_reaches_its_dead_letter_queue(
     assert (consumer.statistics().failed, await count(channel, "dead")) == (2, 1)
 
 
+@pytest.mark.parametrize("arguments", [{}, {"x-dead-letter-exchange": "missing"}])
+async def test_a_restricted_consumer_drops_nothing_from_a_queue_that_it_declares(
+    any_broker, here, channel, arguments
+):
+    url = await restricted_url(here, write="missing", configure="^q$")
+    async with connect(url) as connection, connection.channel() as own:
+        await own.declare_queue("q", arguments=arguments)
+        await channel.publish(b"", "q")
+        with trio.move_on_after(10):
+            await Consumer(connection, "q", always_fail, retry=Retry(2)).run()
+
+    assert await count(channel, "q") == 1
+
+
+async def test_no_message_passes_a_retry_with_a_prefetch_of_one(any_broker, here, channel):
+    async def handle(body, _):
+        seen.append(body)
+        if len(seen) < 3:
+            raise ConnectionError
+
+    seen = []
+    await channel.declare_queue("q", arguments={"x-max-length": 9})
+    for body in b"a", b"b":
+        await channel.publish(body, "q")
+    async with consuming(here.cluster.url, handle, concurrency=1, held_max=0):
+        await trio.sleep(10)
+
+    assert seen == [b"a", b"a", b"a", b"b"]
+
+
+@pytest.mark.parametrize("arguments", [{}, {"x-max-priority": 3}, {"x-group-limit": 1}])
+async def test_a_retry_is_unacknowledged_until_its_consumer_stops(
+    any_broker, here, channel, arguments
+):
+    await channel.declare_queue("q", arguments=arguments)
+    await channel.publish(b"a", "q", headers={"x-message-group": "g"})
+    async with consuming(here.cluster.url, always_fail, retry=SLOW_RETRY):
+        await trio.sleep(5)
+        queue = await here.api.get("/api/queues/%2F/q")
+
+    assert (queue["messages"], queue["messages_unacknowledged"]) == (1, 1)
+    assert queue["balance"]["present_by_state"] == {"unacknowledged": 1}
+    assert await count(channel, "q") == 1
+    assert (await channel.get("q")).body == b"a"
+
+
+async def test_a_retry_waits_through_leader_changes_until_its_consumer_stops(autojump_clock):
+    async with managed(3) as here:
+        async with connect(here.cluster.urls[1]) as connection, connection.channel() as channel:
+            await channel.declare_queue("q")
+            await channel.publish(b"a", "q")
+        async with consuming(here.cluster.urls[0], always_fail, retry=SLOW_RETRY) as consumer:
+            for node in 2, 3:
+                await trio.sleep(2)
+                await here.cluster.kill(node)
+                await trio.sleep(5)
+                await here.cluster.start(node)
+            waiting = await here.api.get("/api/queues/%2F/q")
+        left = await here.api.get("/api/queues/%2F/q")
+
+    assert consumer.statistics().failed == 1
+    assert (waiting["messages_unacknowledged"], left["messages_ready"]) == (1, 1)
+
+
 async def test_a_reader_cannot_write_to_another_queue_by_failing(here, channel):
     for queue in "q", "payments":
         await channel.declare_queue(queue)
@@ -187,9 +256,9 @@ async def test_a_retry_waits_in_its_queue_and_needs_no_permission(here, channel)
     await channel.declare_queue("q")
     for _ in range(3):
         await channel.publish(b"", "q", properties=Properties(user_id="guest"))
-    for expected in [0, 0, 0], [], [1, 1, 1]:  # The consumer restarts every 4 s.
+    for expected in [0, 0, 0], [1, 1, 1]:  # The consumer restarts every 4 s.
         seen.clear()
-        async with consuming(url, handle, concurrency=1, held_max=0, retry=Retry(5, 10, jitter=0)):
+        async with consuming(url, handle, concurrency=1, held_max=1, retry=Retry(5, 10, jitter=0)):
             await trio.sleep(4)
         assert seen == [(attempts, "guest") for attempts in expected]
 

@@ -280,7 +280,7 @@ def test_a_retry_pushes_nothing_out_of_a_full_queue(request, fixture):
         service.may_finish.set()
         wait_until(lambda: len(service.done) == 3)
 
-    assert sorted(service.started) == list("aaabc")
+    assert service.started == list("aaabc")
 
 
 @pytest.mark.parametrize(("arguments", "deliveries"), [({}, 1), ({"x-consumer-timeout": 10**6}, 3)])

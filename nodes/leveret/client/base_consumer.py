@@ -16,9 +16,9 @@ from random import Random
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from leveret.amqp import Properties
+from leveret.amqp.delivery import ATTEMPTS_HEADER
 from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.task_protocol.outcomes import (
-    ATTEMPTS_HEADER,
     ERROR_HEADER,
     EXCHANGE_HEADER,
     ORIGIN_QUEUE_HEADER,
@@ -303,6 +303,8 @@ class BaseConsumer(Generic[C, H]):
         except fallback.Unconfirmed as unconfirmed:
             self._unconfirmed[message] = unconfirmed
             return _UNKEPT_DELAY_MIN_S
+        if has_left:
+            outcomes.ack_as_retried(message, Attempt(failures, self._handler_name))
         if is_superseded(message):
             return None
         if not has_left and (prefetch := self._held.widen(message)):
@@ -362,9 +364,13 @@ class BaseConsumer(Generic[C, H]):
                 return None
         attempt = Attempt(failures, self._handler_name, outcomes.error_summary(error))
         due_s = self._now_s() + delay_s
+        # With a prefetch of 1, no other message passes the one that the consumer holds.
+        holds = self._concurrency + self._held_max == 1
         if message in self._unconfirmed:
             delay_s = _UNKEPT_DELAY_MIN_S
-        elif await outcomes.retry(channel, message, delay_s, attempt):
+        elif not holds and await outcomes.retry(
+            channel, message, delay_s, attempt, is_reserved=True
+        ):
             with self._lock:
                 heapq.heappush(self._due_times, due_s)
                 self._count_due_retries()

@@ -183,14 +183,26 @@ async def fail(
             copy.has_failed, copy.rejects_original = True, rejects
             raise
         except AccessRefused as refusal:
-            # Operators who allow no queue for failed calls have set up dead letters, if they want
-            # them. Only a broker that can say otherwise justifies repeating the work forever.
-            if connection.capabilities.dead_letter_query or not rejects:
+            if not (rejects and may_hide_dead_letters(connection, queue)):
                 raise
-            text = "a failed message from the queue %r can't be kept, so it is rejected: %s"
-            log.warning(text, queue, refusal)
+            log.warning(
+                "a failed message from the queue %r can't be kept, so it is rejected. It is lost "
+                "unless the queue has a dead-letter exchange. Let this user keep it in %r: %s",
+                queue,
+                keep_in[-1],
+                refusal,
+            )
     with connection._core.wire.lock:
         message._settle(refuse=rejects, requeue=False)
+
+
+def may_hide_dead_letters(connection: AnyConnection, queue: str) -> bool:
+    """Return whether others have set up a queue, and the broker doesn't reveal its arguments.
+
+    Only a reject can then reach the dead-letter queue that its operators may have provided.
+    """
+    declared = connection._core.topology.queue_declaration(queue)
+    return declared is None and not connection.capabilities.dead_letter_query
 
 
 async def is_dead_lettered(channel: AnyChannel, queue: str, message: BaseMessage) -> bool | None:
@@ -279,7 +291,7 @@ class HeldRetries:
             return extra
 
     async def hand_back(self, message: BaseMessage, *, is_old: bool, is_last: bool) -> bool:
-        """Leave a due retry to the queue, if holding it does harm. Return whether it is settled.
+        """Leave a due retry to the queue, if holding it does harm. Return whether to settle it.
 
         is_old: it would be held for longer than `HOLD_MAX_S`.
         is_last: its next failure will reject it.
@@ -306,8 +318,6 @@ class HeldRetries:
         except (ClientError, TypeError, ValueError) as refusal:
             self._may_publish = not isinstance(refusal, AccessRefused)
             return False
-        with self._lock:
-            message._settle()
         return True
 
     async def _may_dead_letter_copy(self, message: BaseMessage) -> bool:

@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from leveret.amqp import Properties
+from leveret.amqp.delivery import ATTEMPTS_HEADER
 from leveret.task_protocol import clock
 from leveret.task_protocol import outcomes as wire
 from leveret.task_protocol.failures import FAILURE_HEADER, TEMPORARY_QUEUES, failed_queue_name
@@ -45,7 +46,7 @@ class Attempt(NamedTuple):
 
 def attempt_count(message: BaseMessage) -> int:
     """Return the number of earlier failed attempts to handle a message."""
-    failures = message.headers.get(wire.ATTEMPTS_HEADER, 0)
+    failures = message.headers.get(ATTEMPTS_HEADER, 0)
     return failures if isinstance(failures, int) and 0 <= failures <= wire.ATTEMPTS_MAX else 0
 
 
@@ -81,15 +82,22 @@ def describe_failure(task: str, error: object, traceback: str, **details: object
 
 
 async def retry(
-    channel: AnyChannel, message: BaseMessage, delay_s: float, attempt: Attempt | None = None
+    channel: AnyChannel,
+    message: BaseMessage,
+    delay_s: float,
+    attempt: Attempt | None = None,
+    *,
+    is_reserved: bool = False,
 ) -> bool:
     """Have the queue deliver a message again after a delay. Without `attempt`, only postpone it.
 
     Return False if the broker can't do that. The caller then still holds the message.
+
+    is_reserved: it counts as unacknowledged, and waits only while its queue has a consumer.
     """
     delay_ms = math.ceil(min(max(0, delay_s * 1000), wire.DELAY_MAX_MS))
     request = OutcomeRequest(
-        message.delivery_tag, "retry", *_within_limits(attempt), delay=delay_ms
+        message.delivery_tag, "retry", *_within_limits(attempt), delay=delay_ms, reserved=is_reserved
     )
     return await _request_outcome(channel, message, request) == Answer.SETTLED
 

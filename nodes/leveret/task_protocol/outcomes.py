@@ -16,8 +16,6 @@ DELAY_MAX_MS: Final = 10 * 365 * 86_400_000
 ATTEMPTS_MAX: Final = 2**31 - 1
 TEXT_LENGTH_MAX: Final = 1_000
 
-ATTEMPTS_HEADER: Final = "x-leveret-attempts"
-"""The header that counts the failed attempts to handle a message."""
 ERROR_HEADER: Final = "x-leveret-error"
 """The header that holds the last error of a failed message."""
 ORIGIN_QUEUE_HEADER: Final = "x-leveret-queue"
@@ -48,6 +46,7 @@ class OutcomeRequest:
     error: str = ""
     eta: str = ""
     delay: int = 0
+    reserved: bool = False
     acknowledged_in: str = ""
     """For "replaced": the message's queue, if the consumer has acknowledged it already."""
     keep_in: str = ""
@@ -67,6 +66,10 @@ class OutcomeRequest:
             is_too_long = isinstance(value, str) and len(value) > TEXT_LENGTH_MAX
             if is_too_long or not checks.get(name, True):
                 raise ValueError(f"'{name}' is out of range")
+
+    def task_headers(self) -> dict[str, Any]:
+        """Return the headers of a task's retry. They are fixed, because any reader may retry."""
+        return {"retries": self.attempts, "eta": self.eta}
 
     def to_arguments(self) -> dict[str, Any]:
         """Return the table for queue.declare."""

@@ -215,10 +215,10 @@ async def test_a_purge_removes_retries_once_their_consumer_has_stopped(nodes, au
         async with one.channel() as consuming:
             deliveries = consuming.consume("q")
             first, second = await anext(deliveries), await anext(deliveries)
-            await outcomes.retry(consuming, first, 30, outcomes.Attempt(1))
+            await outcomes.retry(consuming, first, 30, outcomes.Attempt(1), is_reserved=True)
             await trio.sleep(1)
             assert await channel.purge_queue("q") == 0
-            await outcomes.retry(consuming, second, 30, outcomes.Attempt(1))
+            await outcomes.retry(consuming, second, 30, outcomes.Attempt(1), is_reserved=True)
 
         assert await channel.purge_queue("q") == 2
         await trio.sleep(60)

@@ -35,7 +35,7 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
     ),
     (protocol.CountWaiting(1), ("waiting", 1)),
     (protocol.CountMatches(1, 4), ("matches", 1, 4)),
-    (protocol.Retry(4, [5], 9, 1, "n", "e", "1"), ("retry", 4, (5,), 9, 1, "n", "e", "1")),
+    (protocol.Retry(4, [5], 9, 1, "n", "e", b"1"), ("retry", 4, (5,), 9, 1, "n", "e", b"1", False)),
     (protocol.Replaced(4, [5], 1, "n", "e"), ("replaced", 4, (5,), 1, "n", "e")),
     (protocol.Expire(4, [5]), ("expire", 4, (5,))),
     (protocol.Reported(4, [5]), ("failure reported", 4, (5,))),

@@ -113,7 +113,9 @@ class Retry(_WireMessage, frozen=True, tag="retry"):
 
     attempts: their failures so far, or 0 if they are only postponed.
     name: the handler, task or workflow that has failed with `error`.
-    eta: set for a task, which gets Celery's headers `eta` and `retries`, and no redelivered flag.
+    headers: an encoded table. If it is given, they get these headers instead of a count of their
+        attempts, and no redelivered flag.
+    is_reserved: they count as unacknowledged, and wait only while the queue has a consumer.
     """
 
     consumer: int
@@ -122,7 +124,8 @@ class Retry(_WireMessage, frozen=True, tag="retry"):
     attempts: int
     name: str
     error: str
-    eta: str = ""
+    headers: bytes = b""
+    is_reserved: bool = False
 
 
 class Replaced(_WireMessage, frozen=True, tag="replaced"):

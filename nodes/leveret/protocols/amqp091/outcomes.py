@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from leveret.amqp import errors
+from leveret.amqp.delivery import ATTEMPTS_HEADER
 from leveret.amqp.fields import encode_table
 from leveret.broker.channels.notifications import send_to_queue
 from leveret.broker.channels.unacked import REVOKED_UID
@@ -64,9 +65,11 @@ def settle(channel: ChannelState, arguments: Table) -> Answer:
         case "retry" if request.eta and unacked.uid == REVOKED_UID:
             return Answer.DECLINED  # Or a task that outlasts the timeout never uses up its retries.
         case "retry":
-            acks.settle_with(
-                tag, protocol.Retry(consumer, held, request.delay, *attempt, request.eta)
+            headers = encode_table(request.task_headers()) if request.eta else b""
+            retry = protocol.Retry(
+                consumer, held, request.delay, *attempt, headers, request.reserved
             )
+            acks.settle_with(tag, retry)
         case "replaced":
             acks.settle_with(tag, protocol.Replaced(consumer, held, *attempt))
         case "expired":
@@ -112,7 +115,7 @@ def _fail(channel: ChannelState, unacked: UnackedMessage, request: OutcomeReques
     if fate != _NO_EXCHANGE and request.error:
         failure: Table = {
             outcomes.ERROR_HEADER: request.error,
-            outcomes.ATTEMPTS_HEADER: request.attempts,
+            ATTEMPTS_HEADER: request.attempts,
             outcomes.ORIGIN_QUEUE_HEADER: features.name,
             outcomes.EXCHANGE_HEADER: request.exchange,
             outcomes.ROUTING_KEY_HEADER: request.routing_key,

@@ -57,7 +57,7 @@ def observe(leader: QueueLeader) -> QueueObservation:
         is_paused=state.is_paused,
         ready=messages.ready_count,
         delayed=len(messages.timers.delayed),
-        held=leader.unacked,
+        held=leader.unacked - leader.reserved_count,
         consumers=dispatcher.subscribed_count,
         unread=len(full) - len(at_limit),
         prefetch=max((one.prefetch or len(one.held_messages) for one in at_limit), default=0),

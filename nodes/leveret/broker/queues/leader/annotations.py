@@ -9,12 +9,11 @@ from __future__ import annotations
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
-from leveret.amqp.delivery import Record, with_header
+from leveret.amqp.delivery import ATTEMPTS_HEADER, Record, with_header
 from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long, decode_value, join_table, split_table
 from leveret.broker.queues.replicated import machine
-from leveret.task_protocol.outcomes import ATTEMPTS_HEADER
 from leveret.transport import Format
 
 if TYPE_CHECKING:
@@ -114,13 +113,14 @@ class MessageAnnotations:
 
 
 def _with_attempts(data: bytes | memoryview, retry: RetryState) -> bytes | memoryview:
-    if not retry.eta:
+    if not retry.headers:
         return with_header(data, ATTEMPTS_HEADER, retry.attempts)
     record = Record(data)
     try:
         edited = HeaderEditor(record.header)
     except AmqpError:
         return data
-    edited["retries"], edited["eta"] = retry
+    for name, value in split_table(retry.headers).items():
+        edited[name] = decode_value(value)
     header = edited.encode()
     return record.with_other(header) if len(header) <= HEADER_BYTES_MAX else data

@@ -82,7 +82,8 @@ class OutcomeHandler:
                 self._settler.drop_expired(taken)
             else:
                 self.streaks.record(messages.state, outcome, self._context.now_ms())
-                self._retry(taken, outcome.delay_ms, RetryState(outcome.attempts, outcome.eta))
+                retry = RetryState(outcome.attempts, outcome.headers, outcome.is_reserved)
+                self._retry(taken, outcome.delay_ms, retry)
 
     def handle_repeated(self, outcome: protocol.LeaderOutcome, sequences: Sequence[int]) -> None:
         """Apply an outcome that an earlier leader has missed, if its messages are still ready."""
@@ -104,13 +105,17 @@ class OutcomeHandler:
         command = machine.retry(self._messages.state.uid, to_ranges(withdrawn), delay_ms, retry)
         on_applied = partial(self._on_retry_applied, withdrawn, retry)
         self.pending_count += 1
-        self._settler.pending_retries.update(dict.fromkeys(withdrawn, retry))
+        if retry.is_reserved:
+            self._messages.reserving_count += len(withdrawn)
         self._log.submit(command, on_applied, self._messages.features.durability)
 
     def _on_retry_applied(self, sequences: Sequence[int], retry: RetryState, _: object) -> None:
         self.pending_count -= 1
-        unpurged = [one for one in sequences if self._settler.pending_retries.pop(one, None)]
-        self._messages.restore_to_delayed(unpurged, is_new_attempt=bool(retry.eta))
+        if retry.is_reserved:
+            self._messages.reserving_count -= len(sequences)
+        self._messages.restore_to_delayed(
+            sequences, is_new_attempt=bool(retry.headers), is_reserved=retry.is_reserved
+        )
         tell(self._ref, ResumeWork())
 
     def _keep(self, sequence: int, outcome: protocol.Fail) -> None:
@@ -139,7 +144,7 @@ class OutcomeHandler:
             return
         if withdrawn := self._messages.withdraw_settling((sequence,)):
             if not copy.accepted_count:
-                self._retry(withdrawn, KEEP_RETRY_DELAY_MS, RetryState(0, ""))
+                self._retry(withdrawn, KEEP_RETRY_DELAY_MS, RetryState(0))
             elif outcome.then_reject and self._messages.features.dead_letter_exchange is not None:
                 self._settler.dead_letter_or_drop(withdrawn, "rejected")
             else:

@@ -29,10 +29,10 @@ from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED
 from leveret.broker.queues.replicated.labels import LabelMaker
 from leveret.broker.queues.replicated.ranges import split_for_peer_message, to_ranges
-from leveret.broker.queues.replicated.state import QueueState
+from leveret.broker.queues.replicated.state import QueueState, RetryState
 from leveret.transport import Format
 
-from .auto_delete import AutoDeleter
+from .auto_delete import GRACE_PERIOD_MS, AutoDeleter
 from .base import Leader
 from .consumer import Consumer, ConsumerKey
 from .consumer_timeouts import ConsumerTimeouts
@@ -131,6 +131,8 @@ class QueueLeader(Leader):
         skipped."""
         self.settler = Settler(self.messages, log, context, ref, self.rule_check)
         self.dead_letterer, self._annotations = self.settler.dead_letterer, self.settler.annotations
+        self._expects_consumers_until_ms = log.now_ms() + GRACE_PERIOD_MS
+        """Until then, the consumers of an earlier leader may be on their way to this one."""
         self.outcomes: OutcomeHandler | None = None
         """Created for the first outcome."""
         self._deliverer = Deliverer(
@@ -272,13 +274,32 @@ class QueueLeader(Leader):
     def unacked(self) -> int:
         """The number of unacknowledged messages, excluding those in a read-ahead buffer."""
         ahead = self._read_ahead.buffered_count if self._may_read_ahead else 0
-        return self.messages.unacked - ahead
+        return self.messages.unacked - ahead + self.reserved_count
+
+    @property
+    def reserved_count(self) -> int:
+        """The number of waiting retries that count as unacknowledged."""
+        return len(self.messages.timers.reserved) + self.messages.reserving_count
+
+    @property
+    def _delayed_count(self) -> int:
+        return len(self.messages.timers.delayed) - len(self.messages.timers.reserved)
+
+    @property
+    def _is_releasing_retries(self) -> bool:
+        """Whether reserved retries are about to be ready, because no consumer is left."""
+        return (
+            self.reserved_count > 0
+            and not self.dispatcher.subscribed_count
+            and self._log.now_ms() >= self._expects_consumers_until_ms
+        )
 
     def count_unready(self) -> dict[str, int]:
         """Return the numbers of the messages that aren't ready, by state."""
+        releasing = self.reserved_count if self._is_releasing_retries else 0
         counts = {
-            "unacknowledged": self.unacked,
-            "delayed": len(self.messages.timers.delayed),
+            "unacknowledged": self.unacked - releasing,
+            "delayed": self._delayed_count + releasing,
             "dead_letters": self.dead_letterer.waiting_count,
         }
         unready = (
@@ -375,6 +396,12 @@ class QueueLeader(Leader):
         if not (self._unfinished_claims or self._claimed_sequences):
             self._expire(now_ms)
         self.messages.scan_new_messages(now_ms)
+        if self.messages.timers.reserved and self._is_releasing_retries:
+            # The command tells later leaders that these are due.
+            ranges = to_ranges(self.messages.release_reserved())
+            command = machine.retry(self.uid, ranges, 0, RetryState(0))
+            self._log.submit(command, lambda _: None, self._features.durability)
+            self.schedule_flush()
 
     def _expire(self, now_ms: int) -> None:
         """Fire the messages' timers, but stop before the first provisional deadline."""
@@ -433,11 +460,12 @@ class QueueLeader(Leader):
         return bool(self.incremental_work.pending_jobs or self._requeues_before_successor)
 
     @property
-    def _is_count_too_high(self) -> bool:
+    def _is_count_outdated(self) -> bool:
         has_excess = self._features.drops_head and (
             self._is_head_unknown or self._overflow.has_more_excess
         )
-        return has_excess or self._is_expiry_unknown or self.messages.is_count_too_high
+        is_too_high = has_excess or self._is_expiry_unknown or self.messages.is_count_too_high
+        return is_too_high or self._is_releasing_retries
 
     def _is_behind_consumers(self) -> bool:
         """Return whether a consumer has room for a message that waits only for this leader."""
@@ -821,6 +849,8 @@ class QueueLeader(Leader):
             consumer.selection = selections.acquire(message.selector, wants, self._log.read)
         self._timeouts.add_consumer(consumer, self.messages.now_ms)
         self.dispatcher.add_consumer(consumer, is_subscribed=message.is_subscribed)
+        if message.is_subscribed:
+            self._expects_consumers_until_ms = 0
         self._unfinished_claims += 1
         self.incremental_work.run(
             partial(self.messages.claim_held, consumer),
@@ -869,15 +899,16 @@ class QueueLeader(Leader):
         is_in_doubt = barrier is not None and barrier.must_wait(self._resume)
         if not (is_in_doubt or self.is_count_current):
             self._dispatch_before_request()
-        if is_in_doubt or self._is_count_too_high:
+        if is_in_doubt or self._is_count_outdated:
             self._deliverer.deferred_requests.append(partial(self._handle_count, node, message))
             return
-        ready = self.messages.ready_count
+        ready, unacked = self.messages.ready_count, self.unacked
         ready += self._read_ahead.buffered_count if self._may_read_ahead else 0
         if type(message) is not protocol.PeekCounts:  # Monitoring must agree with the balance.
             ready = self._with_submitted(ready)
         if isinstance(message, protocol.CountWaiting):
-            ready += len(self.messages.timers.delayed) + self.dead_letterer.waiting_count
+            ready += self._delayed_count + self.reserved_count + self.dead_letterer.waiting_count
+            unacked -= self.reserved_count
         elif isinstance(message, protocol.CountMatches):
             consumer = self.dispatcher.consumers.get((node, message.consumer))
             if consumer is not None and consumer.selection is not None:
@@ -889,7 +920,7 @@ class QueueLeader(Leader):
                     )
                     return
                 ready = len(self.messages.ready.among(consumer.selection.matches))
-        counts = protocol.QueueCounts(ready, self.unacked, self.dispatcher.subscribed_count)
+        counts = protocol.QueueCounts(ready, unacked, self.dispatcher.subscribed_count)
         self._sender.send_reply(node, message.request, counts)
 
     def _add_get_consumer(self, node: int, get: protocol.Get) -> Consumer:
@@ -907,7 +938,7 @@ class QueueLeader(Leader):
             return  # The channel closed or reattached while this request was waiting.
         if not (is_drained := self.is_drained):
             self._dispatch_before_request()
-        if self.is_busy:
+        if self.is_busy or self._is_releasing_retries:
             self._deliverer.deferred_requests.append(partial(self._handle_get, holder, request))
         elif is_drained:
             self._sender.send_reply(key[0], request, protocol.GetEmpty())
@@ -953,7 +984,7 @@ class QueueLeader(Leader):
 
     def _purge(self, node: int, message: protocol.Purge) -> None:
         self._dispatch_before_request()
-        if self._is_count_too_high:
+        if self._is_count_outdated:
             self._deliverer.deferred_requests.append(partial(self._purge, node, message))
             return
         reply = partial(self._sender.send_reply, node, message.request)
@@ -961,8 +992,6 @@ class QueueLeader(Leader):
             self.incremental_work,
             lambda count: reply(protocol.Purged(count)),
             purge_id=message.purge_id,
-            # Without outcomes, a consumer holds its retries, and they are ready once it stops.
-            with_retries=not self.dispatcher.subscribed_count,
         )
 
     def _annotate(self, node: int, message: protocol.Annotate, sequences: Iterable[int]) -> None:

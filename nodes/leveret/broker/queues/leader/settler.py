@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from leveret.broker.queues.interfaces import QueueContext, QueueLog
     from leveret.broker.queues.logs.shard import Shard
     from leveret.broker.queues.messages import LeaderEvent
-    from leveret.broker.queues.replicated.state import QueueState, Range, RetryState
+    from leveret.broker.queues.replicated.state import QueueState, Range
     from leveret.broker.tracing.archive import EventKind
     from leveret.broker.tracing.recorder import TraceRecorder
     from leveret.consensus import Durability
@@ -60,8 +60,6 @@ class Settler:
         self._context = context
         self._is_counting = False
         self._removals_awaiting_commit = 0
-        self.pending_retries: dict[int, RetryState] = {}
-        """The withdrawn messages whose retry is being stored. A purge may take them."""
         self.limit_exemption = LimitExemption(self._uid, log, context)
         self.annotations = MessageAnnotations(log, context)
         self.dead_letterer = DeadLetterer(
@@ -221,16 +219,6 @@ class Settler:
         has_credit = self._context.cluster_format() >= Format.ADMISSION
         self.limit_exemption.update(state, count, body_bytes, credit if has_credit else None)
 
-    def _withdraw_retry(self, sequence: int) -> bool:
-        """Withdraw a message if it waits for a retry and isn't a task. Return whether it did."""
-        retry = self.pending_retries.get(sequence) or self._messages.state.retries.get(sequence)
-        if retry is None or retry.eta:
-            return False
-        if self._messages.is_delayed(sequence):
-            self._messages.withdraw((sequence,))
-            return True
-        return self.pending_retries.pop(sequence, None) is not None
-
     def purge(
         self,
         incremental_work: IncrementalWork,
@@ -238,8 +226,6 @@ class Settler:
         only: Sequence[int] | None = None,
         select: Callable[[Sequence[int]], Sequence[int]] = list,
         purge_id: str = "",
-        *,
-        with_retries: bool = False,
     ) -> None:
         """Remove the ready messages and waiting dead letters, or the ready and delayed in `only`.
 
@@ -247,7 +233,6 @@ class Settler:
 
         select: turns each slice of `only` into ascending sequence numbers.
         purge_id: lets the log count the messages, including those that earlier leaders removed.
-        with_retries: also remove the waiting retries, except those of tasks.
         """
         counts: list[int] = []
         state = self._messages.state
@@ -269,9 +254,6 @@ class Settler:
             self._messages.withdraw(removed := sorted(ready + delayed) if delayed else ready)
             remove_withdrawn(removed)
 
-        def remove_retries(sequences: Sequence[int]) -> None:
-            remove_withdrawn([s for s in sequences if s < stop and self._withdraw_retry(s)])
-
         def remove_withdrawn(sequences: Sequence[int]) -> None:
             if live := list(filter(self._messages.state.is_live, sequences)):
                 counts.append(len(live))
@@ -292,8 +274,6 @@ class Settler:
         returned, fresh = self._messages.ready.purge_candidates() if only is None else ((), only)
         if only is None:
             incremental_work.run(remove_withdrawn, self.dead_letterer.take_waiting())
-        if with_retries:
-            incremental_work.run(remove_retries, sorted({*state.retries, *self.pending_retries}))
         incremental_work.run(remove, returned)
         incremental_work.run(remove, fresh, on_done)
 

@@ -40,9 +40,11 @@ class MessageTimers:
         "_expiries",
         "_new_expiries",
         "_new_since_ms",
+        "_reserved",
         "delayed",
         "due_retries",
         "is_overdue",
+        "reserved",
         "state",
     )
 
@@ -55,6 +57,9 @@ class MessageTimers:
         self._due_retries: OrderedDict[int, None] = OrderedDict()
         self.due_retries: Final[Collection[int]] = self._due_retries
         """The retries that are due, but stay delayed until their turn, in that order."""
+        self._reserved: OrderedDict[int, None] = OrderedDict()
+        self.reserved: Final[Collection[int]] = self._reserved
+        """The delayed retries that wait only while the queue has a consumer."""
         self._delays: list[int] = []
         self._expiries: list[int] = []
         self._new_expiries: list[int] = []
@@ -69,15 +74,18 @@ class MessageTimers:
         first = self._delays[:1] + self._expiries[:1]
         return min(first) >> RANK_SHIFT if first else math.inf
 
-    def delay(self, sequence: int, due_ms: int) -> None:
+    def delay(self, sequence: int, due_ms: int, *, is_reserved: bool = False) -> None:
         """Let a message wait until `due_ms`."""
         self._delayed.add(sequence)
+        if is_reserved:
+            self._reserved[sequence] = None
         heappush(self._delays, due_ms << RANK_SHIFT | sequence)
 
     def cancel_delay(self, sequence: int) -> None:
         """Stop delaying a message."""
         self._delayed.remove(sequence)
         self._due_retries.pop(sequence, None)
+        self._reserved.pop(sequence, None)
         if not self._delayed:
             self._delays.clear()
 
@@ -156,8 +164,9 @@ class MessageTimers:
         """Forget messages that the log has removed."""
         if self._delayed:
             self._delayed.difference_update(removed)
-        for sequence in self._due_retries.keys() & removed if self._due_retries else ():
-            del self._due_retries[sequence]
+            for retries in self._due_retries, self._reserved:
+                for sequence in retries.keys() & removed if retries else ():
+                    del retries[sequence]
         if self._delays:
             prune(self._delays, len(self._delayed), self._delayed.__contains__)
         if self._expiries:
@@ -168,6 +177,7 @@ class MessageTimers:
         missing = self._delayed - {timer & SEQUENCE_MASK for timer in self._delays}
         missing = {*filter(self.state.is_live, missing)} - self._due_retries.keys()
         assert self._due_retries.keys() <= self._delayed, "a due retry isn't delayed"
+        assert self._reserved.keys() <= self._delayed, "a reserved retry isn't delayed"
         assert not missing, f"the delayed messages {missing} have no timer"
         missing = {*expiring} - {one & SEQUENCE_MASK for one in self._expiries + self._new_expiries}
         assert not missing, f"{missing} have a deadline, but no timer"

@@ -7,6 +7,7 @@ queue's actor, each live message is in exactly one `MessageState`, as `check_inv
 |-----------------------|------------|-----------------------------------------------|
 | ready                 | delayed    | `scan_new_messages`                           |
 | delayed               | ready      | `fire_timers`, `release_due_retries`          |
+| delayed               | ready      | `release_reserved`                            |
 | ready                 | held       | `assign`, `assign_fresh_batch`, `claim_held`  |
 | ready                 | removing   | `mark_removing`                               |
 | ready, delayed        | withdrawn  | `withdraw`                                    |
@@ -118,6 +119,8 @@ class MessageTracker:
         """The ranges of each pending command, by the first one."""
         self._new_attempts: set[int] = set()
         """The delayed retries that won't be flagged as redelivered."""
+        self.reserving_count = 0
+        """The number of withdrawn messages whose reserved retry is being stored."""
         self._ready_retries: set[int] = set()
         self._deliveries_before_retries = 0
         """How many more deliveries it takes until the due retries have their next turn."""
@@ -314,7 +317,9 @@ class MessageTracker:
         if not ready.is_ready(sequence):  # It's a retry, which `restore_to_delayed` handles.
             self._without_expiry_timer.add(sequence)
             return True
-        timers.delay(sequence, due_ms)
+        retries = self.state.retries
+        is_reserved = sequence in retries and retries[sequence].is_reserved
+        timers.delay(sequence, due_ms, is_reserved=is_reserved)
         if is_retry:
             self._start_expiry_timer(sequence)
         self._take_ready(sequence, was_delivered=False)
@@ -373,12 +378,21 @@ class MessageTracker:
         if are_consumers_busy and self._deliveries_before_retries > 0 and self.ready_count:
             return False
         due = list(islice(self.timers.due_retries, STEP_MESSAGES_MAX))
-        for sequence in due:
-            self.timers.cancel_delay(sequence)
-            self._make_ready((sequence,), delivered=sequence not in self._new_attempts)
-        self._new_attempts.difference_update(due)
+        self._release_retries(due)
         self._deliveries_before_retries = len(self._ready_retries) + len(due)
         return True
+
+    def release_reserved(self) -> list[int]:
+        """Make the next reserved retries ready before their time, and return them."""
+        reserved = sorted(islice(self.timers.reserved, STEP_MESSAGES_MAX))
+        self._release_retries(reserved)
+        return reserved
+
+    def _release_retries(self, sequences: Sequence[int]) -> None:
+        for sequence in sequences:
+            self.timers.cancel_delay(sequence)
+            self._make_ready((sequence,), delivered=sequence not in self._new_attempts)
+        self._new_attempts.difference_update(sequences)
 
     def _end_delay(self, sequence: int, now_ms: int) -> None:
         is_retry = sequence in self.state.requeue_counts
@@ -591,7 +605,9 @@ class MessageTracker:
         """Make messages ready again, after a requeue or an aborted removal."""
         self._make_ready(self._take_pending(sequences), delivered=delivered)
 
-    def restore_to_delayed(self, sequences: Iterable[int], *, is_new_attempt: bool = False) -> None:
+    def restore_to_delayed(
+        self, sequences: Iterable[int], *, is_new_attempt: bool = False, is_reserved: bool = False
+    ) -> None:
         """Make messages wait until their due time, after a retry, a requeue or an aborted removal.
 
         is_new_attempt: they needn't be flagged as redelivered, because their headers have changed.
@@ -599,7 +615,8 @@ class MessageTracker:
         for sequence in self._take_pending(sequences):
             if is_new_attempt:
                 self._new_attempts.add(sequence)
-            self.timers.delay(sequence, self.state.attribute("due", sequence))
+            due_ms = self.state.attribute("due", sequence)
+            self.timers.delay(sequence, due_ms, is_reserved=is_reserved)
             if sequence in self._without_expiry_timer:
                 self._start_expiry_timer(sequence)
             if self.groups is not None:

@@ -31,7 +31,7 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
 - ``(COUNT_REQUEUE, uid, bounds)``: count a requeue of these messages.
 - ``(COUNT_REQUEUE, uid, bounds, min, max)``: also delay each by `min` ms per requeue, up to `max`
   ms (None: no limit).
-- ``(RETRY, uid, bounds, delay, [attempts, eta])``: deliver these messages again after `delay` ms.
+- ``(RETRY, uid, bounds, delay, RetryState)``: deliver these messages again after `delay` ms.
   They no longer expire. Needs format 9.
 - ``(EXEMPT, uid, count, bytes)``: set how much of the queue doesn't count toward its limit.
 - ``(PAUSE, uid, is_paused)``: pause or resume deliveries.
@@ -877,7 +877,7 @@ class ShardMachine:
         origin: _Origin,
         bounds: Sequence[int],
         delay_ms: int,
-        state: tuple[int, str],
+        state: tuple[int, bytes, bool],
     ) -> object:
         for low, high in [live for pair in _pairs(bounds) for live in queue.live_ranges(*pair)]:
             for sequence in range(low, high + 1):

@@ -115,10 +115,11 @@ class ProvisionalDeadline(NamedTuple):
 
 
 class RetryState(NamedTuple):
-    """The values for the headers of a retried message. See `protocol.Retry`."""
+    """What a queue remembers about a retried message. See `protocol.Retry`."""
 
     attempts: int
-    eta: str
+    headers: bytes = b""
+    is_reserved: bool = False
 
 
 class Location(NamedTuple):
