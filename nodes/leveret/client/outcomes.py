@@ -97,7 +97,11 @@ async def retry(
     """
     delay_ms = math.ceil(min(max(0, delay_s * 1000), wire.DELAY_MAX_MS))
     request = OutcomeRequest(
-        message.delivery_tag, "retry", *_within_limits(attempt), delay=delay_ms, reserved=is_reserved
+        message.delivery_tag,
+        "retry",
+        *_within_limits(attempt),
+        delay=delay_ms,
+        reserved=is_reserved,
     )
     return await _request_outcome(channel, message, request) == Answer.SETTLED
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from leveret.client import Properties, connect
+from leveret.client import Properties, connect, outcomes
 from tests.support.browser import Visitor, needs_browser, visited
 
 pytestmark = needs_browser
@@ -22,6 +22,9 @@ async def test_drops_are_shown_with_their_rule(driver) -> None:
             visitor.see(dropped, SECTION)
             visitor.find(f"{SECTION}//summary").click()
             visitor.see(example, SECTION)
+        visitor.go("#/queues/%2F/q")
+        for part in "14 finished", "1 reported as failed", "1 taken by another queue":
+            visitor.see(part, SECTION)
 
     async with visited(driver) as here, connect(here.broker.url) as connection:
         async with connection.channel() as channel:
@@ -30,4 +33,6 @@ async def test_drops_are_shown_with_their_rule(driver) -> None:
                 await channel.publish(b"", key, properties=Properties(app_id="shop"))
             for _ in range(14):
                 await (await channel.get("q")).ack()
+            outcomes.ack_as_failed(await channel.get("q"))
+            await outcomes.fail(channel, "q", await channel.get("q"), "{}")
         await here.does(steps)

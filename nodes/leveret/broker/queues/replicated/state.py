@@ -947,7 +947,7 @@ class QueueState:
             stored_by_id = cast("Mapping[bytes, Sequence[int]]", wire[_PROVISIONAL_POSITION])
             state.provisional = {k: ProvisionalDeadline(*v) for k, v in stored_by_id.items()}
         if len(wire) > _RETRIES_POSITION and wire[_RETRIES_POSITION] is not None:
-            retries = cast("Sequence[tuple[int, tuple[int, str]]]", wire[_RETRIES_POSITION])
+            retries = cast("Sequence[tuple[int, tuple[int, bytes, bool]]]", wire[_RETRIES_POSITION])
             state.retries = {sequence: RetryState(*one) for sequence, one in retries}
         if len(wire) > _SPECULATION_POSITION and wire[_SPECULATION_POSITION] is not None:
             state.speculation = Speculation(*cast("Sequence[Any]", wire[_SPECULATION_POSITION]))
