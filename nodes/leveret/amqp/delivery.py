@@ -17,9 +17,6 @@ from leveret.amqp.properties import with_table_entry
 from leveret.amqp.records import encode_record as encode_record  # noqa: PLC0414 - for the broker
 from leveret.amqp.records import record_offsets as record_offsets  # noqa: PLC0414
 
-ATTEMPTS_HEADER: Final = "x-leveret-attempts"
-"""The header that counts the failed attempts to handle a message."""
-
 _EXTRA_HEADER_BYTES: Final = 64
 """The space to reserve in a content header for one more table entry."""
 _ACK_FRAME: Final = Struct(">BHIIQBB")

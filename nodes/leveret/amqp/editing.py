@@ -26,6 +26,8 @@ HEADER_BYTES_MAX: Final = 131_072 - 8
 
 The limit includes any headers that the broker adds."""
 
+ATTEMPTS_HEADER: Final = "x-leveret-attempts"
+"""The header that counts the failed attempts to handle a message."""
 CONVERSION_ERROR_HEADER: Final = "x-conversion-error"
 """The header that explains why properties were dropped in a conversion to another protocol."""
 

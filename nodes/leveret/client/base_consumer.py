@@ -16,7 +16,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from leveret.amqp import Properties
-from leveret.amqp.delivery import ATTEMPTS_HEADER
+from leveret.amqp.editing import ATTEMPTS_HEADER
 from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.task_protocol.outcomes import (
     ERROR_HEADER,

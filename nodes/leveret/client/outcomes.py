@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from leveret.amqp import Properties
-from leveret.amqp.delivery import ATTEMPTS_HEADER
+from leveret.amqp.editing import ATTEMPTS_HEADER
 from leveret.task_protocol import clock
 from leveret.task_protocol import outcomes as wire
 from leveret.task_protocol.failures import FAILURE_HEADER, TEMPORARY_QUEUES, failed_queue_name

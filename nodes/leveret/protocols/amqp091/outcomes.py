@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from leveret.amqp import errors
-from leveret.amqp.delivery import ATTEMPTS_HEADER
+from leveret.amqp.editing import ATTEMPTS_HEADER
 from leveret.amqp.fields import encode_table
 from leveret.broker.channels.notifications import send_to_queue
 from leveret.broker.channels.unacked import REVOKED_UID

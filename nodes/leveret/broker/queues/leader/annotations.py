@@ -9,8 +9,8 @@ from __future__ import annotations
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
-from leveret.amqp.delivery import ATTEMPTS_HEADER, Record, with_header
-from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
+from leveret.amqp.delivery import Record, with_header
+from leveret.amqp.editing import ATTEMPTS_HEADER, HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long, decode_value, join_table, split_table
 from leveret.broker.queues.replicated import machine

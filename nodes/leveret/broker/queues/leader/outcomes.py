@@ -64,6 +64,8 @@ class OutcomeHandler:
         self.streaks = RetryStreaks()
         self.pending_count = 0
         """The number of retries and copies that are being stored."""
+        self.reserving_count = 0
+        """The number of withdrawn messages whose reserved retry is being stored."""
         self.is_stopped = False
 
     def handle(
@@ -106,13 +108,13 @@ class OutcomeHandler:
         on_applied = partial(self._on_retry_applied, withdrawn, retry)
         self.pending_count += 1
         if retry.is_reserved:
-            self._messages.reserving_count += len(withdrawn)
+            self.reserving_count += len(withdrawn)
         self._log.submit(command, on_applied, self._messages.features.durability)
 
     def _on_retry_applied(self, sequences: Sequence[int], retry: RetryState, _: object) -> None:
         self.pending_count -= 1
         if retry.is_reserved:
-            self._messages.reserving_count -= len(sequences)
+            self.reserving_count -= len(sequences)
         self._messages.restore_to_delayed(
             sequences, is_new_attempt=bool(retry.headers), is_reserved=retry.is_reserved
         )

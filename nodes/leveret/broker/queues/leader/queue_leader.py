@@ -279,7 +279,8 @@ class QueueLeader(Leader):
     @property
     def reserved_count(self) -> int:
         """The number of waiting retries that count as unacknowledged."""
-        return len(self.messages.timers.reserved) + self.messages.reserving_count
+        reserving = 0 if self.outcomes is None else self.outcomes.reserving_count
+        return len(self.messages.timers.reserved) + reserving
 
     @property
     def _delayed_count(self) -> int:

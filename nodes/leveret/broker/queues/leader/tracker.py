@@ -119,8 +119,6 @@ class MessageTracker:
         """The ranges of each pending command, by the first one."""
         self._new_attempts: set[int] = set()
         """The delayed retries that won't be flagged as redelivered."""
-        self.reserving_count = 0
-        """The number of withdrawn messages whose reserved retry is being stored."""
         self._ready_retries: set[int] = set()
         self._deliveries_before_retries = 0
         """How many more deliveries it takes until the due retries have their next turn."""

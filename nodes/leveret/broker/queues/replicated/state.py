@@ -115,7 +115,7 @@ class ProvisionalDeadline(NamedTuple):
 
 
 class RetryState(NamedTuple):
-    """What a queue remembers about a retried message. See `protocol.Retry`."""
+    """The stored part of a retry. See `protocol.Retry`."""
 
     attempts: int
     headers: bytes = b""
