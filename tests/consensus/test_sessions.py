@@ -215,7 +215,7 @@ def test_only_written_commands_are_applied_before_their_commit(
     outbox = CommandOutbox(NodeId(1), 1)
     for variant in (durability, durability.immediate, durability.deferred):
         outbox.add(b"command", lambda _: None, variant, agreed_format)
-        outbox.batch_all()
+        outbox.batch_all(0.0)
 
     is_early = durability.name.startswith("WRITTEN") and agreed_format == 4
     assert [is_early] * 3 == [batch.apply_before_commit for batch in outbox.take_batches_to_send(0)]

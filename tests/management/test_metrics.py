@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 
 import pytest
+import trio
 from prometheus_client.parser import text_string_to_metric_families
 
 from leveret.client import Unroutable, connect
+from leveret.testing.disk import _MemoryAppendFile
 from tests.support.http_api import Api, managed
 
 GLOBAL = "rabbitmq_global_messages_"
@@ -23,6 +25,56 @@ async def scraped(api: Api, path: str = "/metrics", **query: str) -> dict[str, f
             labels = [value for key, value in sample.labels.items() if key in {"vhost", "queue"}]
             found[" ".join([sample.name, *sorted(labels)])] = sample.value
     return found
+
+
+async def longest_s(api: Api, name: str, path: str = "/metrics", **query: str) -> float:
+    text = (await api.call("GET", path, **query)).body.decode()
+    families = text_string_to_metric_families(text)
+    return max(one.value for family in families for one in family.samples if one.name == name)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_the_commit_latency_is_the_time_that_a_confirm_took(
+    autojump_clock, monkeypatch, nursery, nodes
+) -> None:
+    start_sync = _MemoryAppendFile.start_sync
+
+    async def sync_slowly(file: _MemoryAppendFile) -> None:
+        await trio.sleep(0.005)
+        start_sync(file)
+
+    def start_slow_sync(file: _MemoryAppendFile) -> bool:
+        nursery.start_soon(sync_slowly, file)
+        return True
+
+    monkeypatch.setattr(_MemoryAppendFile, "start_sync", start_slow_sync)
+    names = "rabbitmq_raft_commit_latency_seconds", "rabbitmq_raft_entry_commit_latency_seconds"
+    async with managed(nodes) as here, connect(here.cluster.urls[0]) as c, c.channel() as channel:
+        await channel.declare_queue("q", durable=True)
+        await trio.sleep(70)
+        assert await longest_s(here.api, names[0]) == 0
+        began_s = trio.current_time()
+        await channel.publish(b"", "q")
+        took_s = trio.current_time() - began_s
+
+        assert took_s >= 0.0049
+        for name in names:
+            assert await longest_s(here.api, name) == pytest.approx(took_s, abs=0.001)
+
+
+async def test_the_metrics_of_ages_grow_by_the_time_that_has_passed(autojump_clock) -> None:
+    async with managed() as here, connect(here.cluster.url) as c, c.channel() as channel:
+        await channel.declare_queue("q", durable=True, arguments={"x-group-by": "group-id"})
+        await channel.publish(b"", "q")
+        await trio.sleep(40)
+        ages_s = [await longest_s(here.api, "rabbitmq_erlang_uptime_seconds")]
+        for name, family in (
+            ("leveret_queue_oldest_message_age_seconds", "queue_metrics"),
+            ("leveret_queue_group_wait_seconds", "queue_group_metrics"),
+        ):
+            ages_s.append(await longest_s(here.api, name, "/metrics/detailed", family=family))
+
+    assert ages_s == pytest.approx([40] * 3, abs=1.5)
 
 
 async def test_global_counters_count_what_they_say(autojump_clock) -> None:

@@ -201,6 +201,10 @@ class Group(Actor[GroupMessage]):
             and not (member.outbox.pending_bytes or member.connected_nodes)
         )
 
+    def commit_latency_s(self, since_s: float, sync_time_s: float) -> float:
+        """Return how long this node's latest command took to commit; 0 if none is that recent."""
+        return self.member.outbox.commit_latency_s(since_s, sync_time_s)
+
     def call_after_pending_applied(self, on_done: Callable[[], None]) -> None:
         """Call `on_done` once this node has applied all commands that it has submitted so far."""
         if self.member.outbox.pending_bytes:

@@ -144,7 +144,7 @@ class SubmissionPipeline:
         Otherwise the next leader would redeliver messages that were just acknowledged.
         """
         if engine.is_ready and engine.transferring_to is None:
-            self.outbox.batch_all()
+            self.outbox.batch_all(self._now_s())
             self.send_to_leader(engine, self._node)
             self.propose(engine, connected_nodes, force=True)
 

@@ -208,6 +208,7 @@ class _PendingBatch(msgspec.Struct, eq=False):
     batch: Batch
     callbacks: list[ReplyCallback]
     size: int
+    made_s: float
 
 
 class CommandOutbox:
@@ -237,6 +238,7 @@ class CommandOutbox:
         self._last_sequence = 0
         self._sent_sequence = 0
         self._last_progress_s = 0.0
+        self._latency_s = self._measured_at_s = 0.0
         self.pending_bytes = 0
         self.is_only_voter = False
         self.has_full_batch = False
@@ -323,7 +325,7 @@ class CommandOutbox:
         while self._unbatched_commands and self.can_make_batch:
             if not self._pending_batches:
                 self._last_progress_s = now_s
-            self._make_batch()
+            self._make_batch(now_s)
         if (
             self._sent_sequence == self._last_sequence - 1
         ):  # fast path: only the newest batch is unsent
@@ -357,12 +359,12 @@ class CommandOutbox:
             len(self._pending_batches)
         )
 
-    def batch_all(self) -> None:
+    def batch_all(self, now_s: float) -> None:
         """Put all queued commands into batches, regardless of the limits on batches in flight."""
         while self._unbatched_commands:
-            self._make_batch()
+            self._make_batch(now_s)
 
-    def _make_batch(self) -> None:
+    def _make_batch(self, now_s: float) -> None:
         commands: list[Command] = []
         callbacks: list[ReplyCallback] = []
         size, count, apply_before_commit = 0, 0, True
@@ -385,7 +387,7 @@ class CommandOutbox:
         batch = batch_from_tuple(
             (*origin, len(commands), body, self._required_format, apply_before_commit)
         )
-        self._pending_batches.append(_PendingBatch(batch, callbacks, size))
+        self._pending_batches.append(_PendingBatch(batch, callbacks, size, now_s))
 
     def on_applied(
         self, sequence: int, now_s: float, speculative_index: int = 0
@@ -403,13 +405,22 @@ class CommandOutbox:
         self._sent_sequence = max(self._sent_sequence, sequence)
         self._last_progress_s = now_s
         self.pending_bytes -= pending.size
+        if not speculative_index or self.is_only_voter:
+            self._latency_s, self._measured_at_s = now_s - pending.made_s, now_s
         if speculative_index:
             self._uncommitted_batches.append(
-                (speculative_index, _PendingBatch(pending.batch, [], pending.size))
+                (speculative_index, _PendingBatch(pending.batch, [], pending.size, pending.made_s))
             )
         else:
             self._uncommitted_batches.clear()
         return pending.callbacks
+
+    def commit_latency_s(self, since_s: float, sync_time_s: float) -> float:
+        """Return how long the latest batch took to commit; 0 if that was before `since_s`."""
+        if not self._measured_at_s or self._measured_at_s < since_s:
+            return 0.0
+        # A single node applies a batch during the sync that commits it.
+        return max(self._latency_s, sync_time_s) if self.is_only_voter else self._latency_s
 
     def on_committed(self, index: int) -> None:
         """Drop the speculatively applied batches that are committed up to `index`."""

@@ -455,13 +455,14 @@ def _node_metrics(call: ApiCall, node: NodeDetails) -> Iterator[Metric]:
     for name, (description, of_group) in RAFT_METRICS.items():
         rows = [([str(group.group)], float(of_group(group))) for group in node.status.groups]
         yield _build_family(GaugeMetricFamily, name, description, rows, ["group"])
-    took_s = call.context.rates.measure_commit_latencies(call.context.groups)
+    # Otherwise an idle group would show the wait for its last election forever.
+    since_s, sync_s = trio.current_time() - 60, call.context.journal.sync_time_s
+    rows = [
+        ([str(one.group_id)], one.commit_latency_s(since_s, sync_s)) for one in call.context.groups
+    ]
+    description = "Time to commit this node's latest command"
     for name in ("commit", "entry_commit"):
-        metric_name, description = (
-            f"rabbitmq_raft_{name}_latency_seconds",
-            "Recent time to commit a command",
-        )
-        rows = [([str(group)], seconds) for group, seconds in took_s.items()]
+        metric_name = f"rabbitmq_raft_{name}_latency_seconds"
         yield _build_family(GaugeMetricFamily, metric_name, description, rows, ["group"])
     for name, description in (
         ("processed", "Messages that the processor has finished"),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, Final, NamedTuple
 
 import trio
@@ -12,7 +12,6 @@ from leveret.broker.clients.counters import NodeCounters
 from leveret.catalog import Catalog
 from leveret.catalog.commands import Created, Deleted, Event
 from leveret.catalog.model import Queue
-from leveret.consensus import Group
 from leveret.management.operations.replies import ActivityCounts, Rates, Totals
 from leveret.storage import Journal
 
@@ -66,7 +65,6 @@ class NodeRateMeter:
         self._queues_created = 0
         self._queues_deleted = 0
         self._journal = journal
-        self._commit_latencies_s: dict[int, float] = {}
         self._samples: deque[tuple[float, Totals]] = deque(maxlen=WINDOW_POLLS + 1)
         self.history: deque[NodeSample] = deque(maxlen=HISTORY_SLOTS_MAX)
         self.depth_history: deque[tuple[int, list[GroupDepth]]] = deque(maxlen=HISTORY_SLOTS_MAX)
@@ -87,24 +85,6 @@ class NodeRateMeter:
                 self.history.append(NodeSample(slot, *flows, *led_totals(depths)))
                 self.depth_history.append((slot, depths))
             await trio.sleep(POLL_INTERVAL_S)
-
-    def measure_commit_latencies(self, groups: Iterable[Group]) -> Mapping[int, float]:
-        """Return each group's latency from proposal to local apply, in seconds.
-
-        Each call starts a measurement that the next call reports. Only groups with pending
-        proposals are measured.
-        """
-        for group in groups:
-            begun_s = trio.current_time()
-
-            def done(number: int = group.group_id, begun_s: float = begun_s) -> None:
-                took_s = trio.current_time() - begun_s
-                self._commit_latencies_s[number] = took_s or self._commit_latencies_s.get(
-                    number, 0.0
-                )
-
-            group.call_after_pending_applied(done)
-        return self._commit_latencies_s
 
     def totals(self) -> Totals:
         """Return the counters' totals since the node started."""
