@@ -50,7 +50,7 @@ class Grant(NamedTuple):
     number: int
     message_count: int
     takeovers: int
-    takeovers_since_write: int
+    recent_takeovers: int
 
 
 def add_grant(tag: str, grant: Grant) -> str:

@@ -19,7 +19,8 @@ class Ownership(NamedTuple):
     - `message_count`: how many messages the queue had when the consumer started or last resumed.
       They include all that former owners have written.
     - `takeovers`: how many owners in a row before this one didn't release the queue.
-    - `takeovers_since_write`: the same, counted since an owner last added a message.
+    - `recent_takeovers`: how many of them came in the last ten minutes, and were replaced after
+      an owner last added a message. It is at most 100.
     - `delivery`: if you set it with `_replace`, it works as in `Claim` for other queues.
 
     Examples:
@@ -33,7 +34,7 @@ class Ownership(NamedTuple):
     number: int
     message_count: int
     takeovers: int
-    takeovers_since_write: int
+    recent_takeovers: int
     delivery: BaseMessage | None = None
 
 

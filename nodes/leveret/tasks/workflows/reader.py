@@ -57,7 +57,7 @@ class HistoryReader:
         self.follows_crash = False
         """Whether an earlier worker has left the run without releasing it."""
         self.recent_crash_count = 0
-        """The number of workers that have died since the run last made progress."""
+        """The number of workers that have died recently, since the run last made progress."""
         self.expected_record: Record | None = None
         """A record of this worker that is in `history`, but hasn't been delivered yet."""
         self.is_outdated = False
@@ -152,11 +152,11 @@ class HistoryReader:
             written = (one for one in history.events if one.epoch)
             history.lost_workers.append(next(written, Record("")))
         self.recent_crash_count = self.markers.count_crashes(self._read_records)
-        if ownership is not None:  # a marker is a write, but no progress
-            has_progress = any(one.epoch for one, _ in self._read_records)
-            self.recent_crash_count += (
-                ownership.takeovers_since_write if has_progress else ownership.takeovers
-            )
+        if ownership is not None:
+            self.recent_crash_count += ownership.recent_takeovers
+            if not any(one.epoch for one, _ in self._read_records):
+                # The second worker's marker has restarted the broker's count, but is no progress.
+                self.recent_crash_count += ownership.takeovers > ownership.recent_takeovers
 
     def _is_first_worker(self, wakeups: list[DeliveredRecord]) -> bool:
         """Return whether no other worker has had this run yet.

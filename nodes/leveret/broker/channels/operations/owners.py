@@ -55,7 +55,7 @@ class _Answer(NamedTuple):
 
     number: int = 0
     takeovers: int = 0
-    takeovers_since_write: int = 0
+    recent_takeovers: int = 0
     wait_ms: int = 0
 
 
@@ -106,7 +106,7 @@ async def attach_as_owner(
         answer = await _resume(channel, queue, claim.resumed, attach)
     # Only now can no former owner add a message.
     counts = await request_from_leader(channel, queue, GetCounts())
-    takeovers = answer.takeovers, answer.takeovers_since_write
+    takeovers = answer.takeovers, answer.recent_takeovers
     return Grant(queue.uid, answer.number, counts.ready + counts.unacked, *takeovers)
 
 
@@ -219,8 +219,8 @@ class _Request:
                 self._shard.send_deferred()
             await self._replied.wait(REQUEST_TIMEOUT_S)
         match self._reply:
-            case ("owner", int(number), int(takeovers), int(since_write)):
-                return _Answer(number, takeovers, since_write)
+            case ("owner", int(number), int(takeovers), int(recent)):
+                return _Answer(number, takeovers, recent)
             case ("wait", int(wait_ms)):
                 return _Answer(wait_ms=wait_ms)
             case machine.STALE:

@@ -74,7 +74,7 @@ a flat list of inclusive ranges, [first, last, …]. The heads are:
 
 These commands are for `owners`, and need format 9. They reply STALE to anybody but the owner:
 
-- ``(CLAIM, uid, key, name, grace)``: reply ("owner", number, takeovers, takeovers since a write),
+- ``(CLAIM, uid, key, name, grace)``: reply ("owner", number, takeovers, recent takeovers),
   or ("wait", ms) during the grace period. Without a name, only check that the key has no owner.
 - ``(RENEW_OWNER, uid, number)``: reply like a granted CLAIM.
 - ``(RELEASE_OWNER, uid, number)``, ``(EVICT_OWNER, uid)``: leave the queue without an owner.
@@ -621,7 +621,7 @@ def _renewed_owner(queue: QueueState, number: int) -> Owner | None:
 
 
 def _owner_reply(owner: Owner) -> object:
-    return "owner", owner.number, owner.takeovers, owner.takeovers_since_write
+    return "owner", owner.number, owner.takeovers, len(owner.replaced_claims_ms)
 
 
 class ShardMachine:
@@ -1063,7 +1063,7 @@ class ShardMachine:
     ) -> object:
         if (owner := _renewed_owner(queue, number)) is None:
             return STALE
-        owner.takeovers_since_write = 0
+        owner.replaced_claims_ms = ()
         return self._enqueue_checked(queue, origin, packed_sizes, *fields)
 
     # Streams

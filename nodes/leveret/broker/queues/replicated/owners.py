@@ -17,6 +17,9 @@ WHOLE_QUEUE: Final = ""
 """The key of the queue itself."""
 KEYS_MAX: Final = 10_000
 """Beyond this number of keys, a queue forgets the one that was claimed longest ago."""
+RECENT_MS: Final = 600_000
+"""A takeover is recent while the replaced owner's claim is younger than this."""
+RECENT_TAKEOVERS_MAX: Final = 100
 
 
 class Owner(msgspec.Struct, gc=False):
@@ -26,6 +29,8 @@ class Owner(msgspec.Struct, gc=False):
     number: it grows with each new owner.
     contested_ms: when somebody else first made a claim, since the owner's last sign of life.
     takeovers: how many owners in a row were replaced without a release.
+    replaced_claims_ms: the `claimed_ms` of the recent ones among them, since the last write.
+    claimed_ms: when `number` was issued, or None if a consumer without a name has come since.
     claimed_sequence: the queue's next sequence number when `number` was issued.
     """
 
@@ -33,7 +38,8 @@ class Owner(msgspec.Struct, gc=False):
     number: int = 0
     contested_ms: int | None = None
     takeovers: int = 0
-    takeovers_since_write: int = 0
+    replaced_claims_ms: Sequence[int] = ()
+    claimed_ms: int | None = None
     claimed_sequence: int = 0
 
     def claim(self, name: str, grace_ms: int | None, now_ms: int, sequence: int) -> int | None:
@@ -48,6 +54,9 @@ class Owner(msgspec.Struct, gc=False):
             self.evict()
         if not self.name:
             self.name, self.number, self.claimed_sequence = name, self.number + 1, sequence
+            self.claimed_ms = now_ms
+            if claims_ms := self.replaced_claims_ms[-RECENT_TAKEOVERS_MAX:]:
+                self.replaced_claims_ms = tuple(at for at in claims_ms if at > now_ms - RECENT_MS)
         self.contested_ms = None
         return 0
 
@@ -60,14 +69,15 @@ class Owner(msgspec.Struct, gc=False):
 
     def release(self) -> None:
         """End the ownership at the owner's request."""
-        self.name, self.takeovers, self.takeovers_since_write = "", 0, 0
+        self.name, self.takeovers, self.replaced_claims_ms = "", 0, ()
 
     def evict(self) -> None:
         """End the ownership, if there is one, because somebody else takes over."""
         if self.name:
-            self.name = ""
+            assert self.claimed_ms is not None
             self.takeovers += 1
-            self.takeovers_since_write += 1
+            self.replaced_claims_ms = *self.replaced_claims_ms, self.claimed_ms
+        self.name, self.claimed_ms = "", None
 
 
 class Owners(msgspec.Struct):
