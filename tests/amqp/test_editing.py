@@ -8,8 +8,9 @@ import pytest
 from hypothesis import given
 
 from leveret.amqp import AmqpError, Properties
-from leveret.amqp.editing import HeaderEditor
-from leveret.amqp.fields import Value
+from leveret.amqp.editing import HeaderEditor, decode_or_none, split_off_header
+from leveret.amqp.fields import Value, encode_table
+from leveret.amqp.properties import with_table_entry
 from tests.amqp.strategies import properties
 
 
@@ -83,3 +84,25 @@ def test_a_value_that_has_no_wire_form_is_an_error() -> None:
 
     with pytest.raises(ValueError, match="nested deeper"):
         edited["round"] = value
+
+
+@given(properties)
+def test_a_header_is_split_off_with_its_repetitions(given: Properties) -> None:
+    header = given.encode(7)
+    assert split_off_header(header, "x-own") == (None, header)
+    for entry in {"x-own": 1}, {"between": "x-own"}, {"x-own": 2}:
+        header = with_table_entry(header, encode_table(entry)[4:])
+    edited = HeaderEditor(header)
+    edited.discard("x-own")
+
+    value, rest = split_off_header(header, "x-own")
+
+    assert (decode_or_none(value), rest) == (1, edited.encode())
+
+
+@pytest.mark.parametrize("entry", [b"\x09k", b"\x01k?", b"\x01kS\0", b"\x01kS\0\0\0\x01"])
+def test_no_header_is_split_off_a_malformed_table(entry: bytes) -> None:
+    header = with_table_entry(Properties(headers={"x-own": 1}, app_id="a").encode(0), entry)
+
+    with pytest.raises(AmqpError):
+        split_off_header(header, "x-own")

@@ -17,9 +17,10 @@ from leveret.amqp.fields import (
     decode_value,
     encode_value,
     join_table,
+    skip_value,
     split_table,
 )
-from leveret.amqp.properties import HEADER_BYTES_MIN, flags, malformed_header
+from leveret.amqp.properties import HEADER_BYTES_MIN, HEADERS, flags, malformed_header, table_offset
 
 HEADER_BYTES_MAX: Final = 131_072 - 8
 """Maximum size of a content header, which must fit into one frame of the usual `frame_max`.
@@ -35,6 +36,50 @@ _FLAGS: Final = struct.Struct(">H")
 _LENGTH: Final = struct.Struct(">I")
 _FLAG_BY_PROPERTY: Final = {name: 1 << (15 - index) for index, (name, _) in enumerate(PROPERTIES)}
 _FIXED_SIZES: Final = {"octet": 1, "longlong": 8}
+_STRING_TAG: Final = ord("S")
+
+
+def split_off_header(header: bytes, name: str) -> tuple[bytes | None, bytes]:
+    """Return one header's encoded value or None, and the content header payload without it.
+
+    For a single name, this is several times faster than `HeaderEditor`.
+
+    Raises:
+        AmqpError: 502, the table of headers is malformed.
+    """
+    wanted, value, kept = name.encode(), None, []
+    if wanted not in header or not flags(header) & HEADERS:
+        return None, header
+    try:
+        table_at = table_offset(header)
+        at = kept_at = table_at + 4
+        end = at + _LENGTH.unpack_from(header, table_at)[0]
+        while at < end:
+            value_at = at + 1 + header[at]
+            if header[value_at] == _STRING_TAG:  # most are, so save the call
+                after = value_at + 5 + _LENGTH.unpack_from(header, value_at + 1)[0]
+            else:
+                after = skip_value(header, value_at, end)
+            if header[at + 1 : value_at] == wanted:
+                kept.append(header[kept_at:at])
+                value, kept_at = value or header[value_at:after], after
+            at = after
+    except (IndexError, struct.error):
+        raise malformed_header() from None
+    if at > end or end > len(header):
+        raise malformed_header()
+    if value is None:
+        return None, header
+    table = b"".join(kept) + header[kept_at:end]
+    return value, header[:table_at] + _LENGTH.pack(len(table)) + table + header[end:]
+
+
+def decode_or_none(encoded: bytes | None) -> Value:
+    """Decode a header's value. Return None if it is missing or malformed."""
+    try:
+        return None if encoded is None else decode_value(encoded)
+    except AmqpError:
+        return None
 
 
 class HeaderEditor:
@@ -88,13 +133,7 @@ class HeaderEditor:
 
     def get(self, name: str) -> Value:
         """Return a header's value, or None if it is missing or malformed."""
-        encoded = None if self._encoded_headers is None else self._encoded_headers.get(name)
-        if encoded is None:
-            return None
-        try:
-            return decode_value(encoded)
-        except AmqpError:
-            return None
+        return decode_or_none(self._encoded_headers.get(name)) if self._encoded_headers else None
 
     def __setitem__(self, name: str, value: Value) -> None:
         if self._encoded_headers is None:

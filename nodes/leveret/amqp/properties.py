@@ -141,15 +141,21 @@ def _skip_properties(header: bytes, property_flags: int) -> int:
     return at
 
 
+def table_offset(header: bytes) -> int:
+    """Return where a content header payload has its headers table, or would have it."""
+    property_flags = flags(header)
+    at = HEADER_BYTES_MIN
+    for _ in range((property_flags & CONTENT_TYPE > 0) + (property_flags & CONTENT_ENCODING > 0)):
+        at += 1 + header[at]
+    return at
+
+
 def with_table_entry(header: bytes, entry: bytes) -> bytes:
     """Return a content header payload with `entry` appended to its headers table.
 
     entry: an encoded name and value; the table must not have that name yet.
     """
-    property_flags = flags(header)
-    at = HEADER_BYTES_MIN
-    for _ in range((property_flags & CONTENT_TYPE > 0) + (property_flags & CONTENT_ENCODING > 0)):
-        at += 1 + header[at]
+    property_flags, at = flags(header), table_offset(header)
     if not property_flags & HEADERS:
         head = header[: HEADER_BYTES_MIN - 2] + _FLAGS.pack(property_flags | HEADERS)
         return b"".join(
@@ -164,10 +170,7 @@ def with_table_entry(header: bytes, entry: bytes) -> bytes:
 
 def without_last_table_entry(header: bytes, entry_bytes: int, *, keep_table: bool) -> bytes:
     """Undo `with_table_entry`. `keep_table` says whether the header had a table before."""
-    property_flags = flags(header)
-    at = HEADER_BYTES_MIN
-    for _ in range((property_flags & CONTENT_TYPE > 0) + (property_flags & CONTENT_ENCODING > 0)):
-        at += 1 + header[at]
+    property_flags, at = flags(header), table_offset(header)
     (size,) = _LENGTH.unpack_from(header, at)
     end = at + 4 + size
     if not keep_table:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from leveret.amqp import errors
 from leveret.amqp.codec import summarize_records
 from leveret.amqp.delivery import Record
-from leveret.amqp.editing import HeaderEditor
+from leveret.amqp.editing import decode_or_none, split_off_header
 from leveret.amqp.fields import encode_shortstr
 from leveret.amqp.owners import OWNER, Fence, KeyClaim
 from leveret.amqp.properties import (
@@ -99,7 +100,8 @@ def check_properties(
         header, cc_keys = _extract_cc_keys(header)
     owner = None
     if present & HEADERS and _OWNER_NAME in header:
-        header, owner = _extract_owner(header)
+        encoded, header = split_off_header(header, OWNER)
+        owner = None if encoded is None else _decode_owner(encoded)
     has_attributes = expiration is not None or may_have_attributes(header)
     if has_attributes:
         _check_expiration_and_delay(header, expiration)
@@ -121,12 +123,13 @@ def _extract_cc_keys(header: bytes) -> tuple[bytes, tuple[str, ...]]:
         AmqpError: 406 if CC or BCC is not a list.
     """
     try:
-        edited = HeaderEditor(header)
+        cc, _ = split_off_header(header, "CC")
+        bcc, header = split_off_header(header, "BCC")
     except errors.AmqpError:
         return header, NO_CC_KEYS  # a malformed table has no CC or BCC
     keys: list[str] = []
-    for name in ("CC", "BCC"):
-        value = edited.get(name)
+    for name, encoded in ("CC", cc), ("BCC", bcc):
+        value = decode_or_none(encoded)
         if value is None:
             continue
         if not isinstance(value, list):
@@ -134,20 +137,12 @@ def _extract_cc_keys(header: bytes) -> tuple[bytes, tuple[str, ...]]:
                 f'invalid message: {{unacceptable_type_in_header,"{name}",{wire_type(value)}}}'
             )
         keys += [key for key in value if isinstance(key, str)]
-    if "BCC" in edited:
-        edited.discard("BCC")
-        header = edited.encode()
     return header, tuple(keys)
 
 
-def _extract_owner(header: bytes) -> tuple[bytes, Fence | KeyClaim | None]:
-    """Remove the owner from a content header, and return both. Raise 406 if it is invalid."""
-    edited = HeaderEditor(header)
-    if OWNER not in edited:
-        return header, None
-    owner = parse_owner(edited.get(OWNER))
-    edited.discard(OWNER)
-    return edited.encode(), owner
+@lru_cache(maxsize=256)
+def _decode_owner(encoded: bytes) -> Fence | KeyClaim:
+    return parse_owner(decode_or_none(encoded))
 
 
 def _check_expiration_and_delay(header: bytes, expiration: str | None) -> None:

@@ -302,12 +302,15 @@ class EnqueueBatcher:
             return
         if batch.is_always_traced or self._uid not in context.recorder.untraced_queues:
             context.recorder.on_published(self._uid, [batch])
-        limit = features.publish_limit or _UNLESS_BLOCKED
+        limit, attributes = features.publish_limit or _UNLESS_BLOCKED, None
+        if batch.has_attributes or features.needs_message_attributes or features.publish_limit:
+            margin_ms = context.clock_corrections.margin_ms
+            attributes = read_attributes(batch.records, features, margin_ms)
         command = machine.enqueue_as_owner(
             self._uid,
             batch.records,
             publisher_ranges([batch]),
-            read_attributes(batch.records, features, context.clock_corrections.margin_ms),
+            attributes,
             limit,
             number=fence.number,
             is_bound=bool(features.bound),

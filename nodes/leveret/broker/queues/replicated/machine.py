@@ -368,7 +368,7 @@ def enqueue_as_owner(
     uid: int,
     records: Sequence[bytes],
     publisher_ranges: Iterable[PublisherRange],
-    attributes: MessageAttributes,
+    attributes: MessageAttributes | None,
     limit: LengthLimit | None,
     *,
     number: int,
@@ -378,7 +378,7 @@ def enqueue_as_owner(
 
     is_bound: all stored messages count toward the limit, as in `enqueue_bounded`.
     """
-    fields = *_pack_publisher_ranges(publisher_ranges), attributes.to_wire(), limit
+    fields = *_pack_publisher_ranges(publisher_ranges), attributes and attributes.to_wire(), limit
     return _encode_enqueue(ENQUEUE_AS_OWNER, uid, records, number, *fields, None, 0, is_bound)
 
 

@@ -15,7 +15,7 @@ from functools import lru_cache
 from typing import Final, TypeVar
 
 from leveret.amqp.delivery import Record, record_offsets
-from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
+from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor, decode_or_none, split_off_header
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import encode_table
 from leveret.amqp.properties import EXPIRATION, HEADERS, PRIORITY, Properties, flags
@@ -248,7 +248,7 @@ def read_delay(header: bytes) -> int | None:
     if not flags(header) & HEADERS or DELAY_HEADER_ENCODED not in header:
         return None
     try:
-        value = HeaderEditor(header).get(DELAY_HEADER)
+        value = decode_or_none(split_off_header(header, DELAY_HEADER)[0])
     except AmqpError:
         return None  # a malformed table has no delay
     return parse_delay(value)
