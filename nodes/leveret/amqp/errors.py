@@ -81,6 +81,12 @@ class AmqpError(ProtocolError):
             or self.reply_text.endswith(IN_EXCLUSIVE_USE)
         )
 
+    @property
+    def queue_in_use(self) -> str:
+        """The queue that this error reports to be in exclusive use, or ""."""
+        text = self.reply_text if self.reply_text.endswith(IN_EXCLUSIVE_USE) else ""
+        return text.partition("queue '")[2].rpartition("' in vhost '")[0]
+
     def caused_by(self, class_id: int, method_id: int) -> AmqpError:
         """Return a copy of this error with the IDs of the method that caused it."""
         return AmqpError(self.reply_code, self.reply_text, class_id, method_id)

@@ -280,3 +280,29 @@ async def test_a_step_that_only_retries_shows_in_the_balance_and_as_a_problem(ap
     assert len(done) - 3 <= removed["retried"] <= len(done)
     assert '"order"' in problems
     assert "ConnectionError" in problems
+
+
+async def test_rare_takeovers_neither_pause_a_run_nor_fill_the_log(app, done, monkeypatch, caplog):
+    async def step():
+        done.append("step")
+        if len(done) < 6:
+            await trio.sleep_forever()
+
+    @app.workflow
+    async def main(flow):
+        await flow.call(step)
+
+    monkeypatch.setattr("leveret.broker.queues.replicated.owners.RECENT_MS", 5_000)
+    monkeypatch.setattr("leveret.tasks.workflows.activation.WORKER_CRASHES_MAX", 3)
+    caplog.set_level("DEBUG", "leveret.broker")
+    async with workers(app) as (start_worker, _):
+        run = await main.send()
+        for _ in range(6):
+            worker = await start_worker()
+            await trio.sleep(10)
+            worker.kill()
+        assert 6 == len(done)
+        await run
+
+    refusals = [one for one in caplog.records if "exclusive use" in getattr(one, "error", "")]
+    assert {"DEBUG"} == {one.levelname for one in refusals}

@@ -46,6 +46,7 @@ from leveret.broker.publishing.publisher_sequence import PublisherSequence
 from leveret.broker.queues.leader.consumer import WINDOW_BYTES, WINDOW_MESSAGES
 from leveret.broker.queues.messages import ConsumerCancelled, ConsumerFailed, Deliver, LeaderChanged
 from leveret.broker.queues.protocol import DeliveriesWritten
+from leveret.task_protocol.histories.records import is_history_queue
 
 from .codec import Codec
 from .context import ConnectionContext
@@ -537,9 +538,12 @@ class ConnectionActor(Actor[object], Generic[C]):
             self.on_connection_error(error)
 
     def _log_failure(self, error: Exception, channel: int) -> None:
-        is_answer = isinstance(error, errors.AmqpError) and error.is_answer
+        level = logging.WARNING
+        if isinstance(error, errors.AmqpError) and error.is_answer:
+            # Workers ask for a locked run again and again.
+            level = logging.DEBUG if is_history_queue(error.queue_in_use) else logging.INFO
         log.log(
-            logging.INFO if is_answer else logging.WARNING,
+            level,
             "closed a client's channel because of an error"
             if channel
             else "closed a client's connection because of an error",
