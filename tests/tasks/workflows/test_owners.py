@@ -172,6 +172,8 @@ async def test_a_late_message_of_a_former_owner_has_no_effect(app, done, kind):
         go_on.set()
         await trio.sleep(10)
         assert "RUNNING" == (await api.get(f"/api/workflow-runs/%2F/{main.name}/order"))["state"]
+        queues = [one["name"] for one in await api.get("/api/queues")]
+        assert [f"workflow.{main.name}/order"] == [name for name in queues if "/" in name]
         await run.signal_async("end", "well")
         assert "well" == await run
 

@@ -32,7 +32,7 @@ from leveret.client.errors import (
 from .consumer import ChannelConsumers, ConsumerCore
 from .message import BaseMessage
 from .outcome import Outcome
-from .owners import Claim, Ownership, needs_check
+from .owners import Claim, Ownership, needs_check, owner_arguments, to_wire
 from .pending_calls import MethodCall, PendingCalls, ReplyTypes
 from .requests import PendingRequests
 from .settlements import Settlements
@@ -375,6 +375,9 @@ class ChannelCore:
                 pending.name_owner()
         if declare is not None:
             assert isinstance(pending, DeclaringPublish)
+            if pending.names_owner and isinstance(owner, Ownership):
+                # Otherwise a refused message would leave an empty queue.
+                declare = {**declare, **owner_arguments(to_wire(owner), None)}
             pending.declaration = spec.QueueDeclare(
                 queue=routing_key,
                 durable=True,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from copy import copy
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, ClassVar, Final, Protocol
@@ -271,6 +272,11 @@ class Amqp091Channel(Channel):
             return await self._claim_or_release(method)
         if method.queue.startswith(REPLY_QUEUE):
             return await direct_reply_to.declare(self, method)
+        if method.nowait and OWNER in method.arguments:
+            method = copy(method)
+            method.arguments = dict(method.arguments)
+            if await owners.is_former_owner(self, parse_owner(method.arguments.pop(OWNER))):
+                return None
         for _ in range(DECLARE_ATTEMPTS_MAX):
             queue, counts = await queue_declare.declare_and_count(self, method)
             if counts is not None:

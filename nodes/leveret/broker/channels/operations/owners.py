@@ -175,6 +175,30 @@ async def release_queue(channel: ChannelState, fence: Fence) -> None:
         _submit_unawaited(channel, queue, machine.release_owner(queue.uid, fence.number))
 
 
+async def is_former_owner(channel: ChannelState, owner: Fence | KeyClaim) -> bool:
+    """Return whether an ownership of a queue has certainly ended.
+
+    The log is asked only if this node's replica raises a doubt, so an owner waits for no sync.
+    """
+    if not isinstance(owner, Fence) or not channel.services.supports_format(Format.OWNERS):
+        return False
+    await check_permission(channel, "queue", owner.queue, "read")
+    state = channel.services.queue_state(owner.queue_id)
+    if state and state.owners and state.owners.of_queue.has_number(owner.number):
+        return False
+    await sync_catalog(channel)
+    queue = lookup_queue(channel, owner.queue)
+    if queue is None or queue.uid != owner.queue_id:
+        return True
+    try:
+        request = _Request(channel, queue, machine.renew_owner(queue.uid, owner.number))
+        return not (await request.answer()).number
+    except QueueGone:
+        return True
+    except errors.AmqpError:  # The log has no leader.
+        return False
+
+
 async def claim_key(channel: ChannelState, claim: KeyClaim, grace_ms: int | None) -> int:
     """Return 0 if the claim is granted, or else after how many milliseconds it may be.
 

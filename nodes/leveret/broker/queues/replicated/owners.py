@@ -60,9 +60,13 @@ class Owner(msgspec.Struct, gc=False):
         self.contested_ms = None
         return 0
 
+    def has_number(self, number: int) -> bool:
+        """Return whether `number` is current."""
+        return self.name != "" and number == self.number
+
     def renew(self, number: int) -> bool:
         """Return whether `number` is current. If so, end any contest."""
-        if not self.name or number != self.number:
+        if not self.has_number(number):
             return False
         self.contested_ms = None
         return True
