@@ -23,7 +23,7 @@ from .core import confirmed_acks, stream_keys
 from .core.channel import ChannelCore
 from .core.consumer import DEFAULT_PREFETCH, consume_arguments
 from .core.content import header_template
-from .core.owners import Claim, Ownership, owner_arguments, owner_request
+from .core.owners import Claim, Ownership, is_nameless, owner_arguments, owner_request
 from .core.requests import REPLY_QUEUE, reply_destination
 from .core.window import PendingPublish
 from .declarations import ChannelDeclarations
@@ -169,7 +169,7 @@ class Channel(ChannelDeclarations):
             312
         """
         if owner is not None:
-            self._check_owners(needs_confirms=True)
+            self._check_owners(owner)
         if type(body) is not bytes or headers:
             body, properties = encode_payload(body, properties, headers)
         if tracing.tracer is not None:
@@ -275,7 +275,7 @@ class Channel(ChannelDeclarations):
                 "connection.channel(confirms=True)"
             )
         if owner is not None:
-            self._check_owners()
+            self._check_owners(owner)
         if self._connection._core.blocked is not None:
             await self._connection._wait_unblocked()
         sent = [
@@ -537,10 +537,10 @@ class Channel(ChannelDeclarations):
         if self._core.error is None:
             self._core.call(owner_request(ownership), spec.QueueDeclareOk)
 
-    def _check_owners(self, *, needs_confirms: bool = False) -> None:
-        if needs_confirms and not self._confirms:
+    def _check_owners(self, publisher: Ownership | Claim | None = None) -> None:
+        if publisher and not self._confirms:
             raise Misuse("owner= needs a channel with confirms, which report a refusal")
-        if not self._connection.supports_owners:
+        if not self._connection.supports_owners and not (publisher and is_nameless(publisher)):
             raise Misuse(
                 "this broker has no owners: it is RabbitMQ, or not all nodes are upgraded. Check "
                 "connection.supports_owners first"

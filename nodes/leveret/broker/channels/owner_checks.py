@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from leveret.amqp import errors
 from leveret.amqp.owners import OWNER, Fence, KeyClaim
 from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated.owners import WHOLE_QUEUE
 from leveret.transport import Format
 
 if TYPE_CHECKING:
@@ -36,6 +37,8 @@ def parse_owner(value: object) -> Fence | KeyClaim:
     match value:
         case [str(queue), int(queue_id), int(number)] if is_valid_name(queue):
             return Fence(queue, int(queue_id), int(number))
+        case [str(queue), "", ""] if is_valid_name(queue):
+            return KeyClaim(queue, WHOLE_QUEUE, "")
         case [str(queue), str(key), str(name)] if all(
             map(is_valid_name, (queue, key, name or key))
         ):

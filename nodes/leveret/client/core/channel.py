@@ -372,7 +372,7 @@ class ChannelCore:
         if owner is not None:
             pending.owner = owner
             if needs_check(owner, routing_key):
-                pending.name_owner()
+                pending.name_owner(self._wire)
         if declare is not None:
             assert isinstance(pending, DeclaringPublish)
             if pending.names_owner and isinstance(owner, Ownership):

@@ -42,6 +42,7 @@ class Claim(NamedTuple):
     """Says that `name` does the piece of a queue's work that `key` identifies.
 
     - `name`: with "", the claim is granted while nobody else has made one, and isn't recorded.
+      A broker without owners accepts all publishes with such a claim.
     - `delivery`: the message with that work. Until it is stale, publishes aren't checked, and so
       take no extra time.
 
@@ -60,6 +61,11 @@ class Claim(NamedTuple):
 def to_wire(owner: Ownership | Claim) -> list[Value]:
     """Return the array that names an owner."""
     return [owner[0], owner[1], owner[2]]
+
+
+def is_nameless(owner: Ownership | Claim) -> bool:
+    """Return whether `owner` only asks that nobody else has made a claim."""
+    return isinstance(owner, Claim) and not owner.name
 
 
 def needs_check(owner: Ownership | Claim, routing_key: str) -> bool:

@@ -30,7 +30,7 @@ from leveret.client.errors import (
 )
 
 from .outcome import Outcome
-from .owners import Claim, Ownership, to_wire
+from .owners import Claim, Ownership, is_nameless, to_wire
 from .wire import Wire
 
 _pack_header_frame_start: Final = Struct(">BHI").pack
@@ -86,9 +86,11 @@ class PendingPublish(Outcome[None]):
         self.owner: Ownership | Claim | None = None
         self.names_owner = False
 
-    def name_owner(self) -> None:
+    def name_owner(self, wire: Wire) -> None:
         """Have the broker check the message's owner, if it has one."""
-        if self.owner is not None and not self.names_owner:
+        if self.owner is None or self.names_owner:
+            return
+        if wire.capabilities.owners or not is_nameless(self.owner):
             entry = encode_table({OWNER: to_wire(self.owner)})[4:]
             self.header, self.names_owner = with_table_entry(self.header, entry), True
 
@@ -245,7 +247,7 @@ class ConfirmWindow:
         for publish in self._unconfirmed:
             if isinstance(publish, DeclaringPublish):
                 self._wire.write(self._channel_number, publish.declaration)
-            publish.name_owner()
+            publish.name_owner(self._wire)
             self.write(publish)
 
     def first_declaring_publish(self) -> list[DeclaringPublish]:

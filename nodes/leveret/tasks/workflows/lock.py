@@ -14,6 +14,7 @@ from typing import Final
 from leveret.amqp import Method, Properties
 from leveret.client import (
     Channel,
+    Claim,
     ClientError,
     Connection,
     ConnectionLost,
@@ -92,6 +93,13 @@ class RunLock:
         except ClientError:
             self._has_consumer_ended = True
             raise
+
+    @property
+    def owner(self) -> Ownership | Claim | None:
+        """The `owner` for records. A lock from before format 9 yields to any later owner."""
+        if self.ownership is None and self.first_delivery is not None:
+            return Claim(self._run, "", "", self.first_delivery)
+        return self.ownership
 
     @property
     def is_held(self) -> bool:

@@ -110,7 +110,7 @@ class RunWriter:
         """Append records to the history, with one sync."""
         errors = await self._transport.channel.publish_all(
             [("", self.run, self._properties(one), one.body, True) for one in written],
-            owner=self.lock.ownership,
+            owner=self.lock.owner,
         )
         for error in filter(None, errors):
             raise error

@@ -1031,7 +1031,7 @@ class ShardMachine:
         self, queue: QueueState, origin: _Origin, key: str, name: str, grace_ms: int | None
     ) -> object:
         if not name:
-            return STALE if queue.owners and key in queue.owners.of_keys else _owner_reply(Owner())
+            return STALE if queue.owners and queue.owners.is_claimed(key) else _owner_reply(Owner())
         queue.owners = queue.owners or Owners()
         owner = queue.owners.get_or_create(key)
         if (wait_ms := owner.claim(name, grace_ms, origin[2], queue.next_sequence)) is None:

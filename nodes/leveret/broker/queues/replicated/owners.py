@@ -90,6 +90,10 @@ class Owners(msgspec.Struct):
     of_queue: Owner = msgspec.field(default_factory=Owner)
     of_keys: dict[str, Owner] = {}
 
+    def is_claimed(self, key: str) -> bool:
+        """Return whether somebody has taken the work from a client that has no name."""
+        return self.of_queue.claimed_ms is not None if key == WHOLE_QUEUE else key in self.of_keys
+
     def get_or_create(self, key: str) -> Owner:
         """Return the entry for a key that is being claimed."""
         if key == WHOLE_QUEUE:
