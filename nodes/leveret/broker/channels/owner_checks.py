@@ -49,6 +49,11 @@ def parse_owner(value: object) -> Fence | KeyClaim:
     )
 
 
+def needs_log(batch: PublishBatch) -> bool:
+    """Return whether to ask the log first. The owner's own queue checks a batch as it stores it."""
+    return batch.claim is not None and (batch.fence is None or bool(batch.cc_keys))
+
+
 class OwnerChecks:
     """One channel's batches that wait for a check, and those that must not overtake them."""
 
@@ -60,8 +65,7 @@ class OwnerChecks:
 
     def add(self, batch: PublishBatch, route: Callable[[], None]) -> None:
         """Call `route` after all earlier batches, unless the batch is from a former owner."""
-        # The state machine itself checks a message that goes only to the owner's queue.
-        if batch.claim is None or (batch.fence is not None and not batch.cc_keys):
+        if batch.claim is None or not needs_log(batch):
             self._finish(batch, route)
         else:
             self.waiting[batch] = None

@@ -19,7 +19,7 @@ from leveret.broker.queues.dead_letters import adopt_death_history
 from leveret.broker.tracing.fingerprints import TASK_OUTCOMES_ROUTING_KEY
 
 from .notifications import firehose_origin
-from .owner_checks import OwnerChecks
+from .owner_checks import OwnerChecks, needs_log
 from .property_checks import (
     CHECKED_MARKERS,
     CHECKED_PROPERTIES,
@@ -233,8 +233,9 @@ class PublishHandler:
                 stored = record if header is sent_header else message.with_other(header)
                 if owner is not None:
                     self._authorize_owner(owner)
-                if cc_keys or owner:
+                if cc_keys:
                     check_cc_keys(cc_keys)
+                if cc_keys or owner:
                     earlier, checked = checked, []
                     if earlier:
                         add(earlier, has_attributes=some_have_attributes)
@@ -368,7 +369,7 @@ class PublishHandler:
             counters.publishers += 1
         if self.confirms is not None:
             counters.published_to_confirm += count
-        if (checks := self._owner_checks) is not None and (batch.claim or checks.waiting):
+        if (checks := self._owner_checks) is not None and (checks.waiting or needs_log(batch)):
             checks.add(batch, partial(self._route, batch, actor))
         else:
             self._route(batch, actor)

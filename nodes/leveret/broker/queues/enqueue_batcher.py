@@ -302,8 +302,10 @@ class EnqueueBatcher:
             return
         if batch.is_always_traced or self._uid not in context.recorder.untraced_queues:
             context.recorder.on_published(self._uid, [batch])
-        limit, attributes = features.publish_limit or _UNLESS_BLOCKED, None
-        if batch.has_attributes or features.needs_message_attributes or features.publish_limit:
+        limit, attributes = features.publish_limit, None
+        if limit is None and features.drops_head and self._may_be_blocked():
+            limit = _UNLESS_BLOCKED
+        if batch.has_attributes or features.needs_message_attributes or limit:
             margin_ms = context.clock_corrections.margin_ms
             attributes = read_attributes(batch.records, features, margin_ms)
         command = machine.enqueue_as_owner(
@@ -315,7 +317,8 @@ class EnqueueBatcher:
             number=fence.number,
             is_bound=bool(features.bound),
         )
-        self._log.submit(command, partial(self._on_stored, [batch], limit=limit))
+        # With a limit, a lost reply counts as a refusal.
+        self._log.submit(command, partial(self._on_stored, [batch], limit=limit or _UNLESS_BLOCKED))
 
     def _transient_durability(
         self, batches: list[PublishBatch], records: list[bytes]

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final, Literal, cast
 
 from leveret.amqp.subpriorities import SUBPRIORITIES_ARGUMENT
-from leveret.amqp.system_queues import SystemKind
+from leveret.amqp.system_queues import SYSTEM_ARGUMENT, SystemKind
 from leveret.broker.arguments import is_valid_rate
 from leveret.broker.policies.merge import (
     EMPTY_DEFINITION,
@@ -176,7 +176,7 @@ _LOSSY_SETTINGS: Final = frozenset(
     {"delivery-limit", "expires", "max-age", "max-length", "max-length-bytes", "overflow"}
     | {"dead-letter-exchange", "message-ttl", "stream-compact", "stream-delete-retention"}
 )
-_CLASSIC: Final = {"x-queue-type": "classic"}
+_PLAIN_ARGUMENTS: Final = frozenset({"x-queue-type", SYSTEM_ARGUMENT})
 
 
 def resolve_features(
@@ -198,7 +198,8 @@ def resolve_features(
     """
     ignores_deadlines = system_kind in KINDS_WITHOUT_EXPIRY
     syncs_transient = durability is not None or system_kind is not None
-    if not definition and (not arguments or arguments == _CLASSIC):
+    is_classic = arguments.get("x-queue-type", "classic") == "classic"
+    if is_classic and not definition and _PLAIN_ARGUMENTS.issuperset(arguments):
         return QueueFeatures(
             vhost,
             name,

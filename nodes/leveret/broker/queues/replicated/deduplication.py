@@ -58,6 +58,11 @@ class StoredSequenceRanges:
         if bounds and first == bounds[-1]:
             bounds[-1] = stop
             return [(first, stop)]
+        if first < stop and (not bounds or first > bounds[-1]):
+            bounds.extend((first, stop))
+            if len(bounds) > 2 * RANGES_PER_PUBLISHER_MAX:
+                del bounds[1:3]
+            return [(first, stop)]
         # A bound at an even index starts a range, so a number just before it is in no range.
         begin, end = bisect_left(bounds, first), bisect_right(bounds, stop)
         begins_new, ends_new = begin % 2 == 0, end % 2 == 0
