@@ -132,6 +132,11 @@ class Amqp091Channel(Channel):
                             queue=OUTCOME_QUEUE, message_count=answer, consumer_count=0
                         )
                     )
+            case spec.QueueDeclare() if method.queue == OWNER_QUEUE and self._try_release(method):
+                if not method.nowait:
+                    self._reply(
+                        spec.QueueDeclareOk(queue=OWNER_QUEUE, message_count=0, consumer_count=0)
+                    )
             case spec.BasicQos():
                 if method.prefetch_size:
                     raise errors.not_implemented(f"prefetch_size!=0 ({method.prefetch_size})")
@@ -188,6 +193,19 @@ class Amqp091Channel(Channel):
                 self._start_operation(self._execute_operation(method))
             case _:
                 raise errors.not_implemented(method.NAME)
+
+    def _try_release(self, method: spec.QueueDeclare) -> bool:
+        """Release a queue if that needs no wait. Then the close that follows needs no task."""
+        owner = parse_owner(method.arguments.get(OWNER))
+        if isinstance(owner, KeyClaim) or self.publish_handler.in_flight:
+            return False
+        try:
+            self.connection.permissions.check_resource("queue", owner.queue, "read")
+        except PermissionPending:
+            return False
+        self.ack_handler.flush_acks()
+        owners.submit_release(self, owner)
+        return True
 
     def _is_finished_look_up(self, cancel: spec.BasicCancel) -> bool:
         """Return whether a consumer that reads by key can be cancelled without asking its stream.

@@ -170,6 +170,11 @@ async def release_queue(channel: ChannelState, fence: Fence) -> None:
     """End an ownership, unless it has ended. If this is lost, the next owner has to wait."""
     await check_permission(channel, "queue", fence.queue, "read")
     await channel.publish_handler.wait_stored(REQUEST_TIMEOUT_S)
+    submit_release(channel, fence)
+
+
+def submit_release(channel: ChannelState, fence: Fence) -> None:
+    """Like `release_queue`, if the permission is checked and the channel's publishes are stored."""
     queue = lookup_queue(channel, fence.queue)
     if queue and queue.uid == fence.queue_id and channel.services.supports_format(Format.OWNERS):
         _submit_unawaited(channel, queue, machine.release_owner(queue.uid, fence.number))
