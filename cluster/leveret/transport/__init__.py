@@ -11,7 +11,9 @@ from .identity import Address, Identity, NodeId
 from .join_client import JoinResult, JoinUnreachable, join_cluster
 from .join_frames import JoinAdmission, JoinRequest
 from .leases import LapseCounter
+from .messages import PeerMessage, typed_handler
 from .peers import Peers
+from .requests import Requests, RequestType, Unreachable
 from .security import (
     CertificateAuthority,
     ClusterCredentials,
@@ -38,15 +40,20 @@ __all__ = [
     "LapseCounter",
     "NodeId",
     "OutdatedFolder",
+    "PeerMessage",
     "Peers",
+    "RequestType",
+    "Requests",
     "SocketFactory",
     "TlsFiles",
     "TransportConfig",
     "TransportError",
+    "Unreachable",
     "attach_if_large",
     "create_cluster_credentials",
     "join_cluster",
     "new_token",
     "receive",
     "send_now",
+    "typed_handler",
 ]

@@ -81,6 +81,7 @@ class Format:
     CLOCK_STEPS: Final = 9
     OWNERS: Final = 9
     SUBPRIORITIES: Final = 9
+    ANSWERED_REQUESTS: Final = 9  # a node that can't serve a request says so
     LINK_HEALTH: Final = 9
     COUNT_SUBMITTED: Final = 9
     PROVISIONAL_DEADLINES: Final = 9

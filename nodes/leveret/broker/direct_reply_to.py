@@ -17,12 +17,12 @@ import logging
 import re
 from base64 import urlsafe_b64encode
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from leveret.actors import Ref, tell
-from leveret.transport import NodeId, Peers
+from leveret.transport import NodeId, Peers, Requests, RequestType
 
 from .publishing.batch import MESSAGE_OVERHEAD_BYTES, BatchReturned, ConnectionMessage, PublishBatch
 
@@ -40,6 +40,19 @@ WAITING_BYTES_MAX: Final = 16 << 20
 """The maximum size of the replies waiting for one requester. Further replies are dropped."""
 
 _REPLY_KEY_PATTERN: Final = re.compile(r"([0-9]{1,5})\.([0-9]+\.[A-Za-z0-9_-]+)")
+
+
+class DeliverReplies(NamedTuple):
+    """Brings replies to the requester's node, which answers whether it has delivered them."""
+
+    vhost: str
+    key: str
+    records: Sequence[bytes]
+
+
+DELIVER_REPLIES: Final = RequestType[DeliverReplies, bool](
+    PEER_CHANNEL, ("bring", DeliverReplies), ("brought", bool)
+)
 
 
 class ReplyConsumer:
@@ -75,14 +88,9 @@ class ReplyRouter:
 
     def __init__(self, *, node: int, links: Peers) -> None:
         self._node = node
-        self._links = links
         self._consumers: dict[tuple[str, str], ReplyConsumer] = {}
         self._last_consumer_number = 0
-        self._pending_requests: dict[int, tuple[int, Callable[[bool], None]]] = {}
-        """The target node and the result callback of each unanswered request, by request number."""
-        self._last_request_number = 0
-        links.on_message(PEER_CHANNEL, self._on_peer_message)
-        links.on_down(self._on_link_down)
+        self._requests = Requests(links, DELIVER_REPLIES, self._serve)
 
     def add_consumer(
         self,
@@ -145,14 +153,11 @@ class ReplyRouter:
         if node == self._node:
             on_result(self._deliver(vhost, key, records))
             return
-        self._last_request_number += 1
-        request_number = self._last_request_number
-        self._pending_requests[request_number] = (node, on_result)
-        if not self._links.send(
-            NodeId(node), PEER_CHANNEL, ("bring", request_number, vhost, key, records)
-        ):
-            del self._pending_requests[request_number]
-            on_result(False)
+        request = DeliverReplies(vhost, key, records)
+        self._requests.send(NodeId(node), request, lambda result: on_result(result is True))
+
+    def _serve(self, _: NodeId, request: DeliverReplies, reply: Callable[[bool], None]) -> None:
+        reply(self._deliver(*request))
 
     def _deliver(self, vhost: str, key: str, records: Sequence[bytes]) -> bool:
         """Deliver replies to a local requester. Return False if it is missing or overloaded."""
@@ -171,21 +176,3 @@ class ReplyRouter:
         size_bytes = sum(map(len, records)) + MESSAGE_OVERHEAD_BYTES * len(records)
         consumer.waiting_bytes += size_bytes
         return tell(consumer.connection, ReplyDelivery(consumer, records, size_bytes))
-
-    def _on_peer_message(self, node: NodeId, payload: object) -> None:
-        match payload:
-            case ("bring", int(request_number), str(vhost), str(key), tuple(records)):
-                is_found = self._deliver(vhost, key, records)
-                self._links.send(node, PEER_CHANNEL, ("brought", request_number, is_found))
-            case ("brought", int(request_number), bool(is_found)):
-                _, on_result = self._pending_requests.pop(request_number, (0, None))
-                if on_result is not None:
-                    on_result(is_found)
-            case _:
-                pass
-
-    def _on_link_down(self, node: int) -> None:
-        for request_number in [
-            n for n, (asked, _) in self._pending_requests.items() if asked == node
-        ]:
-            self._pending_requests.pop(request_number)[1](False)

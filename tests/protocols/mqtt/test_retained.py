@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 import trio
 
 from leveret.catalog.commands import UpdateVirtualHost
 from leveret.catalog.model import RETAINED_STREAM
-from leveret.protocols.mqtt import connection, retained_index, session
+from leveret.protocols.mqtt import connection, key_index, retained_index, session
 from leveret.protocols.mqtt.fields import Properties, Property
 from leveret.protocols.mqtt.packets import (
     PubAck,
@@ -115,6 +116,44 @@ async def test_messages_move_to_the_stream_after_an_upgrade(stores: list[Retaine
 
         assert {RETAINED_STREAM: 2} == stored(stores[-1])
         assert [("a", b"old"), ("b", b"new")] == await found(nodes, 3)
+
+
+async def test_a_slow_leader_examines_one_key_for_each_wildcard_search(stores, monkeypatch):
+    read_page = retained_index.RetainedIndex.read_page
+
+    async def read_slowly(*arguments):
+        await trio.sleep(2)
+        return await read_page(*arguments)
+
+    async def find(store: RetainedStore) -> None:
+        assert 1 == len(await store.find_messages("/", "sites.+.alarm"))
+
+    monkeypatch.setattr(retained_index.RetainedIndex, "read_page", read_slowly)
+    async with cluster(2, settings=SETTINGS) as nodes:
+        client, _ = await join(nodes, 1, "c")
+        for topic in ["sites/7/alarm", *(f"sites/{site}/state" for site in range(10))]:
+            await retain(client, topic, b"x")
+
+        with patch.object(key_index, "matches", wraps=key_index.matches) as examined:
+            async with trio.open_nursery() as nursery:
+                for store in stores[-2:] * 400:
+                    nursery.start_soon(find, store)
+            await trio.sleep(2)
+
+        assert 800 == examined.call_count
+
+
+async def test_a_search_survives_the_loss_of_the_leader(stores: list[RetainedStore]) -> None:
+    async with cluster(3, settings=SETTINGS) as nodes:
+        client, _ = await join(nodes, 1, "c")
+        await retain(client, "a", b"x")
+        await trio.sleep(1)
+        leader = stores[-1]._services.logs.shards[stores[-1]._stream("/").shard].leader
+        other = next(one for one in reversed(stores) if one._services.node != leader)
+
+        await nodes.kill(leader)
+
+        assert 1 == len(await other.find_messages("/", "+"))
 
 
 async def test_an_old_value_never_follows_the_new_one(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from leveret.protocols.mqtt.key_index import KeyIndex
 from leveret.protocols.mqtt.reasons import MqttError, ReasonCode
 from leveret.protocols.mqtt.topics import (
-    SortedKeys,
     TopicFilter,
     matches,
     parse_filter,
@@ -40,7 +40,7 @@ from leveret.protocols.mqtt.topics import (
 def test_a_filter_takes_the_topics_that_the_standard_says(
     pattern: str, topic: str, expected: bool
 ) -> None:
-    keys = SortedKeys()
+    keys = KeyIndex()
     for one in (topic, "other", "sport/tennis/player2"):
         keys.add(topic_to_routing_key(one))
 
@@ -63,7 +63,7 @@ def test_a_search_finds_the_topics_that_a_filter_takes(
     topics: list[str], pattern: str, has_rest: bool
 ) -> None:
     pattern += ".#" if has_rest else ""
-    keys = SortedKeys()
+    keys = KeyIndex()
     for topic in [*topics, "gone/a", "a/gone"]:
         keys.add(topic_to_routing_key(topic))
     for topic in ("gone/a", "a/gone", "never/there"):
@@ -79,7 +79,7 @@ def test_a_search_finds_the_topics_that_a_filter_takes(
 @pytest.mark.parametrize(
     "topic_filter", ["", "a/#/b", "a#", "a/b+", "++", "#/", "$share/g", "$share//a", "$share/+/a"]
 )
-def test_what_is_no_filter_is_refused(topic_filter: str) -> None:
+def test_an_invalid_filter_is_refused(topic_filter: str) -> None:
     with pytest.raises(MqttError) as refused:
         parse_filter(topic_filter)
 
@@ -92,7 +92,7 @@ def test_a_shared_subscription_names_its_group() -> None:
 
 
 @pytest.mark.parametrize("topic", ["", "a/+", "#", "é" * 128])
-def test_what_nobody_can_publish_to_is_refused(topic: str) -> None:
+def test_an_invalid_topic_is_refused(topic: str) -> None:
     with pytest.raises(MqttError) as refused:
         topic_to_routing_key(topic)
 
@@ -106,7 +106,7 @@ def test_a_topic_comes_back_from_its_routing_key(topic: str) -> None:
 
 @pytest.mark.parametrize("pattern", ["device.500.#", "+.500.+", "device.500.state", "+", "other.#"])
 def test_a_search_skips_the_keys_that_cannot_match(pattern: str) -> None:
-    keys = SortedKeys()
+    keys = KeyIndex()
     for number in range(1000):
         keys.add(f"device.{number}.state")
 

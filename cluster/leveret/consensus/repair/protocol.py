@@ -8,15 +8,13 @@ that their logs are equal up to there.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
-from itertools import count
 from typing import Annotated, Final, NamedTuple, Protocol
 
 import trio
-from msgspec import Meta, ValidationError, convert
+from msgspec import Meta
 
 from leveret.consensus.entries import is_valid_entry
 from leveret.consensus.membership import Configuration
@@ -29,9 +27,8 @@ from leveret.consensus.messages import (
 from leveret.consensus.snapshots.transfer import CHUNK_BYTES_MAX
 from leveret.storage import DamagedEntry, GroupLog
 from leveret.storage.sparse import is_sparse
-from leveret.transport import Format, NodeId, Peers
-
-log = logging.getLogger(__name__)
+from leveret.transport import Format, NodeId, Peers, Requests, RequestType, Unreachable
+from leveret.transport.messages import warn_malformed
 
 CHANNEL: Final = "repair"
 RESPONSE_TIMEOUT_S: Final = 5.0
@@ -76,6 +73,16 @@ class RepairResponse(NamedTuple):
     entries: tuple[tuple[NonNegativeInt, NonNegativeInt, bytes], ...] = ()
     damaged_indexes: tuple[NonNegativeInt, ...] = ()
     snapshot_chunk: SnapshotChunk | None = None
+
+
+class _Query(NamedTuple):
+    request: RepairRequest
+
+
+REPAIR: Final = RequestType[_Query, RepairResponse | None](
+    CHANNEL, ("request", _Query), ("response", RepairResponse | None)
+)
+"""The response is None if the link is congested."""
 
 
 class RepairSource(Protocol):
@@ -159,12 +166,8 @@ class RepairRpc:
     def __init__(self, peers: Peers | None, replicas: Mapping[int, RepairSource]) -> None:
         self._peers = peers
         self._replicas = replicas
-        self._request_ids = count(1)
-        self._pending_requests: dict[
-            int, trio.MemorySendChannel[tuple[NodeId, RepairResponse | None]]
-        ] = {}
         if peers is not None:
-            peers.on_message(CHANNEL, partial(self._receive, peers))
+            self._requests = Requests(peers, REPAIR, partial(self._serve, peers))
 
     @property
     def unsupported_nodes(self) -> list[NodeId]:
@@ -185,33 +188,31 @@ class RepairRpc:
         Stop waiting once all have responded, a response satisfies `is_sufficient`, or the timeout
         expires.
         """
-        request_id, peers = next(self._request_ids), self._peers
+        peers = self._peers
         responses: dict[NodeId, RepairResponse] = {}
         if peers is None:
             return responses
         awaited_nodes = set(peers.linked_nodes if nodes is None else nodes).difference(
             self.unsupported_nodes
         )
-        self._pending_requests[request_id], response_channel = trio.open_memory_channel(
-            len(awaited_nodes)
-        )
-        try:
-            payload = "request", request_id, request
-            awaited_nodes = {
-                node for node in sorted(awaited_nodes) if peers.send(node, CHANNEL, payload)
-            }
-            with trio.move_on_after(RESPONSE_TIMEOUT_S):
-                await trio.lowlevel.checkpoint()
-                while awaited_nodes := awaited_nodes & peers.linked_nodes:
-                    with trio.move_on_after(RESPONSE_TIMEOUT_S / 50):
-                        node, response = await response_channel.receive()
-                        awaited_nodes.discard(node)
-                        if response is not None:
-                            responses[node] = response
-                            if is_sufficient(response):
-                                break
-        finally:
-            del self._pending_requests[request_id]
+        sender, results = trio.open_memory_channel[tuple[NodeId, object]](len(awaited_nodes))
+
+        def on_result(node: NodeId, result: RepairResponse | Unreachable | None) -> None:
+            sender.send_nowait((node, result))
+
+        with ExitStack() as stack, trio.move_on_after(RESPONSE_TIMEOUT_S):
+            for node in sorted(awaited_nodes):
+                stack.callback(self._requests.send(node, _Query(request), partial(on_result, node)))
+            await trio.lowlevel.checkpoint()
+            # A recovering node is never up, so the end of its link isn't reported.
+            while awaited_nodes := awaited_nodes & peers.linked_nodes:
+                with trio.move_on_after(RESPONSE_TIMEOUT_S / 50):
+                    node, response = await results.receive()
+                    awaited_nodes.discard(node)
+                    if isinstance(response, RepairResponse) and _check_entries(node, response):
+                        responses[node] = response
+                        if is_sufficient(response):
+                            break
         return responses
 
     async def repair_entries(
@@ -238,22 +239,14 @@ class RepairRpc:
                 return repaired, responses
             request = request._replace(wanted_entries=wanted)
 
-    def _receive(self, peers: Peers, sender: NodeId, payload: object) -> None:
-        try:
-            match payload:
-                case ("request", int(request_id), fields):
-                    request = convert(fields, RepairRequest)
-                    response = None if peers.is_congested(sender) else self._handle_request(request)
-                    peers.send(sender, CHANNEL, ("response", request_id, response))
-                case ("response", int(request_id), fields) if request_id in self._pending_requests:
-                    response = None if fields is None else _parse_response(fields)
-                    with suppress(trio.WouldBlock):
-                        self._pending_requests[request_id].send_nowait((sender, response))
-        except ValidationError as error:
-            log.warning(
-                "ignored a message from another node, because it is malformed; please report this",
-                extra={"peer": sender, "error": str(error)},
-            )
+    def _serve(
+        self,
+        peers: Peers,
+        sender: NodeId,
+        query: _Query,
+        reply: Callable[[RepairResponse | None], None],
+    ) -> None:
+        reply(None if peers.is_congested(sender) else self._handle_request(query.request))
 
     def _handle_request(self, request: RepairRequest) -> RepairResponse:
         replica = self._replicas.get(request.group)
@@ -262,8 +255,8 @@ class RepairRpc:
         return build_response(replica, request)
 
 
-def _parse_response(fields: object) -> RepairResponse:
-    response = convert(fields, RepairResponse, builtin_types=(bytes,))
-    if not all(is_valid_entry(one) or is_sparse(one) for _, _, one in response.entries):
-        raise ValidationError("a log entry has a malformed command")
-    return response
+def _check_entries(node: NodeId, response: RepairResponse) -> bool:
+    is_valid = all(is_valid_entry(one) or is_sparse(one) for _, _, one in response.entries)
+    if not is_valid:
+        warn_malformed(node, CHANNEL, "a log entry has a malformed command")
+    return is_valid

@@ -201,7 +201,7 @@ class BrokerServices:
         )
         routers.is_local_leader = self.logs.is_leader_of
         self.catalog_guard.shards = self.logs.shards
-        self.last_messages = LastMessageReader(links, self.logs.shards)
+        self.last_messages = LastMessageReader(node, links, self.logs.shards)
         self.audit = AuditTrail(catalog, node, wall_clock_ms)
         self.next_consumer_number = itertools.count(1).__next__
         self.accepts_confirmed_acks = True

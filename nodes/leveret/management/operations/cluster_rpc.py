@@ -6,14 +6,12 @@ group's leader). Links are authenticated, and every member has an operator's ful
 
 from __future__ import annotations
 
-import itertools
-import logging
-from typing import Final, Protocol, TypeVar, cast
+from collections.abc import Callable
+from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
-import outcome
 import trio
 
-from leveret.transport import NodeId, Peers
+from leveret.transport import NodeId, Peers, Requests, RequestType, Unreachable
 
 from .table import (
     SUPERUSER,
@@ -26,8 +24,6 @@ from .table import (
 
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
-
-log = logging.getLogger(__name__)
 
 PEER_CHANNEL: Final = "admin"
 CONCURRENT_REQUESTS_MAX: Final = 64
@@ -48,17 +44,15 @@ class RemoteOperation(Protocol[R_co]):
         """The type of the operation's reply."""
 
 
-class _PendingRequest:
-    """A request that another node has not answered yet."""
+class RunOperation(NamedTuple):
+    """A request in the control socket's format. The reply has that format too."""
 
-    def __init__(self, node: NodeId) -> None:
-        self.node = node
-        self.replied = trio.Event()
-        self.reply: outcome.Outcome[bytes] | None = None
+    line: bytes
 
-    def complete(self, reply: outcome.Outcome[bytes]) -> None:
-        self.reply = reply
-        self.replied.set()
+
+RUN_OPERATION: Final = RequestType[RunOperation, bytes](
+    PEER_CHANNEL, ("ask", RunOperation), ("answer", bytes)
+)
 
 
 class ClusterRpc:
@@ -68,15 +62,11 @@ class ClusterRpc:
         self.node = node
         self._links = links
         self._operations = operations
-        self._request_ids = itertools.count(1)
-        self._pending_requests: dict[int, _PendingRequest] = {}
-        self._incoming_requests: tuple[
-            trio.MemorySendChannel[tuple[NodeId, int, bytes]],
-            trio.MemoryReceiveChannel[tuple[NodeId, int, bytes]],
-        ] = trio.open_memory_channel(CONCURRENT_REQUESTS_MAX)
+        self._accept, self._accepted = trio.open_memory_channel[
+            tuple[bytes, Callable[[bytes], None]]
+        ](CONCURRENT_REQUESTS_MAX)
         self._running_request_count = 0
-        links.on_message(PEER_CHANNEL, self._on_message)
-        links.on_down(self._on_link_down)
+        self._requests = Requests(links, RUN_OPERATION, self._serve)
 
     @property
     def connected_peers(self) -> list[NodeId]:
@@ -93,19 +83,8 @@ class ClusterRpc:
     async def run(self) -> None:
         """Serve requests from other nodes, until cancelled."""
         async with trio.open_nursery() as nursery:
-            async for sender, request_id, request in self._incoming_requests[1]:
-                if self._running_request_count >= CONCURRENT_REQUESTS_MAX:
-                    error = OperationError(
-                        "unavailable",
-                        f"node {self.node} is busy with too many requests of other nodes; try "
-                        "again later",
-                    )
-                    self._links.send(
-                        sender, PEER_CHANNEL, ("answer", request_id, encode_error(error))
-                    )
-                else:
-                    self._running_request_count += 1
-                    nursery.start_soon(self._handle_request, sender, request_id, request)
+            async for line, reply in self._accepted:
+                nursery.start_soon(self._handle_request, line, reply)
 
     async def call(
         self,
@@ -125,66 +104,33 @@ class ClusterRpc:
             return cast(
                 "R", await self._operations.invoke(SUPERUSER, remote_operation.name, arguments)
             )
-        reply = await self._send_request(
-            node, encode_request(remote_operation.name, arguments), timeout_s
-        )
-        return decode_reply(reply, remote_operation.reply)
-
-    async def _send_request(self, node: NodeId, request: bytes, timeout_s: float) -> bytes:
-        request_id, pending = next(self._request_ids), _PendingRequest(node)
-        self._pending_requests[request_id] = pending
+        request = RunOperation(encode_request(remote_operation.name, arguments))
         try:
-            if not self._links.send(node, PEER_CHANNEL, ("ask", request_id, request)):
-                raise _unreachable_error(node)
             with trio.move_on_after(timeout_s):
-                await pending.replied.wait()
-        finally:
-            del self._pending_requests[request_id]
-        if pending.reply is None:
+                return decode_reply(await self._requests.ask(node, request), remote_operation.reply)
+        except Unreachable:
             raise OperationError(
-                "timeout",
-                f"node {node} did not answer within {timeout_s:g} s; check that it is running",
+                "unavailable",
+                f"node {node} cannot be reached",
+                remedy="check that it is running, and that the nodes can reach each other",
+            ) from None
+        raise OperationError(
+            "timeout",
+            f"node {node} did not answer within {timeout_s:g} s; check that it is running",
+        )
+
+    def _serve(self, _: NodeId, request: RunOperation, reply: Callable[[bytes], None]) -> None:
+        if self._running_request_count < CONCURRENT_REQUESTS_MAX:
+            self._running_request_count += 1
+            self._accept.send_nowait((request.line, reply))
+        else:
+            text = (
+                f"node {self.node} is busy with too many requests of other nodes; try again later"
             )
-        return pending.reply.unwrap()
+            reply(encode_error(OperationError("unavailable", text)))
 
-    def _on_message(self, sender: NodeId, payload: object) -> None:
-        match payload:
-            case ("ask", int(request_id), bytes(request)):
-                try:
-                    self._incoming_requests[0].send_nowait((sender, request_id, request))
-                except trio.WouldBlock:
-                    log.warning(
-                        "ignored a request from another node, because that node sent too many "
-                        "requests at the same time",
-                        extra={"peer": sender},
-                    )
-            case ("answer", int(request_id), bytes(reply)):
-                pending = self._pending_requests.get(request_id)
-                if pending is not None and pending.node == sender:
-                    pending.complete(outcome.Value(reply))
-            case _:
-                log.warning(
-                    "ignored a message from another node, because it is malformed; please "
-                    "report this",
-                    extra={"peer": sender},
-                )
-
-    def _on_link_down(self, node: NodeId) -> None:
-        for pending in self._pending_requests.values():
-            if pending.node == node and pending.reply is None:
-                pending.complete(outcome.Error(_unreachable_error(node)))
-
-    async def _handle_request(self, sender: NodeId, request_id: int, request: bytes) -> None:
+    async def _handle_request(self, line: bytes, reply: Callable[[bytes], None]) -> None:
         try:
-            reply = await self._operations.handle_line(request)
-            self._links.send(sender, PEER_CHANNEL, ("answer", request_id, reply))
+            reply(await self._operations.handle_line(line))
         finally:
             self._running_request_count -= 1
-
-
-def _unreachable_error(node: NodeId) -> OperationError:
-    return OperationError(
-        "unavailable",
-        f"node {node} cannot be reached",
-        remedy="check that it is running, and that the nodes can reach each other",
-    )

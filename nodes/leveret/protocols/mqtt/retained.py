@@ -11,8 +11,7 @@ import logging
 import math
 from collections import defaultdict
 from contextlib import suppress
-from itertools import count
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 import trio
@@ -38,13 +37,13 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.model import RETAINED_STREAM, CatalogModel, Queue
 from leveret.storage import DamagedEntry
-from leveret.transport import Format, NodeId, Peers
+from leveret.transport import Format, NodeId, Peers, Requests, RequestType
 
+from .key_index import KeyIndex
 from .messages import parse_content_header
 from .queue_names import retained_queue_name, retained_routing_key
 from .reasons import MqttError, ReasonCode
 from .retained_index import Page, RetainedIndex, encode_stream_record
-from .topics import SortedKeys
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -55,9 +54,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-PEER_CHANNEL: Final = "mqtt retained"
 MAINTENANCE_INTERVAL_S: Final = 1.0
 POLL_INTERVAL_S: Final = 0.05
+RETRY_DELAY_MAX_S: Final = 1.0
 MIGRATION_BATCH_MAX: Final = 100
 
 _STREAM_ARGUMENTS: Final[Mapping[str, Value]] = {
@@ -69,22 +68,35 @@ _STREAM_ARGUMENTS: Final[Mapping[str, Value]] = {
 _TOPIC_QUEUE_ARGUMENTS: Final[Mapping[str, Value]] = {"x-max-length": 1, "x-overflow": "drop-head"}
 
 
+class FindRetained(NamedTuple):
+    """Asks the stream's leader for the messages that match a filter, from the key `start` on."""
+
+    vhost: str
+    key_pattern: str
+    start: str
+
+
+FIND_RETAINED: Final = RequestType[FindRetained, Page | None](
+    "mqtt retained", ("find", FindRetained), ("found", Page | None)
+)
+"""The reply is None if the node can't read the stream now."""
+
+
 class RetainedStore:
     """A node's access to retained messages. Nodes without MQTT need it too, to lead the streams."""
 
     def __init__(self, services: BrokerServices, links: Peers, nursery: trio.Nursery) -> None:
         self._services = services
         self._catalog = catalog = services.catalog
-        self._links = links
         self._nursery = nursery
-        self._queue_keys: defaultdict[str, SortedKeys] = defaultdict(SortedKeys)
+        self._queue_keys: defaultdict[str, KeyIndex] = defaultdict(KeyIndex)
         """The keys that have a topic queue, by virtual host."""
         self._maintained_vhosts: set[str] = set()
         self._indexes: dict[str, RetainedIndex] = {}
         self._write_locks: WeakValueDictionary[tuple[str, str], trio.Lock] = WeakValueDictionary()
-        self._requests: dict[str, trio.MemorySendChannel[Page | None]] = {}
-        self._request_numbers = count()
-        links.on_message(PEER_CHANNEL, self._on_peer_message)
+        self._requests = Requests(
+            links, FIND_RETAINED, self._serve, node=services.node, id_prefix=f"{services.boot}."
+        )
         catalog.on_change(self._on_catalog_changed)
         catalog.index_builders.append(self._prepare_rebuild)
         run_at_once(self._prepare_rebuild(catalog.model))()
@@ -160,57 +172,42 @@ class RetainedStore:
         found = {key: last[queue.uid] for key, queue in queues.items() if queue.uid in last}
         start = ""
         while True:
-            records, start = await self._request_page(vhost, key_pattern, start)
+            records, start = await self._request_page(FindRetained(vhost, key_pattern, start))
             found |= records
             if not start:
                 return list(found.values())
 
-    async def _request_page(self, vhost: str, key_pattern: str, start: str) -> Page:
-        """Ask the stream's leader, and ask again whenever the answer takes too long."""
-        if self._stream(vhost) is None:
+    async def _request_page(self, request: FindRetained) -> Page:
+        delay_s = POLL_INTERVAL_S
+        with trio.move_on_after(REQUEST_TIMEOUT_S):
+            while stream := self._stream(request.vhost):
+                shard = self._services.logs.shards[stream.shard]
+                if page := await self._requests.ask_leader(shard, request):
+                    return page
+                await trio.sleep(delay_s)
+                delay_s = min(2 * delay_s, RETRY_DELAY_MAX_S)
             return {}, ""
-        request, wait_s = f"{self._services.boot}.{next(self._request_numbers)}", 0.5
-        self._requests[request], replies = trio.open_memory_channel[Page | None](math.inf)
-        try:
-            with trio.move_on_after(REQUEST_TIMEOUT_S):
-                while stream := self._stream(vhost):
-                    if (leader := self._services.logs.shards[stream.shard].leader) is not None:
-                        self._send(leader, ("find", request, vhost, key_pattern, start))
-                        with trio.move_on_after(wait_s) as timeout:
-                            if page := await replies.receive():
-                                return page
-                        wait_s *= 2 if timeout.cancelled_caught else 1
-                    await trio.sleep(POLL_INTERVAL_S)
-                return {}, ""
-        finally:
-            del self._requests[request]
         raise unavailable_error()
 
-    def _send(self, node: int, message: tuple[object, ...]) -> None:
-        if node == self._services.node:
-            self._on_peer_message(NodeId(node), message)
-        else:
-            self._links.send(NodeId(node), PEER_CHANNEL, message)
+    def _serve(
+        self, _: NodeId, request: FindRetained, reply: Callable[[Page | None], None]
+    ) -> None:
+        self._start(self._answer, request, reply)
 
-    def _on_peer_message(self, node: NodeId, payload: object) -> None:
-        match payload:
-            case ("find", str(request), str(vhost), str(key_pattern), str(start)):
-                self._start(self._answer, node, request, vhost, key_pattern, start)
-            case ("found", str(request), page) if request in self._requests:
-                self._requests[request].send_nowait(cast("Page | None", page))
-
-    async def _answer(self, node: int, request: str, vhost: str, pattern: str, start: str) -> None:
-        page = None
-        with trio.move_on_after(REQUEST_TIMEOUT_S), suppress(DamagedEntry):
-            if stream := self._stream(vhost):
-                is_current = trio.Event()
-                self._services.logs.shards[stream.shard].barrier(is_current.set)
-                await is_current.wait()
-            if index := self._index(vhost):
-                await index.update()
-                page = await index.read_page(pattern, start)
-                page = page if index is self._index(vhost) else None
-        self._send(node, ("found", request, page))
+    async def _answer(self, request: FindRetained, reply: Callable[[Page | None], None]) -> None:
+        vhost, page = request.vhost, None
+        try:
+            with trio.move_on_after(REQUEST_TIMEOUT_S), suppress(DamagedEntry):
+                if stream := self._stream(vhost):
+                    is_current = trio.Event()
+                    self._services.logs.shards[stream.shard].barrier(is_current.set)
+                    await is_current.wait()
+                if index := self._index(vhost):
+                    await index.update()
+                    page = await index.read_page(request.key_pattern, request.start)
+                    page = page if index is self._index(vhost) else None
+        finally:
+            reply(page)
 
     def _index(self, vhost: str) -> RetainedIndex | None:
         """Return the index of the stream, if this node leads it."""
@@ -305,13 +302,13 @@ class RetainedStore:
         return self._catalog.model.queue(vhost, retained_queue_name(key))
 
     def _prepare_rebuild(self, model: CatalogModel) -> Steps[Callable[[], None]]:
-        queue_keys: defaultdict[str, SortedKeys] = defaultdict(SortedKeys)
+        queue_keys: defaultdict[str, KeyIndex] = defaultdict(KeyIndex)
         for vhost in model.vhosts():
             for queue in model.queues(vhost.name):
                 if key := _topic_key(queue):
                     queue_keys[vhost.name].add(key)
                 elif queue.name == RETAINED_STREAM:
-                    queue_keys.setdefault(vhost.name, SortedKeys())
+                    queue_keys.setdefault(vhost.name, KeyIndex())
                 yield
 
         def rebuild() -> None:

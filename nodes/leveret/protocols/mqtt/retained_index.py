@@ -9,7 +9,10 @@ from __future__ import annotations
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Final
 
+import trio
+
 from leveret.actors import paced
+from leveret.actors.pacing import SLICE_S, STEPS_BETWEEN_CLOCK_READS, Deadline, Pacer
 from leveret.amqp.delivery import Record, encode_record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import Properties
@@ -17,8 +20,8 @@ from leveret.broker.queues.interfaces import read_record
 from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.storage import DamagedEntry
 
+from .key_index import KeyIndex
 from .messages import parse_content_header
-from .topics import SortedKeys
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -33,6 +36,8 @@ PROPERTIES_HEADER: Final = "x-mqtt-properties"
 DEADLINE_HEADER: Final = "x-mqtt-expires-at"
 PAGE_KEYS_MAX: Final = 1_000
 PAGE_BYTES_MAX: Final = 1 << 20
+KEY_COST_BYTES: Final = 20
+"""Reading a key's message takes as long as a `Pacer` expects for this many bytes."""
 
 Page = tuple[dict[str, bytes], str]
 """Messages by routing key, and the key at which the next page starts, or "" after the last page."""
@@ -58,26 +63,38 @@ class RetainedIndex:
         self.leader = leader
         self._shard = shard
         self._now_ms = now_ms
-        self._keys = SortedKeys()
+        self._keys = KeyIndex()
         self._sequences: dict[str, int] = {}
         self._deadlines: list[tuple[int, int, str]] = []
         """A heap of deadlines, with the sequence number and key of each message."""
         self._next_sequence = 1
+        self._updated: trio.Event | None = None
+        """Exists while an update runs, and is set when it ends."""
 
     async def update(self) -> None:
         """Index the new messages, and remove the expired ones from the stream."""
-        async for _ in paced(self._update_in_steps()):
-            pass
-        self.leader.indexer.release_entry()
+        # With a lock, thousands of waiting requests would pass in one loop iteration each.
+        wanted = self.leader.state.next_sequence
+        while self._updated is not None:
+            await self._updated.wait()
+            if self._next_sequence >= wanted:
+                return
+        self._updated = updated = trio.Event()
+        try:
+            async for _ in paced(self._update_in_steps()):
+                pass
+        finally:
+            self._updated = None
+            updated.set()
+            self.leader.indexer.release_entry()
 
     def _update_in_steps(self) -> Iterator[None]:
         state, indexer = self.leader.state, self.leader.indexer
         if not state.live_count:  # It may have been purged.
-            self._keys, self._sequences, self._deadlines = SortedKeys(), {}, []
+            self._keys, self._sequences, self._deadlines = KeyIndex(), {}, []
         for sequence in indexer.sequences(self._next_sequence, state.next_sequence):
-            if sequence >= self._next_sequence:  # else a concurrent update was faster
-                self._add(sequence)
-                self._next_sequence = sequence + 1
+            self._add(sequence)
+            self._next_sequence = sequence + 1
             yield
         while self._deadlines and self._deadlines[0][0] <= self._now_ms():
             _, sequence, key = self._deadlines[0]
@@ -125,13 +142,16 @@ class RetainedIndex:
         """Return some of the messages that match a filter, from the key `start` on."""
         found: dict[str, bytes] = {}
         size_bytes = 0
-        steps = enumerate(self._keys.search(key_pattern, start))
-        async for count, (key, is_match) in paced(steps):
-            if count == PAGE_KEYS_MAX or size_bytes > PAGE_BYTES_MAX:
-                return found, key
-            if is_match and (record := self._read_record(key)):
-                found[key] = record
-                size_bytes += len(record)
+        steps = min(self._keys.estimate_steps(key_pattern), PAGE_KEYS_MAX)
+        with await Pacer().admit(steps * KEY_COST_BYTES):
+            deadline = Deadline(SLICE_S)
+            for count, (key, is_match) in enumerate(self._keys.search(key_pattern, start)):
+                is_full = count == PAGE_KEYS_MAX or size_bytes > PAGE_BYTES_MAX
+                if is_full or (count >= STEPS_BETWEEN_CLOCK_READS and deadline.has_passed()):
+                    return found, key
+                if is_match and (record := self._read_record(key)):
+                    found[key] = record
+                    size_bytes += len(record)
         return found, ""
 
     def _read_record(self, key: str) -> bytes | None:

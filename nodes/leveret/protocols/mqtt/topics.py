@@ -8,8 +8,6 @@ Spec: MQTT 5.0, 4.7 and 4.8.2.
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
-from collections.abc import Iterator
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -104,52 +102,6 @@ def parse_filter(topic_filter: str, *, keeps_dots: bool = False) -> TopicFilter:
             topic_filter[:64], f"the filter is longer than {TOPIC_BYTES_MAX} bytes"
         )
     return TopicFilter(group, with_key_separators(pattern, keeps_dots=keeps_dots))
-
-
-class SortedKeys:
-    """A set of routing keys that quickly finds those matching a topic filter.
-
-    A sorted list needs far less memory than a trie, and a search can resume at any key.
-    """
-
-    def __init__(self) -> None:
-        self._keys: list[str] = []
-
-    def __len__(self) -> int:
-        return len(self._keys)
-
-    def __contains__(self, key: str) -> bool:
-        at = bisect_left(self._keys, key)
-        return self._keys[at : at + 1] == [key]
-
-    def add(self, key: str) -> None:
-        """Add a routing key."""
-        if key not in self:
-            insort(self._keys, key)
-
-    def discard(self, key: str) -> None:
-        """Remove a routing key, if it is present."""
-        if key in self:
-            del self._keys[bisect_left(self._keys, key)]
-
-    def search(self, pattern: str, start: str = "") -> Iterator[tuple[str, bool]]:
-        """Yield each key that is examined, and whether it matches. The set may change meanwhile."""
-        while (at := bisect_left(self._keys, start)) < len(self._keys):
-            key = self._keys[at]
-            yield key, matches(pattern, key)
-            start, parent = key + "\0", ""
-            for wanted, level in zip((*_split_levels(pattern), None), key.split("."), strict=False):
-                if wanted == "#":
-                    break
-                if wanted not in ("+", level):
-                    # Skip to the wanted level, to its children, or past the parent's children.
-                    targets = [] if wanted is None else [parent + wanted, f"{parent}{wanted}."]
-                    targets += [parent[:-1] + "/"] if parent else []
-                    start = next((one for one in targets if one > key), "")
-                    if not start:
-                        return
-                    break
-                parent += level + "."
 
 
 def has_no_wildcards(pattern: str) -> bool:

@@ -8,39 +8,52 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
 from leveret.broker.queues.interfaces import read_record
 from leveret.storage import DamagedEntry
-from leveret.transport import NodeId, Peers
+from leveret.transport import Format, NodeId, Peers, Requests, RequestType
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping
 
     from leveret.catalog.model import Queue
 
     from .shard import Shard
 
-PEER_CHANNEL: Final = "last messages"
 QUEUES_PER_STEP: Final = 100
 """The maximum number of queues that are read, or requested from a leader, in one step."""
 REPLY_BYTES_MAX: Final = 1 << 20
 """The size at which a reply is cut off. The message that crosses this size is still included."""
 RETRY_DELAY_S: Final = 0.5
-"""The delay before a request is repeated, possibly to a new leader."""
+"""The delay before the next attempt, if a message is damaged or the leader isn't ready."""
+
+
+class ReadLast(NamedTuple):
+    """Asks a shard's leader for the last messages of some queues."""
+
+    shard: int
+    uids: list[int]
+
+
+Records = list[bytes | None]
+"""The last messages of the first few queues. It is empty if they can't be read now."""
+
+READ_LAST: Final = RequestType[ReadLast, Records](
+    "last messages", ("ask", ReadLast), ("told", Records)
+)
 
 
 class LastMessageReader:
     """Reads queues' last messages, and answers such requests from other nodes."""
 
-    def __init__(self, links: Peers, shards: Mapping[int, Shard]) -> None:
+    def __init__(self, node: int, links: Peers, shards: Mapping[int, Shard]) -> None:
         self._links = links
         self._shards = shards
-        self._pending_requests: dict[int, tuple[trio.Event, list[bytes | None]]] = {}
-        self._last_request_number = 0
-        links.on_message(PEER_CHANNEL, self._on_peer_message)
+        self._requests = Requests(links, READ_LAST, self._serve, node=node)
 
     async def read(
         self, queues: Iterable[Queue], *, within_s: float = math.inf
@@ -72,67 +85,35 @@ class LastMessageReader:
             while at < len(uids):
                 part = uids[at : at + QUEUES_PER_STEP]
                 if shard.is_remote:
-                    records = await self._request_from_leader(shard, shard_number, part)
+                    records = await self._requests.ask_leader(shard, ReadLast(shard_number, part))
                 else:
                     await trio.lowlevel.checkpoint()
-                    try:
-                        records = [_last_message(shard, uid) for uid in part]
-                    except DamagedEntry:
-                        await trio.sleep(RETRY_DELAY_S)
-                        continue
+                    records = _last_messages(shard, part)
+                if not records:
+                    await trio.sleep(RETRY_DELAY_S)
                 at += len(records)
                 pairs = zip(part, records, strict=False)
                 found |= {uid: record for uid, record in pairs if record is not None}
         return found
 
-    async def _request_from_leader(
-        self, shard: Shard, shard_number: int, uids: Sequence[int]
-    ) -> list[bytes | None]:
-        """Ask the shard's leader for these queues' last messages.
+    def _serve(self, node: NodeId, request: ReadLast, reply: Callable[[Records], None]) -> None:
+        shard = self._shards.get(request.shard)
+        records = _last_messages(shard, request.uids) if shard and shard.is_leader else []
+        # After an empty reply, an older release would ask again without a pause.
+        if records or self._links.newest_format(node) >= Format.ANSWERED_REQUESTS:
+            reply(records)
 
-        The result may cover only the first few queues, but at least one.
-        """
-        while True:
-            self._last_request_number = request = self._last_request_number + 1
-            replied, records = self._pending_requests[request] = trio.Event(), []
-            try:
-                if shard.leader is not None:
-                    self._links.send(
-                        NodeId(shard.leader), PEER_CHANNEL, ("ask", request, shard_number, uids)
-                    )
-                with trio.move_on_after(RETRY_DELAY_S):
-                    await replied.wait()
-                if records:
-                    return records
-            finally:
-                del self._pending_requests[request]
 
-    def _on_peer_message(self, node: NodeId, payload: object) -> None:
-        match payload:
-            case ("ask", int(request), int(shard_number), (list() | tuple()) as uids):
-                shard = self._shards.get(shard_number)
-                if shard is None or not shard.is_leader:
-                    return  # the other node asks again
-                answer: list[bytes | None] = []
-                size = 0
-                for uid in uids:
-                    try:
-                        record = _last_message(shard, uid)
-                    except DamagedEntry:
-                        return  # the other node asks again
-                    answer.append(record)
-                    size += len(record or b"")
-                    if size > REPLY_BYTES_MAX:
-                        break
-                self._links.send(node, PEER_CHANNEL, ("told", request, answer))
-            case ("told", int(request), (list() | tuple()) as records) if (
-                request in self._pending_requests
-            ):
-                replied, waiting = self._pending_requests[request]
-                waiting.extend(records)
-                replied.set()
-            case _:
-                pass
+def _last_messages(shard: Shard, uids: Iterable[int]) -> Records:
+    records: Records = []
+    size_bytes = 0
+    with suppress(DamagedEntry):
+        for uid in uids:
+            records.append(record := _last_message(shard, uid))
+            size_bytes += len(record or b"")
+            if size_bytes > REPLY_BYTES_MAX:
+                break
+    return records
 
 
 def _last_message(shard: Shard, uid: int) -> bytes | None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Iterable, KeysView
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, KeysView
+from contextlib import contextmanager
 from functools import partial
 from itertools import filterfalse
 from typing import Protocol
@@ -137,6 +138,7 @@ class Shard:
         self.leader_epoch = 0
         """A counter that grows whenever this node's role or the group's leader changes."""
         self._watchers: dict[int, dict[Callable[[], None], None]] = {}
+        self._leader_watchers: dict[Callable[[], object], None] = {}
         self._watched_queues = shard_machine.queues
         self.lapse_barrier = LapseBarrier(lapses, group.barrier)
         """After a lapse, another node may lead."""
@@ -196,6 +198,15 @@ class Shard:
         del self._watchers[uid][on_change]
         if not self._watchers[uid]:
             del self._watchers[uid]
+
+    @contextmanager
+    def watch_leader(self, on_change: Callable[[], object]) -> Iterator[None]:
+        """Call `on_change` whenever the leader may have changed, until the block ends."""
+        self._leader_watchers[on_change] = None
+        try:
+            yield
+        finally:
+            del self._leader_watchers[on_change]
 
     def _notify_watchers(self, uids: Iterable[int]) -> None:
         for changed in [one for uid in uids for one in self._watchers.get(uid, ())]:
@@ -283,6 +294,8 @@ class Shard:
         self._role_entry = self._group.applied_index
         self._on_role_changed(self)
         self._notify_watchers(self._watchers)
+        for on_change in self._leader_watchers:
+            on_change()
 
     def _on_applied(self) -> None:
         effects = self._machine.take_effects()
