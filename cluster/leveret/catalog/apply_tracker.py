@@ -14,11 +14,26 @@ from functools import partial
 from typing import Final, Protocol
 
 from leveret.actors import Latch
-from leveret.transport import NodeId, Peers
+from leveret.transport import NodeId, PeerMessage, Peers, typed_handler
 from leveret.transport.timing import APPLY_TIMEOUT_S
 
 CHANNEL: Final = "catalog-reached"
 """The peer channel on which nodes exchange their applied indexes."""
+
+
+class AwaitApplied(PeerMessage, frozen=True, tag="tell"):
+    """Asks a node to report when it has applied the catalog up to `index`."""
+
+    index: int
+
+
+class Applied(PeerMessage, frozen=True, tag="reached"):
+    """Reports how far the sender has applied the catalog."""
+
+    index: int
+
+
+Message = AwaitApplied | Applied
 
 
 class ApplyProgress(Protocol):
@@ -58,7 +73,7 @@ class ApplyTracker:
         """For each peer, the log indexes that it has asked about and that this node hasn't applied
         yet."""
         group.on_applied(self._on_applied)
-        links.on_message(CHANNEL, self._on_peer_message)
+        links.on_message(CHANNEL, typed_handler(CHANNEL, Message, self._on_peer_message))
         links.on_down(self._on_link_down)
 
     @property
@@ -76,7 +91,7 @@ class ApplyTracker:
         if not lagging_nodes:
             return True
         for node in (asked := lagging_nodes & links.up_nodes):
-            links.send(NodeId(node), CHANNEL, ("tell", index))
+            links.send(NodeId(node), CHANNEL, AwaitApplied(index))
         expected = asked - self._unresponsive_nodes - links.overdue_nodes - links.slow_nodes
         absent = {n for n in lagging_nodes - expected if self._assured_indexes.get(n, 0) < index}
         if not ((expected or absent) and links.config.waits_for_leases):
@@ -103,17 +118,15 @@ class ApplyTracker:
         self._assured_indexes[node] = max(index, self._assured_indexes.get(node, 0))
         self._release_waiters(node, index)
 
-    def _on_peer_message(self, node: NodeId, payload: object) -> None:
-        match payload:
-            case ("tell", int(index)):
+    def _on_peer_message(self, node: NodeId, message: Message) -> None:
+        match message:
+            case AwaitApplied(index):
                 self._indexes_awaited_by_peer.setdefault(node, []).append(index)
                 self._report_progress(node)
-            case ("reached", int(index)):
+            case Applied(index):
                 self._applied_by_node[node] = max(index, self._applied_by_node.get(node, 0))
                 self._unresponsive_nodes.discard(node)
                 self._release_waiters(node, index)
-            case _:
-                pass
 
     def _on_applied(self) -> None:
         for node in list(self._indexes_awaited_by_peer):
@@ -125,7 +138,7 @@ class ApplyTracker:
             index for index in self._indexes_awaited_by_peer[node] if index > applied
         ]
         if len(unapplied_indexes) < len(self._indexes_awaited_by_peer[node]):
-            self._links.send(node, CHANNEL, ("reached", applied))
+            self._links.send(node, CHANNEL, Applied(applied))
         if unapplied_indexes:
             self._indexes_awaited_by_peer[node] = unapplied_indexes
         else:

@@ -24,6 +24,7 @@ from leveret.actors import paced
 
 from .formats import Format
 from .identity import NodeId
+from .messages import PeerMessage, typed_handler
 from .timing import LEASE_S, TICK_S, lease_wait_s
 
 if TYPE_CHECKING:
@@ -33,6 +34,41 @@ if TYPE_CHECKING:
 
 
 _COUNTER_BITS: Final = 20
+
+
+class Renew(PeerMessage, frozen=True, tag="ask"):
+    """Asks for a lease, which is granted if the sender knows its last revocation."""
+
+    seen_revocation: int
+    duration_s: float
+
+
+class RenewReply(PeerMessage, frozen=True, tag="answer"):
+    """Answers `Renew`."""
+
+    last_revocation: int
+
+
+class Release(PeerMessage, frozen=True, tag="release"):
+    """Gives the sender's lease up."""
+
+
+class Revoke(PeerMessage, frozen=True, tag="revoke"):
+    """Asks a node to stop renewing the lease of `holder`."""
+
+    holder: int
+    number: int
+
+
+class Revoked(PeerMessage, frozen=True, tag="revoked"):
+    """Answers `Revoke` with the time for which the last grant still holds."""
+
+    holder: int
+    number: int
+    remaining_s: float
+
+
+Message = Renew | RenewReply | Release | Revoke | Revoked
 
 
 class Links(Protocol):
@@ -143,7 +179,7 @@ class Leases:
         self._waiters: dict[int, list[Callable[[], None]]] = {}
         """For each holder, the callers that need a revocation that hasn't started yet."""
         self._nursery: trio.Nursery | None = None
-        links.on_message(channel, self._on_message)
+        links.on_message(channel, typed_handler(channel, Message, self._on_message))
         links.on_tick(self._renew)
         links.on_up(self._on_link_up)
         links.on_down(self._on_link_down)
@@ -162,20 +198,20 @@ class Leases:
     def _voters(self) -> Collection[int]:
         return self._links.voters() or self._links.known_nodes | {self._node}
 
-    def _on_message(self, node: NodeId, payload: object) -> None:
-        match payload:
-            case ("ask", int(seen), float(duration_s)):
+    def _on_message(self, node: NodeId, message: Message) -> None:
+        match message:
+            case Renew(seen, duration_s):
                 if (last := self._last_revocations.get(node, seen)) == seen:
                     self._granted_until_s[node] = trio.current_time() + lease_wait_s(duration_s)
-                self._links.send(node, self._channel, ("answer", last))
-            case ("answer", int(last)):
+                self._links.send(node, self._channel, RenewReply(last))
+            case RenewReply(last):
                 self._on_answer(node, last)
-            case ("release",):
+            case Release():
                 self._granted_until_s[node] = -math.inf
-            case ("revoke", int(holder), int(number)):
-                reply = "revoked", holder, number, self._stop_granting(holder)
+            case Revoke(holder, number):
+                reply = Revoked(holder, number, self._stop_granting(holder))
                 self._links.send(node, self._channel, reply)
-            case ("revoked", int(holder), int(number), float(remaining_s)):
+            case Revoked(holder, number, remaining_s):
                 revocation = self._revocations.get(holder)
                 if revocation is not None and revocation.number == number:
                     revocation.ends_s[node] = trio.current_time() + lease_wait_s(remaining_s)
@@ -204,7 +240,7 @@ class Leases:
         self._update_deadline()
         for node in self._links.up_nodes:
             if self._links.newest_format(node) >= Format.LEASES:
-                self._links.send(node, self._channel, ("release",))
+                self._links.send(node, self._channel, Release())
 
     def round_trip_s(self, node: NodeId) -> float:
         """Return how long a peer took for its last answer, or has taken for the next one so far."""
@@ -243,7 +279,7 @@ class Leases:
                 grant.asked_s, grant.duration_s = now_s, duration_s
                 # The peer keeps only the last request, which may be for a shorter lease.
                 grant.ends_s = min(grant.ends_s, now_s + duration_s)
-                links.send(node, self._channel, ("ask", grant.seen_revocation, duration_s))
+                links.send(node, self._channel, Renew(grant.seen_revocation, duration_s))
         self._update_deadline()
 
     def _on_answer(self, node: NodeId, last_revocation: int) -> None:
@@ -307,7 +343,7 @@ class Leases:
 
     def _send_revocation(self, node: NodeId, holder: int, revocation: _Revocation) -> None:
         if self._links.newest_format(node) >= Format.LEASES:
-            self._links.send(node, self._channel, ("revoke", holder, revocation.number))
+            self._links.send(node, self._channel, Revoke(holder, revocation.number))
         else:
             revocation.ends_s[node] = -math.inf
             revocation.sleep.cancel()

@@ -16,7 +16,7 @@ from leveret.broker.access import VirtualHostRefused
 from leveret.catalog import Catalog
 from leveret.catalog.commands import Changed, Created, Event, Restored
 from leveret.catalog.model import NO_LIMIT, User, VirtualHost
-from leveret.transport import NodeId, Peers
+from leveret.transport import NodeId, Peers, typed_handler
 
 PEER_CHANNEL: Final = "tallies"
 """The channel of the links between nodes on which connection counts are sent."""
@@ -29,6 +29,14 @@ class CountKey(NamedTuple):
 
     kind: CountKind
     name: str
+
+
+class CountReport(NamedTuple):
+    """The value of one of the sender's counters."""
+
+    kind: CountKind
+    name: str
+    value: int
 
 
 class _CountedConnection(NamedTuple):
@@ -55,7 +63,9 @@ class ConnectionCounts:
         self._peer_counts: dict[int, dict[CountKey, int]] = {}
         """The latest counts reported by each other node."""
         catalog.on_change(self._on_catalog_changed)
-        links.on_message(PEER_CHANNEL, self._on_peer_message)
+        links.on_message(
+            PEER_CHANNEL, typed_handler(PEER_CHANNEL, CountReport, self._on_peer_message)
+        )
         links.on_up(self._on_link_up)
         links.on_down(self._on_link_down)
 
@@ -148,7 +158,7 @@ class ConnectionCounts:
     # Messages between nodes
 
     def _send_count(self, node: NodeId, key: CountKey) -> None:
-        self._links.send(node, PEER_CHANNEL, (*key, self._local_counts[key]))
+        self._links.send(node, PEER_CHANNEL, CountReport(*key, self._local_counts[key]))
 
     def _send_all_counts(self, nodes: Collection[int]) -> None:
         for key in list(self._local_counts):
@@ -169,13 +179,5 @@ class ConnectionCounts:
     def _on_link_down(self, node: NodeId) -> None:
         self._peer_counts.pop(node, None)
 
-    def _on_peer_message(self, node: NodeId, payload: object) -> None:
-        match payload:
-            case (
-                ("vhost connections" | "user connections" | "user channels") as kind,
-                str(name),
-                int(count),
-            ):
-                self._peer_counts.setdefault(node, {})[CountKey(kind, name)] = count
-            case _:
-                pass
+    def _on_peer_message(self, node: NodeId, report: CountReport) -> None:
+        self._peer_counts.setdefault(node, {})[CountKey(report.kind, report.name)] = report.value

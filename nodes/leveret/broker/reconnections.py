@@ -6,9 +6,9 @@ messages, consumers and exclusive queues until the heartbeat times out.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from leveret.transport import Format
+from leveret.transport import Format, typed_handler
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -16,6 +16,13 @@ if TYPE_CHECKING:
     from leveret.transport import Peers
 
 PEER_CHANNEL: Final = "reconnected"
+
+
+class Reconnected(NamedTuple):
+    """Announces that a client has logged in again, on the sender."""
+
+    key: bytes
+    login_count: int
 
 
 class Reconnections:
@@ -26,7 +33,9 @@ class Reconnections:
         self._supports_format = supports_format
         self._connections: dict[bytes, tuple[int, Callable[[], None]]] = {}
         """For each key, the number of the client's login, and a function that disconnects it."""
-        peers.on_message(PEER_CHANNEL, self._on_peer_message)
+        peers.on_message(
+            PEER_CHANNEL, typed_handler(PEER_CHANNEL, Reconnected, self._on_peer_message)
+        )
 
     def add(self, key: bytes, login_count: int, disconnect: Callable[[], None]) -> None:
         """Register a connection, and disconnect the same client's earlier ones."""
@@ -34,17 +43,15 @@ class Reconnections:
         self._connections.setdefault(key, (login_count, disconnect))
         if login_count > 1 and self._supports_format(Format.RECONNECTIONS):
             for node in self._peers.up_nodes:
-                self._peers.send(node, PEER_CHANNEL, (key, login_count))
+                self._peers.send(node, PEER_CHANNEL, Reconnected(key, login_count))
 
     def remove(self, key: bytes, disconnect: Callable[[], None]) -> None:
         """Forget a connection that has ended."""
         if key in self._connections and self._connections[key][1] == disconnect:
             del self._connections[key]
 
-    def _on_peer_message(self, _: int, payload: object) -> None:
-        match payload:
-            case (bytes(key), int(login_count)):
-                self._disconnect_earlier(key, login_count)
+    def _on_peer_message(self, _: int, message: Reconnected) -> None:
+        self._disconnect_earlier(*message)
 
     def _disconnect_earlier(self, key: bytes, login_count: int) -> None:
         if key in self._connections and self._connections[key][0] < login_count:

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from leveret.consensus.entries import NO_OP, is_configuration_entry, payload_timestamp, view_payload
 from leveret.consensus.errors import SafetyViolation
 from leveret.consensus.repair.protocol import RepairResponse
 from leveret.storage import DamagedEntry, GroupLog
-from leveret.transport import NodeId, Peers
+from leveret.transport import NodeId, Peers, typed_handler
 from leveret.transport.formats import Format
 
 CHANNEL: Final = "forks"
@@ -22,6 +22,15 @@ SEARCHED_ENTRIES_MAX: Final = 16
 
 Mark = tuple[int, int, int]
 """The index, term and timestamp of a committed entry."""
+
+
+class CommittedEntry(NamedTuple):
+    """Identifies an entry that the sender has committed."""
+
+    group: int
+    entry_index: int
+    term: int
+    timestamp_ms: int
 
 
 def timestamp_of(command: bytes, group: int, index: int) -> int:
@@ -68,23 +77,22 @@ def watch_for_forks(peers: Peers, logs: Sequence[GroupLog]) -> None:
     def send_marks(node: NodeId) -> None:
         for log in logs if peers.newest_format(node) >= Format.FORK_CHECKS else ():
             if mark := last_mark(log):
-                peers.send(node, CHANNEL, (log.group_id, *mark))
+                peers.send(node, CHANNEL, CommittedEntry(log.group_id, *mark))
 
-    def compare(node: NodeId, payload: object) -> None:
-        match payload:
-            case (int(group), int(index), int(term), int(stamp_ms)) if 0 <= group < len(logs):
-                own = _mark_at(logs[group], index)
-                if own is None or (own[2] == stamp_ms if own[2] and stamp_ms else own[1] == term):
-                    return
-                reason = f"node {node} has replaced the committed entry {index} of group {group}"
-                if 0 < stamp_ms < own[2]:
-                    peers.send(node, CHANNEL, (group, *own))
-                elif peers.overrule(node, reason) or not stamp_ms:
-                    return
-                elif own[2]:
-                    raise SafetyViolation(reason)
-                elif peers.newest_format(node) >= Format.FORK_TERMS:
-                    peers.send(node, CHANNEL, (group, *own))  # That node may have a majority.
+    def compare(node: NodeId, entry: CommittedEntry) -> None:
+        group, index, term, stamp_ms = entry
+        own = _mark_at(logs[group], index) if 0 <= group < len(logs) else None
+        if own is None or (own[2] == stamp_ms if own[2] and stamp_ms else own[1] == term):
+            return
+        reason = f"node {node} has replaced the committed entry {index} of group {group}"
+        if 0 < stamp_ms < own[2]:
+            peers.send(node, CHANNEL, CommittedEntry(group, *own))
+        elif peers.overrule(node, reason) or not stamp_ms:
+            return
+        elif own[2]:
+            raise SafetyViolation(reason)
+        elif peers.newest_format(node) >= Format.FORK_TERMS:
+            peers.send(node, CHANNEL, CommittedEntry(group, *own))  # That node may have a majority.
 
     peers.on_up(send_marks)
-    peers.on_message(CHANNEL, compare)
+    peers.on_message(CHANNEL, typed_handler(CHANNEL, CommittedEntry, compare))

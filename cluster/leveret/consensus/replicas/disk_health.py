@@ -12,7 +12,7 @@ from operator import truediv
 from typing import Final
 
 from leveret.storage import Journal
-from leveret.transport import NodeId, Peers
+from leveret.transport import NodeId, PeerMessage, Peers, typed_handler
 
 log = logging.getLogger(__name__)
 
@@ -28,6 +28,13 @@ SAMPLE_COUNT: Final = 6
 SAMPLE_INTERVAL_S: Final = 0.5
 """The minimum time between two samples of fast syncs. So a slow disk counts as recovered only after
 `SAMPLE_COUNT` such intervals."""
+
+
+class DiskReport(PeerMessage, frozen=True):
+    """The state of the sender's disk."""
+
+    is_slow: bool
+    longest_sync_s: float
 
 
 class DiskHealth:
@@ -58,7 +65,7 @@ class DiskHealth:
         """The part of `_sync_wait_s` during which the event loop was too busy to notice that a sync
         had finished."""
         self._peer_reports: dict[NodeId, tuple[bool, float]] = {}
-        peers.on_message(CHANNEL, self._receive)
+        peers.on_message(CHANNEL, typed_handler(CHANNEL, DiskReport, self._receive))
         peers.on_up(self._on_link_up)
         peers.on_down(self._on_link_down)
 
@@ -157,7 +164,7 @@ class DiskHealth:
         self.is_lagging = is_lagging
 
     def _send_report(self, node: NodeId) -> None:
-        self._peers.send(node, CHANNEL, (self.is_slow, self.longest_sync_s))
+        self._peers.send(node, CHANNEL, DiskReport(self.is_slow, self.longest_sync_s))
 
     def _on_link_up(self, node: NodeId) -> None:
         if self.longest_sync_s:
@@ -166,7 +173,5 @@ class DiskHealth:
     def _on_link_down(self, node: NodeId) -> None:
         self._peer_reports.pop(node, None)
 
-    def _receive(self, sender: NodeId, payload: object) -> None:
-        match payload:
-            case (bool(is_slow), float(sync_s), *_):
-                self._peer_reports[sender] = is_slow, sync_s
+    def _receive(self, sender: NodeId, report: DiskReport) -> None:
+        self._peer_reports[sender] = report.is_slow, report.longest_sync_s

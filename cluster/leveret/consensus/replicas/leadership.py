@@ -18,7 +18,7 @@ from leveret.consensus.disk_space import DiskSpace
 from leveret.consensus.group.group import Group
 from leveret.consensus.replicas.disk_health import SLOW_TOTAL_S, DiskHealth
 from leveret.consensus.replicas.leader_load import LoadTracker, is_high_load
-from leveret.transport import NodeId, Peers
+from leveret.transport import NodeId, Peers, typed_handler
 
 log = logging.getLogger(__name__)
 
@@ -77,7 +77,7 @@ class LeaderBalancer:
         )
         self._last_shed_s = 0.0
         self._is_stopping = False
-        peers.on_message(LOAD_CHANNEL, self._receive_load)
+        peers.on_message(LOAD_CHANNEL, typed_handler(LOAD_CHANNEL, int, self._receive_load))
 
     def set_preferred_leader(self, group: int, node: NodeId | None) -> None:
         """Override a group's preferred leader, or restore the default if `node` is None.
@@ -278,6 +278,5 @@ class LeaderBalancer:
                 extra={"group": transfer[0], "to": transfer[1], "load": int(load)},
             )
 
-    def _receive_load(self, sender: NodeId, payload: object) -> None:
-        if isinstance(payload, int):
-            self._loads.record_report(sender, payload, trio.current_time())
+    def _receive_load(self, sender: NodeId, load: int) -> None:
+        self._loads.record_report(sender, load, trio.current_time())

@@ -2,11 +2,11 @@
 
 Nodes use the channel `trace`, which older versions ignore:
 
-    ("hello", pages, queues)        on each new link: the keys and sizes of the sender's pages,
+    Inventory( pages, queues)        on each new link: the keys and sizes of the sender's pages,
                                     and the queues that are known to have tasks or dead letters
-    ("queue", uid)                  one more of these queues
-    ("events", key, last_ms, data)  groups to append to a page
-    ("page", key, *page)            a whole page
+    TraceQueue( uid)                  one more of these queues
+    AppendEvents( key, last_ms, data)  groups to append to a page
+    PutPage( key, *page)            a whole page
 
 A node sends events only to a node that has said hello. Replication is best effort.
 """
@@ -19,7 +19,7 @@ from typing import Final
 import trio
 
 from leveret.catalog.model import CatalogModel
-from leveret.transport import NodeId, Peers
+from leveret.transport import NodeId, PeerMessage, Peers, typed_handler
 
 from .archive import PAGE_BYTES, TraceArchive, TracePage, TracePageKey
 
@@ -28,6 +28,40 @@ CATCH_UP_INTERVAL_S: Final = 0.005
 """The pause between two trace pages sent to a node that is catching up.
 
 It keeps the pages from delaying message traffic."""
+
+
+class AppendEvents(PeerMessage, frozen=True, tag="events"):
+    """Adds events to the replica of an open page."""
+
+    key: TracePageKey
+    last_ms: int
+    data: bytes
+
+
+class PutPage(PeerMessage, frozen=True, tag="page"):
+    """Carries a whole `TracePage`."""
+
+    key: TracePageKey
+    last_ms: int
+    size: int
+    is_compressed: bool
+    data: bytes
+
+
+class TraceQueue(PeerMessage, frozen=True, tag="queue"):
+    """Announces that a queue has tasks or dead letters."""
+
+    uid: int
+
+
+class Inventory(PeerMessage, frozen=True, tag="hello"):
+    """Lists the key and size of each of the sender's pages, and its traced queues."""
+
+    pages: list[tuple[int, int, bool, int]]
+    queues: list[int]
+
+
+Message = AppendEvents | PutPage | TraceQueue | Inventory
 
 
 class TraceReplicator:
@@ -64,7 +98,7 @@ class TraceReplicator:
         """The node that stores a replica of this node's events."""
         self._pages_to_send: dict[tuple[NodeId, TracePageKey], None] = {}
         self._has_pages_to_send = trio.Event()
-        links.on_message(PEER_CHANNEL, self._on_peer_message)
+        links.on_message(PEER_CHANNEL, typed_handler(PEER_CHANNEL, Message, self._on_peer_message))
         links.on_up(self._send_hello)
         links.on_down(self._on_link_down)
 
@@ -84,9 +118,7 @@ class TraceReplicator:
                 self._schedule_pages(self._replica_node, [key])
         elif self._replica_node is not None and not self._links.is_congested(self._replica_node):
             # If it is congested, the other node gets these events with the full page.
-            self._links.send(
-                self._replica_node, PEER_CHANNEL, ("events", tuple(key), now_ms, groups)
-            )
+            self._links.send(self._replica_node, PEER_CHANNEL, AppendEvents(key, now_ms, groups))
 
     def close_pages(self, vhost: str) -> None:
         """Stop appending to the pages of a virtual host that was deleted."""
@@ -96,7 +128,7 @@ class TraceReplicator:
     def announce_traced_queue(self, uid: int) -> None:
         """Notify the other nodes that a queue has tasks or dead letters."""
         for node in self._peer_page_sizes:
-            self._links.send(node, PEER_CHANNEL, ("queue", uid))
+            self._links.send(node, PEER_CHANNEL, TraceQueue(uid))
 
     async def run(self) -> None:
         """Send other nodes the pages that they lack, until cancelled."""
@@ -116,7 +148,7 @@ class TraceReplicator:
             if self._links.is_congested(node):
                 return False
             self._peer_page_sizes[node][key] = page.size
-            self._links.send(node, PEER_CHANNEL, ("page", tuple(key), *page[:3], bytes(page.data)))
+            self._links.send(node, PEER_CHANNEL, PutPage(key, *page[:3], bytes(page.data)))
         if len(self._peer_page_sizes.get(node, ())) > 2 * len(self._archive.pages):
             has = self._peer_page_sizes[node]
             self._peer_page_sizes[node] = {
@@ -165,27 +197,24 @@ class TraceReplicator:
 
     def _send_hello(self, node: NodeId) -> None:
         pages = [(*key, page.size) for key, page in self._archive.pages.items()]
-        self._links.send(node, PEER_CHANNEL, ("hello", pages, list(self._always_traced_queues)))
+        self._links.send(node, PEER_CHANNEL, Inventory(pages, list(self._always_traced_queues)))
 
     def _on_link_down(self, node: NodeId) -> None:
         self._peer_page_sizes.pop(node, None)
         self._choose_replica_node()
 
-    def _on_peer_message(self, node: NodeId, payload: object) -> None:
-        match payload:
-            case ("events", (int(writer), int(began), bool(by_policy)), int(last_ms), bytes(data)):
-                self._archive.append(TracePageKey(writer, began, by_policy), last_ms, data)
-            case ("page", tuple(key), int(last_ms), int(size), bool(is_compressed), bytes(data)):
-                self._archive.put_page(
-                    TracePageKey(*key), TracePage(last_ms, size, is_compressed, data)
-                )
+    def _on_peer_message(self, node: NodeId, message: Message) -> None:
+        match message:
+            case AppendEvents(key, last_ms, data):
+                self._archive.append(key, last_ms, data)
+            case PutPage(key, last_ms, size, is_compressed, data):
+                self._archive.put_page(key, TracePage(last_ms, size, is_compressed, data))
                 if key[0] == self._node and self._replica_node != node:
-                    self._schedule_pages(
-                        self._replica_node, [TracePageKey(*key)]
-                    )  # This node wrote the page before it restarted.
-            case ("queue", int(uid)):
+                    # This node wrote the page before it restarted.
+                    self._schedule_pages(self._replica_node, [key])
+            case TraceQueue(uid):
                 self._on_traced_queue(uid)
-            case ("hello", tuple(pages), tuple(queues)):
+            case Inventory(pages, queues):
                 self._peer_page_sizes[node] = {TracePageKey(*page[:3]): page[3] for page in pages}
                 for uid in queues:
                     self._on_traced_queue(uid)

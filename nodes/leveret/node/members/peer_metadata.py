@@ -4,15 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
-from leveret.transport import NodeId, Peers
+from leveret.transport import NodeId, Peers, typed_handler
 
 CHANNEL: Final = "member"
 POLL_INTERVAL_S: Final = 0.05
 """How often a new node checks whether its data folder is still empty."""
+
+
+class Introduction(NamedTuple):
+    """The part of `PeerMetadata` that a node sends."""
+
+    name: str
+    peer_address: str
+    is_fresh: bool
 
 
 @dataclass(frozen=True)
@@ -36,7 +44,7 @@ class PeerMetadataExchange:
         self._name = name
         self._peer_address = peer_address
         self._is_fresh = is_fresh
-        links.on_message(CHANNEL, self._on_peer_metadata)
+        links.on_message(CHANNEL, typed_handler(CHANNEL, Introduction, self._on_peer_metadata))
         links.on_up(self._send_metadata)
         links.on_down(self._on_link_down)
 
@@ -51,16 +59,12 @@ class PeerMetadataExchange:
             self._send_metadata(node)
 
     def _send_metadata(self, node: NodeId) -> None:
-        self._links.send(node, CHANNEL, (self._name, self._peer_address, self._is_fresh()))
+        self._links.send(
+            node, CHANNEL, Introduction(self._name, self._peer_address, self._is_fresh())
+        )
 
-    def _on_peer_metadata(self, node: NodeId, payload: object) -> None:
-        match payload:
-            case (str(name), str(peer), bool(is_fresh)):
-                self.by_node[node] = PeerMetadata(
-                    name, peer, is_fresh, self._links.incarnation(node)
-                )
-            case _:
-                pass  # Ignore messages in the format of a newer version.
+    def _on_peer_metadata(self, node: NodeId, message: Introduction) -> None:
+        self.by_node[node] = PeerMetadata(*message, self._links.incarnation(node))
 
     def _on_link_down(self, node: NodeId) -> None:
         self.by_node.pop(node, None)
