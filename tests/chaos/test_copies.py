@@ -25,7 +25,8 @@ from leveret.consensus.messages import (
 from leveret.node.members.cluster_id import read_cluster_id
 from leveret.node.members.force_new_cluster import request_force_new_cluster
 from leveret.node.members.membership import read_membership, set_incarnation
-from leveret.transport import NodeId, Peers
+from leveret.transport import NodeId, PeerMessage, Peers
+from tests.support.links import carried
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
 
@@ -380,7 +381,7 @@ def test_malformed_payloads_on_any_channel_stop_no_node(monkeypatch: pytest.Monk
     send = Peers.send
 
     def record(peers: Peers, node: NodeId, channel: str, payload: object, **options: bool) -> bool:
-        samples[channel] = payload
+        samples[channel] = carried(payload) if isinstance(payload, PeerMessage) else payload
         return send(peers, node, channel, payload, **options)
 
     async def main(world: SimulatedCluster) -> list[str]:

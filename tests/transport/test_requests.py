@@ -66,6 +66,7 @@ async def test_a_request_is_repeated_only_for_a_new_leader_or_link(nursery) -> N
     ]:
         event(argument)
         assert expected == await node.asked_within()
+    node.hears(3, ("answer", 3, "from a former leader"))
     [reply] = node.owed
     reply("local")
 

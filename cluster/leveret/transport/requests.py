@@ -126,7 +126,7 @@ class Requests(Generic[Q, R]):
         return result
 
     async def ask_leader(self, group: Leadership, request: Q) -> R:
-        """Return the first reply of a leader. Ask again only a new leader, or over a new link.
+        """Return the leader's reply. Ask again only a new leader, or over a new link.
 
         The request must be safe to repeat. The node that replies may no longer lead.
         """
@@ -136,7 +136,8 @@ class Requests(Generic[Q, R]):
         retry_s = OLD_RELEASE_RETRY_S
 
         def on_result(node: NodeId, result: R | Unreachable) -> None:
-            if isinstance(result, Unreachable):
+            # A former leader's refusal must not end the wait for the new one.
+            if isinstance(result, Unreachable) or group.leader not in {node, None}:
                 repeat_at_s.pop(node, None)
             else:
                 replies.append(result)

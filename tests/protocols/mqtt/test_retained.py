@@ -133,6 +133,7 @@ async def test_a_slow_leader_examines_one_key_for_each_wildcard_search(stores, m
         client, _ = await join(nodes, 1, "c")
         for topic in ["sites/7/alarm", *(f"sites/{site}/state" for site in range(10))]:
             await retain(client, topic, b"x")
+        await trio.sleep(10)  # until the leaders are balanced
 
         with patch.object(key_index, "matches", wraps=key_index.matches) as examined:
             async with trio.open_nursery() as nursery:
