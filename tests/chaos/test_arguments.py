@@ -21,13 +21,14 @@ from chaos.model.observations import Observations, Violation
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import spec
 from leveret.broker.arguments import QUEUE_ARGUMENT_TYPES
-from leveret.broker.stream_arguments import STREAM_ONLY_ARGUMENTS
+from leveret.broker.settings.table import ARGUMENTS
 
 Table = dict[str, Any]
 STREAM = {"x-queue-type": "stream"}
 FREE_TEXTS = {"x-dead-letter-exchange", "x-dead-letter-routing-key", "x-group-by", "x-queue-type"}
 ALSO_FOR_STREAMS = {"max-length-bytes", "durability", "queue-leader-locator", "consumer-timeout"}
 """RabbitMQ accepts the last one, so we do, too."""
+STREAM_ONLY_ARGUMENTS = [key for key, one in ARGUMENTS.items() if one.accepted_by == {"stream"}]
 VALID = {bool: True, int: 1, float: 1.5, str: "1s"}
 
 

@@ -1,8 +1,8 @@
-"""Writes the tables of the reference that describe commands and calls of the HTTP API.
+"""Writes the tables of the reference that describe commands, HTTP calls and queue settings.
 
     python -m tests.support.write_reference
 
-The words are those of the operations and of the routes.
+The words are those of the operations, the routes and the table of settings.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from pathlib import Path
 
 import click
 
+from leveret.broker.settings.table import HARMFUL_KEYS, NO_EFFECT, QUEUE_TYPES, SETTINGS
 from leveret.cli.ctl.command import NO_TRUNCATION_WIDTH, commands_by_subject, ctl
 from leveret.management.http.app import all_routes
 
@@ -107,6 +108,38 @@ def call_subjects() -> dict[str, list[str]]:
     return known | {first.replace("-", " ").capitalize(): [first] for first in others}
 
 
+def argument_rows() -> Iterator[tuple[str, ...]]:
+    for name, value, effect, argument, _ in SETTINGS:
+        if argument:
+            types = _types(argument.accepted_by), _types(argument.compared_for)
+            yield f"`x-{name}`", value, *types, effect
+
+
+def policy_rows() -> Iterator[tuple[str, ...]]:
+    for name, _, effect, argument, key in SETTINGS:
+        if key:
+            yield (
+                f"`{name}`",
+                _types(key.applies_to),
+                "yes" if key.allowed_in == "both" else "no",
+                "yes" if name in HARMFUL_KEYS else "no",
+                "Like the argument" if argument and effect != NO_EFFECT else effect,
+            )
+
+
+def _types(types: frozenset[str] | None) -> str:
+    return "all" if types == QUEUE_TYPES else ", ".join(sorted(types or ["none"]))
+
+
+def _with_settings(page: Path, heading: str, rows: Iterator[tuple[str, ...]]) -> str:
+    """Replace the rows of the first table after `heading`. Settings without effect come last."""
+    text = page.read_text(encoding="utf-8")
+    start = text.index("---|\n", text.index(f"\n## {heading}\n")) + len("---|\n")
+    ordered = sorted(rows, key=lambda row: (row[-1] == NO_EFFECT, row[0].strip("`")))
+    table = "\n".join(f"| {' | '.join(row)} |" for row in ordered)
+    return text[:start] + table + text[text.index("\n\n", start) :]
+
+
 def pages() -> dict[Path, str]:
     """Return the pages with these tables as they have to be."""
     tables = {
@@ -117,7 +150,11 @@ def pages() -> dict[Path, str]:
             title: call_table(firsts) for title, firsts in call_subjects().items()
         },
     }
-    written = {}
+    amqp, policies = REFERENCE / "amqp.md", REFERENCE / "policies.md"
+    written = {
+        amqp: _with_settings(amqp, "Arguments of a queue", argument_rows()),
+        policies: _with_settings(policies, "Settings", policy_rows()),
+    }
     for path, by_subject in tables.items():
         new = "".join(f"### {title}\n\n{table}\n\n" for title, table in by_subject.items())
         before, after = TABLES.split(path.read_text(encoding="utf-8"))

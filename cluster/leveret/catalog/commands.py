@@ -453,6 +453,10 @@ class SetClusterId(Command[Cluster], frozen=True, gc=False, tag=40):
     replaces: bool
 
 
+class SetPolicyV2(SetPolicy, frozen=True, gc=False, tag=41):
+    """Like `SetPolicy`, but store a `PolicyV2`."""
+
+
 _REQUIRED_FORMATS: Final[dict[type, int]] = {
     ReportNodeVersion: Format.NODE_VERSIONS,
     SetParameter: Format.PARAMETERS,
@@ -468,6 +472,7 @@ _REQUIRED_FORMATS: Final[dict[type, int]] = {
     AsUser: Format.AUDIT,
     DeclareBuiltInQueue: Format.SYSTEM_QUEUES,
     SetClusterId: Format.CLUSTER_ID,
+    SetPolicyV2: Format.POLICIES_V2,
 }
 
 Outcome = Literal["created", "exists", "changed", "deleted", "absent"]
@@ -572,6 +577,8 @@ def adapt_to_format(command: Command[E], agreed_format: int) -> Command[E]:
     ):
         fields: dict[str, Any] = {"shards": (), **msgspec.structs.asdict(command)}
         return cast("Command[E]", DeclareAutoDeleteQueue(**fields))
+    if isinstance(command, SetPolicy) and agreed_format >= _REQUIRED_FORMATS[SetPolicyV2]:
+        return cast("Command[E]", SetPolicyV2(*msgspec.structs.astuple(command)))
     return command
 
 

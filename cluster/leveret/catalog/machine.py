@@ -39,6 +39,7 @@ from leveret.catalog.model import (
     Parameter,
     Placement,
     Policy,
+    PolicyV2,
     Queue,
     SnapshotV2,
     SnapshotV3,
@@ -55,8 +56,8 @@ SNAPSHOT_VERSION: Final = 7
 """The version of the catalog's snapshot encoding.
 
 Version 2 added incarnations and removed nodes, version 3 policies, version 4 format versions,
-version 5 parameters and placements, version 6 the audit trail, and version 7 the cluster's ID.
-Fields that an older snapshot lacks get their defaults."""
+version 5 parameters and placements, version 6 the audit trail, and version 7 the cluster's ID and
+`PolicyV2`. Fields that an older snapshot lacks get their defaults."""
 FIRST_RELEASE_SNAPSHOT_VERSION: Final = 3
 """The snapshot version that is written while the cluster uses format 1, so that the first release
 can read it."""
@@ -104,6 +105,7 @@ class CatalogMachine:
             c.SetTopicPermission: users.set_topic_permission,
             c.ClearTopicPermission: users.clear_topic_permission,
             c.SetPolicy: self._set_policy,
+            c.SetPolicyV2: self._set_policy,
             c.ClearPolicy: self._clear_policy,
             c.UpdateVirtualHost: self._update_vhost,
             c.UpgradeFormat: self._upgrade_format,
@@ -443,7 +445,8 @@ class CatalogMachine:
     def _set_policy(self, command: c.SetPolicy) -> c.Reply:
         if self.model.vhost(command.vhost) is None:
             return c.Refusal("not_found", "vhost", command.vhost)
-        policy = Policy(*astuple(command))
+        kind = PolicyV2 if isinstance(command, c.SetPolicyV2) else Policy
+        policy = kind(*astuple(command))
         old = self.model.policy(policy.vhost, policy.name, is_operator=policy.is_operator)
         return c.put_entity(policy, old, self.model.put_policy, self._events)
 

@@ -229,6 +229,10 @@ class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
     definition: bytes
 
 
+class PolicyV2(Policy, frozen=True, gc=False):
+    """A policy that was saved in format 9 or later. Some of its keys apply to other queue types."""
+
+
 class Parameter(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """A runtime parameter of a virtual host, which `component` interprets.
 
@@ -306,6 +310,8 @@ class CatalogSnapshot(SnapshotV4, frozen=True, array_like=True):
     """A snapshot in the current format. Older snapshots decode into this type too."""
 
     unique_id: int = 0
+    v2_policies: tuple[int, ...] = ()
+    """The positions in `policies` of those that are a `PolicyV2`."""
 
 
 Owned = TypeVar("Owned", Permission, TopicPermission, Parameter)
@@ -387,13 +393,16 @@ class CatalogModel:
         self._sorted_bindings = SortedEntities[Binding](
             attrgetter("source", "destination", "routing_key", "kind", "arguments")
         )
+        policies = list(state.policies)
+        for position in state.v2_policies:
+            policies[position] = PolicyV2(*msgspec.structs.astuple(policies[position]))
         tables: tuple[tuple[Callable[[Any], None], Iterable[Entity]], ...] = (
             (self.put_user, state.users),
             (self.add_vhost, state.vhosts),
             (self.add_exchange, state.exchanges),
             (self.add_queue, state.queues),
             (self.add_binding, state.bindings),
-            (self.put_policy, state.policies),
+            (self.put_policy, policies),
             (self.put_permission, state.permissions),
             (self.put_topic_permission, state.topic_permissions),
             (self.put_parameter, state.parameters),
@@ -406,6 +415,9 @@ class CatalogModel:
 
         Under format 1, the snapshot is compatible with the first release.
         """
+        policies = tuple(p for in_vhost in self._policies.values() for p in in_vhost.values())
+        v2_policies = tuple(i for i, one in enumerate(policies) if isinstance(one, PolicyV2))
+        needs_newest_fields = self.unique_id or v2_policies
         v1_fields = (
             self.cluster,
             self.next_queue_uid,
@@ -419,7 +431,7 @@ class CatalogModel:
             self.next_node_id,
             self.removed_nodes,
             tuple(self._topic_permissions.values()),
-            tuple(p for in_vhost in self._policies.values() for p in in_vhost.values()),
+            policies,
         )
         if self.format == 1:
             return SnapshotV1(*v1_fields)
@@ -427,17 +439,17 @@ class CatalogModel:
         needs_v3_fields = (
             self._parameters or self._placements or self._locations or self.is_placement_paused
         )
-        if not (needs_v3_fields or self.audit_trail or self.unique_id):
+        if not (needs_v3_fields or self.audit_trail or needs_newest_fields):
             return SnapshotV2(*v2_fields)
         placements = tuple(Placement(*placed) for placed in self._placements.items())
         parameters, locations = self._parameters.values(), self._locations.values()
         v3_fields = tuple(parameters), placements, tuple(locations), self.is_placement_paused
-        if not (self.audit_trail or self.unique_id):
+        if not (self.audit_trail or needs_newest_fields):
             return SnapshotV3(*v2_fields, *v3_fields)
         trail = tuple((name, tuple(entries)) for name, entries in self.audit_trail.items())
-        if not self.unique_id:
+        if not needs_newest_fields:
             return SnapshotV4(*v2_fields, *v3_fields, trail)
-        return CatalogSnapshot(*v2_fields, *v3_fields, trail, self.unique_id)
+        return CatalogSnapshot(*v2_fields, *v3_fields, trail, self.unique_id, v2_policies)
 
     # Reading.
 

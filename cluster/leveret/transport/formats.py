@@ -82,6 +82,7 @@ class Format:
     OWNERS: Final = 9
     SUBPRIORITIES: Final = 9
     ANSWERED_REQUESTS: Final = 9  # a node that can't serve a request says so
+    POLICIES_V2: Final = 9
     LINK_HEALTH: Final = 9
     COUNT_SUBMITTED: Final = 9
     PROVISIONAL_DEADLINES: Final = 9

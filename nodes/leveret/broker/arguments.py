@@ -5,17 +5,15 @@ The error texts are those of RabbitMQ 4.0.5, because clients' test suites match 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from decimal import Decimal
 from typing import Final
 
 from leveret.amqp import errors
-from leveret.amqp.fields import Long, Timestamp, TypedInt, Value, decode_table
+from leveret.amqp.fields import Long, TypedInt, Value, decode_table
 from leveret.catalog.delay_queues import DELAYED_MESSAGE
 
 from . import stream_arguments
-from .routing.delays import DURATION_MAX_MS
 from .routing.exchange_types import (
     CONSISTENT_HASH,
     DELAYED_TYPE_ARGUMENT,
@@ -24,176 +22,29 @@ from .routing.exchange_types import (
     check_hash_exchange,
     effective_type,
 )
+from .settings.table import ARGUMENTS, NEVER, QUEUE_TYPES
 from .wire_types import field_values_equal, wire_type
 
-QUEUE_TYPES: Final = frozenset({"classic", "quorum", stream_arguments.STREAM})
-OVERFLOW_MODES: Final = frozenset({"drop-head", "reject-publish", "reject-publish-dlx"})
-RETRY_TYPES: Final = frozenset({"disabled", "all", "failed", "returned"})
-QUEUE_MODES: Final = frozenset({"default", "lazy"})
-QUEUE_VERSIONS: Final = frozenset({1, 2})
-DEAD_LETTER_STRATEGIES: Final = frozenset({"at-most-once", "at-least-once"})
-DURABILITY_MODES: Final = frozenset({"synced", "written"})
-LEADER_LOCATORS: Final = frozenset({"client-local", "balanced", "random", "least-leaders"})
+DEFAULT_ARGUMENTS: Final[Mapping[str, object]] = {"x-queue-type": "classic"}
+"""Default values of arguments. Omitting such an argument is equivalent to passing its default."""
+
+QUEUE_ARGUMENT_TYPES: Final[Mapping[str, type]] = {
+    key: one.type for key, one in ARGUMENTS.items() if one.type is not object
+}
+"""The type of each queue argument, for the protocols whose clients send only strings."""
+
+EQUIVALENCE_KEYS: Final = tuple(
+    key for key, one in ARGUMENTS.items() if one.compared_for is not NEVER
+)
+_REDECLARATION_KEYS: Final[Mapping[object, tuple[str, ...]]] = {
+    kind: tuple(key for key, one in ARGUMENTS.items() if kind in (one.compared_for or ()))
+    for kind in QUEUE_TYPES
+}
 
 
 def decode_arguments(data: bytes) -> Mapping[str, object]:
     """Decode an arguments table as stored in the catalog. Empty bytes mean no arguments."""
     return decode_table(data, 0)[0] if data else {}
-
-
-def _check_integer(value: object) -> str | None:
-    if isinstance(value, bool | Timestamp) or not isinstance(value, int):
-        return f'"expected integer, got {wire_type(value)}"'
-    return None
-
-
-def _check_non_negative(value: object) -> str | None:
-    problem = _check_integer(value)
-    if problem is None and int(value) < 0:  # type: ignore[call-overload]
-        return f"{{value_negative,{value:d}}}"
-    return problem
-
-
-def _check_positive(value: object) -> str | None:
-    problem = _check_non_negative(value)
-    return "{value_zero,0}" if problem is None and value == 0 else problem
-
-
-def _check_expires(value: object) -> str | None:
-    problem = _check_positive(value)
-    if problem is None and int(value) > DURATION_MAX_MS:  # type: ignore[call-overload]
-        return f"{{value_too_large,{value:d}}}"
-    return problem
-
-
-def _unacceptable_type_error(value: object) -> str:
-    return f"{{unacceptable_type,{wire_type(value)}}}"
-
-
-def _check_string(value: object) -> str | None:
-    return None if isinstance(value, str) else _unacceptable_type_error(value)
-
-
-def _check_boolean(value: object) -> str | None:
-    return None if isinstance(value, bool) else _unacceptable_type_error(value)
-
-
-def is_valid_rate(value: object) -> bool:
-    """Return whether `value` can be a number of messages per second."""
-    is_number = isinstance(value, int | float | Decimal) and not isinstance(value, bool)
-    return is_number and 0 < value < 2**63  # type: ignore[operator]
-
-
-def _check_rate(value: object) -> str | None:
-    return None if is_valid_rate(value) else '"expected a positive number of messages per second"'
-
-
-def _check_header_name(value: object) -> str | None:
-    return _check_string(value) or (None if value else '"expected the name of a header"')
-
-
-def _check_priority(value: object) -> str | None:
-    problem = _check_non_negative(value)
-    if problem is None and int(value) > 255:  # type: ignore[call-overload]
-        return f"{{max_value_exceeded,{value:d}}}"
-    return problem
-
-
-def _make_choice_validator(allowed: frozenset[str], problem: str) -> Callable[[object], str | None]:
-    """Return a validator that accepts only the strings in `allowed`.
-
-    For any other string, the validator returns `problem` with `{}` replaced by that string.
-    """
-
-    def check(value: object) -> str | None:
-        return _check_string(value) or (
-            None if value in allowed else problem.replace("{}", str(value))
-        )
-
-    return check
-
-
-def _check_queue_version(value: object) -> str | None:
-    return _check_non_negative(value) or (
-        None if value in QUEUE_VERSIONS else f"\"unsupported queue version '{value:d}'\""
-    )
-
-
-_QUEUE_ARGUMENT_VALIDATORS: Final[dict[str, Callable[[object], str | None]]] = {
-    "x-expires": _check_expires,
-    "x-message-ttl": _check_non_negative,
-    "x-dead-letter-routing-key": _check_string,
-    "x-max-length": _check_non_negative,
-    "x-max-length-bytes": _check_non_negative,
-    "x-max-priority": _check_priority,
-    "x-overflow": _make_choice_validator(OVERFLOW_MODES, "invalid_overflow"),
-    "x-queue-mode": _make_choice_validator(QUEUE_MODES, "\"unsupported queue mode '{}'\""),
-    "x-single-active-consumer": _check_boolean,
-    "x-queue-type": _make_choice_validator(QUEUE_TYPES, "\"unsupported queue type '{}'\""),
-    "x-queue-version": _check_queue_version,
-    "x-delivery-limit": _check_integer,
-    "x-consumer-timeout": _check_non_negative,
-    "x-durability": _make_choice_validator(DURABILITY_MODES, "invalid_durability"),
-    "x-delayed-retry-type": _make_choice_validator(RETRY_TYPES, "invalid_delayed_retry_type"),
-    "x-delayed-retry-min": _check_non_negative,
-    "x-delayed-retry-max": _check_non_negative,
-    "x-group-by": _check_header_name,
-    "x-group-limit": _check_positive,
-    "x-group-rate": _check_rate,
-    "x-max-age": stream_arguments.check_max_age,
-    "x-stream-max-segment-size-bytes": _check_non_negative,
-    "x-stream-compact": _check_boolean,
-    "x-stream-delete-retention": _check_non_negative,
-    "x-initial-cluster-size": _check_positive,
-    "x-quorum-initial-group-size": _check_positive,
-    "x-dead-letter-strategy": _make_choice_validator(
-        DEAD_LETTER_STRATEGIES, "invalid_dlx_strategy"
-    ),
-    "x-queue-leader-locator": _make_choice_validator(LEADER_LOCATORS, "invalid_queue_locator_arg"),
-}
-"""The validators of known queue arguments, in checking order. Unknown arguments are stored but
-ignored."""
-
-_TYPE_BY_CHECK: Final[Mapping[object, type]] = {
-    _check_boolean: bool,
-    _check_rate: float,
-    **dict.fromkeys((_check_integer, _check_non_negative, _check_positive), int),
-    **dict.fromkeys((_check_expires, _check_priority, _check_queue_version), int),
-}
-QUEUE_ARGUMENT_TYPES: Final[Mapping[str, type]] = {
-    **{name: _TYPE_BY_CHECK.get(check, str) for name, check in _QUEUE_ARGUMENT_VALIDATORS.items()},
-    "x-dead-letter-exchange": str,
-    "x-stream-filter-size-bytes": int,
-}
-"""The type of each queue argument, for the protocols whose clients send only strings."""
-
-EQUIVALENCE_KEYS: Final = (
-    *_QUEUE_ARGUMENT_VALIDATORS,
-    "x-dead-letter-exchange",
-    "x-queue-master-locator",
-)
-_NOT_COMPARED: Final = {
-    "classic": {"x-dead-letter-strategy", "x-delivery-limit", "x-quorum-initial-group-size"},
-    "quorum": {"x-max-priority", "x-queue-master-locator", "x-queue-mode", "x-queue-version"},
-    "stream": stream_arguments.UNSUPPORTED_STREAM_ARGUMENTS,
-}
-_ONLY_COMPARED_IN_STREAMS: Final = {
-    "x-initial-cluster-size",
-    *stream_arguments.STREAM_ONLY_ARGUMENTS,
-}
-_REDECLARATION_KEYS: Final[Mapping[object, tuple[str, ...]]] = {
-    kind: tuple(
-        key
-        for key in EQUIVALENCE_KEYS
-        if key not in {*ignored, "x-consumer-timeout"}
-        and (kind == "stream" or key not in _ONLY_COMPARED_IN_STREAMS)
-    )
-    for kind, ignored in _NOT_COMPARED.items()
-}
-"""The compared arguments by queue type: those that RabbitMQ compares, and our own."""
-
-DEFAULT_ARGUMENTS: Final[Mapping[str, object]] = {"x-queue-type": "classic"}
-"""Default values of arguments. Omitting such an argument is equivalent to passing its default."""
 
 
 def check_queue_arguments(
@@ -212,22 +63,30 @@ def check_queue_arguments(
     """
     where = f"for queue '{name}' in vhost '{vhost}'"
     check_exchange_name(arguments, "x-dead-letter-exchange", f"queue '{name}' in vhost '{vhost}'")
-    stream_arguments.check_supported_arguments(arguments, name=name, vhost=vhost)
-    for key, check in _QUEUE_ARGUMENT_VALIDATORS.items():
-        if key in arguments:
-            problem = check(arguments[key])
-            if problem is not None:
-                raise errors.precondition_failed(f"invalid arg '{key}' {where}: {problem}")
+    queue_type = arguments.get("x-queue-type", "classic")
+    is_stream = queue_type == stream_arguments.STREAM
+    if is_stream and name == "":
+        raise errors.precondition_failed(
+            "Cannot declare a server-named queue for type rabbit_stream_queue"
+        )
+    # An invalid type is reported with the other invalid values.
+    kind = queue_type if is_stream or queue_type == "quorum" else "classic"
+    for key in arguments:
+        if key in ARGUMENTS and kind not in ARGUMENTS[key].accepted_by:
+            raise stream_arguments.wrong_queue_type_error(key, where, queue_type)
+    for key, argument in ARGUMENTS.items():
+        if key in arguments and (problem := argument.check(arguments[key])):
+            raise errors.precondition_failed(f"invalid arg '{key}' {where}: {problem}")
     if "x-dead-letter-routing-key" in arguments and "x-dead-letter-exchange" not in arguments:
         problem = "routing_key_but_no_dlx_defined"
         raise errors.precondition_failed(
             f"invalid arg 'x-dead-letter-routing-key' {where}: {problem}"
         )
-    if arguments.get("x-queue-type") == stream_arguments.STREAM:
+    if is_stream:
         stream_arguments.check_stream_properties(
             arguments, where=where, durable=durable, exclusive=exclusive, auto_delete=auto_delete
         )
-    if arguments.get("x-queue-type") == "quorum":
+    if queue_type == "quorum":
         if name == "":
             raise errors.precondition_failed(
                 "Cannot declare a server-named queue for type rabbit_quorum_queue"

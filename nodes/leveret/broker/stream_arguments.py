@@ -45,47 +45,12 @@ START_AT_SEQUENCE: Final = "sequence"
 StreamFilter = tuple[tuple[str, ...], bool]
 """A stream consumer's filter values, and whether it also wants messages that have none."""
 
-STREAM_ONLY_ARGUMENTS: Final = (
-    "x-max-age",
-    "x-stream-max-segment-size-bytes",
-    "x-stream-compact",
-    "x-stream-delete-retention",
-)
-"""The queue arguments that only streams accept."""
-
 TIMESTAMP_MAX_MS: Final = 2**63 - 1
 """The largest timestamp that nodes can send to each other. Larger values are clamped."""
 FILTER_SIZE_RANGE: Final = range(16, 256)
 """The valid values of `x-stream-filter-size-bytes` in RabbitMQ. Leveret ignores the argument."""
 SEGMENT_BYTES_MAX: Final = 3_000_000_000
 """RabbitMQ's maximum for `x-stream-max-segment-size-bytes`. Leveret ignores the argument."""
-
-UNSUPPORTED_STREAM_ARGUMENTS: Final = frozenset(
-    {
-        "x-dead-letter-exchange",
-        "x-dead-letter-routing-key",
-        "x-dead-letter-strategy",
-        "x-delayed-retry-max",
-        "x-delayed-retry-min",
-        "x-delayed-retry-type",
-        "x-delivery-limit",
-        "x-expires",
-        "x-group-by",
-        "x-group-limit",
-        "x-group-rate",
-        "x-max-in-memory-bytes",
-        "x-max-in-memory-length",
-        "x-max-length",
-        "x-max-priority",
-        "x-message-ttl",
-        "x-overflow",
-        "x-queue-master-locator",
-        "x-queue-mode",
-        "x-queue-version",
-        "x-quorum-initial-group-size",
-        "x-single-active-consumer",
-    }
-)
 
 _DURATION: Final = re.compile(r"([0-9]{1,12})([YMDhms])", re.ASCII)
 _SECONDS_PER_UNIT: Final = {
@@ -114,25 +79,6 @@ def is_stream(queue: Queue) -> bool:
     return decode_table(queue.arguments, 0)[0].get("x-queue-type") == STREAM
 
 
-def check_supported_arguments(arguments: Mapping[str, object], *, name: str, vhost: str) -> None:
-    """Reject queue.declare arguments that the queue's type doesn't support.
-
-    Raises:
-        AmqpError: 406 with RabbitMQ's text.
-    """
-    queue_type = arguments.get("x-queue-type", "classic")
-    if queue_type == STREAM:
-        if name == "":
-            raise errors.precondition_failed(
-                "Cannot declare a server-named queue for type rabbit_stream_queue"
-            )
-        refused = [key for key in arguments if key in UNSUPPORTED_STREAM_ARGUMENTS]
-    else:
-        refused = [key for key in STREAM_ONLY_ARGUMENTS if key in arguments]
-    for key in refused:
-        raise _invalid_argument_error(key, f"for queue '{name}' in vhost '{vhost}'", queue_type)
-
-
 def check_stream_properties(
     arguments: Mapping[str, object],
     *,
@@ -159,13 +105,6 @@ def check_stream_properties(
     ):
         if is_set:
             raise errors.precondition_failed(f"invalid property '{text}' {where}")
-
-
-def check_max_age(value: object) -> str | None:
-    """Validate `x-max-age`. Return the problem, or None if the value is valid."""
-    if not isinstance(value, str):
-        return f"{{unacceptable_type,{wire_type(value)}}}"
-    return None if parse_duration_ms(value) else "invalid_max_age"
 
 
 def parse_start_position(
@@ -240,10 +179,11 @@ def _format_value(value: object) -> str:
 def invalid_argument_error(key: str, queue: Queue, *, where: str) -> errors.AmqpError:
     """Return the 406 error for an argument that the queue's type doesn't support."""
     table = decode_table(queue.arguments, 0)[0] if queue.arguments else {}
-    return _invalid_argument_error(key, where, table.get("x-queue-type", "classic"))
+    return wrong_queue_type_error(key, where, table.get("x-queue-type", "classic"))
 
 
-def _invalid_argument_error(key: str, where: str, queue_type: object) -> errors.AmqpError:
+def wrong_queue_type_error(key: str, where: str, queue_type: object) -> errors.AmqpError:
+    """Like `invalid_argument_error`, for a queue that doesn't exist yet."""
     return errors.precondition_failed(
         f"invalid arg '{key}' {where} of queue type rabbit_{queue_type}_queue"
     )

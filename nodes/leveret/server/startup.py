@@ -43,7 +43,12 @@ from leveret.node.configuration.sections import (
     is_wildcard_host,
 )
 from leveret.node.definitions.files import read_definitions
-from leveret.node.definitions.merge import already_exists, is_supported_by_all, submit_all
+from leveret.node.definitions.merge import (
+    already_exists,
+    is_supported_by_all,
+    submit_all,
+    without_replaced_policies,
+)
 from leveret.node.definitions.policies import reaches_outside
 from leveret.node.definitions.schema import (
     Definitions,
@@ -369,7 +374,7 @@ def _commands_for(
             "definitions file (setting node.definitions)",
             extra={"what": truncate_list(mistakes)},
         )
-    return pending
+    return deque(without_replaced_policies(pending))
 
 
 async def _import_definitions(catalog: Catalog, pending: deque[PendingDefinition]) -> None:

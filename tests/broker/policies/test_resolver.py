@@ -175,3 +175,16 @@ def test_a_pattern_is_compiled_once_and_tried_once_a_queue(
 
     assert compiled == [f"q.*{number}$" for number in range(5)] + ["q.*0$"]
     assert sum(bool(world.policies.queue_definition(queue)) for queue in queues) == 50
+
+
+def test_a_snapshot_keeps_the_rules_under_which_each_policy_was_saved(world: World) -> None:
+    definition = '{"queue-leader-locator":"balanced"}'
+    world.set("old", "", definition, priority=1)
+    world.do(c.UpgradeFormat(9, ()))
+    world.do(c.SetPolicyV2("/", False, "new", "", "all", 0, definition.encode()))
+
+    restored = World()
+    restored.machine.restore(world.machine.snapshot())
+
+    assert restored.names(restored.queue("c")) == ("new", None)
+    assert restored.names(restored.queue("q", "quorum")) == ("old", None)

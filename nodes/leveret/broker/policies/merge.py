@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from .validation import POLICY_NUMBER_MAX
+from leveret.broker.settings.checks import POLICY_NUMBER_MAX
 
 EMPTY_DEFINITION: Final[Mapping[str, object]] = {}
 

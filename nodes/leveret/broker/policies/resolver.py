@@ -8,7 +8,7 @@ A system queue ignores the settings that could destroy its contents.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 import msgspec
@@ -16,7 +16,8 @@ import msgspec
 from leveret.broker.announcements.event_exchange import EVENT_EXCHANGES
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.patterns import Pattern
-from leveret.catalog.model import CatalogModel, Exchange, Policy, Queue
+from leveret.broker.settings.table import POLICY_KEYS, QUEUE_TYPES
+from leveret.catalog.model import CatalogModel, Exchange, Policy, PolicyV2, Queue
 
 from .merge import EMPTY_DEFINITION, merge_policies
 from .system_queues import (
@@ -30,68 +31,34 @@ CACHED_ALTERNATES_MAX: Final = 16_384
 """The maximum number of cached alternate exchange lookups. The cache is cleared when it is full."""
 
 EXCHANGE: Final = "exchange"
-QUEUE_KINDS: Final = frozenset({"classic", "quorum", "stream"})
 
 _KINDS_BY_APPLY_TO: Final[Mapping[str, frozenset[str]]] = {
-    "all": QUEUE_KINDS | {EXCHANGE},
-    "queues": QUEUE_KINDS,
+    "all": QUEUE_TYPES | {EXCHANGE},
+    "queues": QUEUE_TYPES,
     "classic_queues": frozenset({"classic"}),
     "quorum_queues": frozenset({"quorum"}),
     "streams": frozenset({"stream"}),
     "exchanges": frozenset({EXCHANGE}),
 }
 
-_UNSUPPORTED_BY_CLASSIC: Final = frozenset(
-    {
-        "dead-letter-strategy",
-        "delivery-limit",
-        "initial-cluster-size",
-        "max-age",
-        "queue-leader-locator",
-        "stream-max-segment-size-bytes",
-    }
-)
-_UNSUPPORTED_BY_QUORUM: Final = frozenset(
-    {
-        "ha-mode",
-        "ha-params",
-        "ha-promote-on-failure",
-        "ha-promote-on-shutdown",
-        "ha-sync-mode",
-        "initial-cluster-size",
-        "max-age",
-        "queue-master-locator",
-        "queue-mode",
-        "stream-max-segment-size-bytes",
-    }
-)
-_UNSUPPORTED_BY_STREAMS: Final = frozenset(
-    {
-        "dead-letter-exchange",
-        "dead-letter-routing-key",
-        "dead-letter-strategy",
-        "delivery-limit",
-        "expires",
-        "ha-mode",
-        "ha-params",
-        "ha-promote-on-failure",
-        "ha-promote-on-shutdown",
-        "ha-sync-mode",
-        "max-in-memory-bytes",
-        "max-in-memory-length",
-        "max-length",
-        "message-ttl",
-        "overflow",
-        "queue-master-locator",
-        "queue-mode",
-    }
-)
-_UNSUPPORTED_SETTINGS: Final = {
-    "classic": _UNSUPPORTED_BY_CLASSIC,
-    "quorum": _UNSUPPORTED_BY_QUORUM,
-    "stream": _UNSUPPORTED_BY_STREAMS,
+_TYPES_BY_KEY: Final = {key: one.applies_to for key, one in POLICY_KEYS.items()}
+_V1_TYPES_BY_KEY: Final = _TYPES_BY_KEY | {
+    "max-in-memory-bytes": QUEUE_TYPES - {"stream"},
+    "max-in-memory-length": QUEUE_TYPES - {"stream"},
+    "queue-leader-locator": QUEUE_TYPES - {"classic"},
+    "target-group-size": QUEUE_TYPES,
 }
-"""For each queue type, the settings that make RabbitMQ 3.10.8 skip a policy (found by testing)."""
+"""The rules for policies that were saved before format 9. A policy that suddenly applied could
+bring a TTL with it, and one that ceased to apply could take a dead-letter exchange away."""
+
+
+class TypeConflict(NamedTuple):
+    """The keys for which a queue type skips a policy, or would once the policy is saved again."""
+
+    policy: Policy
+    queue_type: str
+    keys: tuple[str, ...]
+    keys_once_saved: tuple[str, ...]
 
 
 class EffectivePolicies(NamedTuple):
@@ -120,11 +87,23 @@ class _CompiledPolicy:
         except ValueError:
             # A newer node wrote a pattern that this node can't compile, so it matches nothing here.
             self.pattern = None
-        self.kinds = frozenset(
-            kind
-            for kind in _KINDS_BY_APPLY_TO[policy.apply_to]
-            if self.definition.keys().isdisjoint(_UNSUPPORTED_SETTINGS.get(kind, ()))
-        )
+        kinds = _KINDS_BY_APPLY_TO[policy.apply_to]
+        types_by_key = _TYPES_BY_KEY if isinstance(policy, PolicyV2) else _V1_TYPES_BY_KEY
+        self.conflicts: dict[str, TypeConflict] = {}
+        for kind in kinds & QUEUE_TYPES:
+            keys = self._unsupported_keys(kind, types_by_key)
+            keys_once_saved = self._unsupported_keys(kind, _TYPES_BY_KEY)
+            if keys or keys_once_saved:
+                self.conflicts[kind] = TypeConflict(policy, kind, keys, keys_once_saved)
+        self.kinds = kinds - {kind for kind, one in self.conflicts.items() if one.keys}
+
+    def _unsupported_keys(self, kind: str, types: Mapping[str, frozenset[str]]) -> tuple[str, ...]:
+        return tuple(key for key in self.definition if kind not in types.get(key, QUEUE_TYPES))
+
+    def limits_system_queue(self, queue: Queue) -> bool:
+        """Return whether the policy is meant for a system queue that it matches."""
+        has_bound = not self.definition.keys().isdisjoint(BOUND_SETTINGS)
+        return has_bound or is_retention_policy(self.policy.pattern, queue)
 
     def for_system_queue(self, queue: Queue) -> Mapping[str, object]:
         """Return the settings that apply to a system queue."""
@@ -143,6 +122,7 @@ class _VhostPolicies:
         rules.sort(key=lambda rule: (-rule.policy.priority, rule.policy.name))
         self.user_policies = [rule for rule in rules if not rule.policy.is_operator]
         self.operator_policies = [rule for rule in rules if rule.policy.is_operator]
+        self.has_conflicts = any(rule.conflicts for rule in rules)
 
 
 class PolicyResolver:
@@ -183,6 +163,28 @@ class PolicyResolver:
                 self._definition(in_force.policy), self._definition(in_force.operator_policy)
             )
         return merged
+
+    def may_have_conflicts(self, vhost: str) -> bool:
+        """Return whether `conflicts` can find anything in a virtual host."""
+        return self._vhost_policies(vhost).has_conflicts
+
+    def conflicts(self, queue: Queue) -> Iterator[TypeConflict]:
+        """Yield the conflicts of the matching policies, unless a higher priority wins anyway."""
+        known, kind = self._vhost_policies(queue.vhost), _queue_type(queue)
+        is_system = queue.uid in self.system_queues.kinds
+        for rules in (known.user_policies, known.operator_policies):
+            if not any(kind in rule.conflicts for rule in rules):
+                continue
+            in_force = self._first_match_for_queue(rules, queue)
+            for rule in rules:
+                if (
+                    kind in rule.conflicts
+                    and (not is_system or rule.limits_system_queue(queue))
+                    and rule.matches(queue.name)
+                ):
+                    yield rule.conflicts[kind]
+                if rule.policy is in_force:
+                    break
 
     def for_exchange(self, exchange: Exchange) -> Policy | None:
         """Return the policy that is in force for `exchange`."""
@@ -237,10 +239,10 @@ class PolicyResolver:
         for rule in rules:
             if not rule.for_system_queue(queue) if is_system else rule.has_only_bounds:
                 continue
-            if rule.kinds.isdisjoint(QUEUE_KINDS) or not rule.matches(queue.name):
+            if rule.kinds.isdisjoint(QUEUE_TYPES) or not rule.matches(queue.name):
                 continue
-            if not rule.kinds >= QUEUE_KINDS:
-                kind = kind or str(decode_arguments(queue.arguments).get("x-queue-type", "classic"))
+            if not rule.kinds >= QUEUE_TYPES:
+                kind = kind or _queue_type(queue)
                 if kind not in rule.kinds:
                     continue
             return rule.policy
@@ -276,6 +278,10 @@ class PolicyResolver:
             }
             self._by_vhost.clear()
             self._merged_definitions.clear()
+
+
+def _queue_type(queue: Queue) -> str:
+    return str(decode_arguments(queue.arguments).get("x-queue-type", "classic"))
 
 
 def _first_match_for_exchange(rules: list[_CompiledPolicy], exchange: Exchange) -> Policy | None:

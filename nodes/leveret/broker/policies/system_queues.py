@@ -14,6 +14,7 @@ from typing import Final
 from leveret.actors.pacing import Steps, run_at_once
 from leveret.amqp.system_queues import SYSTEM_ARGUMENT, SystemKind
 from leveret.broker.arguments import decode_arguments
+from leveret.broker.settings.table import HARMFUL_KEYS
 from leveret.catalog.model import Binding, CatalogModel, Exchange, Queue
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.task_protocol.histories import records
@@ -52,15 +53,6 @@ KINDS_WITHOUT_EXPIRY: Final = frozenset(
 )
 """The kinds of system queues whose messages never have a time to live of their own."""
 
-_HARMFUL_SETTINGS: Final = frozenset(
-    {
-        *("message-ttl", "expires", "max-age", "max-length", "max-length-bytes", "overflow"),
-        *("delivery-limit", "delayed-retry-type", "delayed-retry-min", "delayed-retry-max"),
-        *("dead-letter-exchange", "dead-letter-routing-key", "dead-letter-strategy"),
-        "consumer-timeout",
-        *("stream-compact", "stream-delete-retention", "group-by", "group-limit", "group-rate"),
-    }
-)
 BOUND_SETTINGS: Final = ("system-max-length", "system-max-length-bytes")
 """The policy settings at which a system queue refuses messages. Other queues ignore them."""
 _STREAM_KINDS: Final[Mapping[str, SystemKind]] = {
@@ -82,7 +74,7 @@ SCHEDULER_PREFIXES: Final = (BEAT_QUEUE_PREFIX, SCHEDULE_QUEUE_PREFIX)
 
 def without_harmful_settings(definition: Mapping[str, object]) -> dict[str, object]:
     """Remove the settings that drop, refuse, reorder or recall messages, or delete the queue."""
-    return {key: value for key, value in definition.items() if key not in _HARMFUL_SETTINGS}
+    return {key: value for key, value in definition.items() if key not in HARMFUL_KEYS}
 
 
 def is_retention_policy(pattern: str, queue: Queue) -> bool:

@@ -9,7 +9,6 @@ from typing import Final, Literal, cast
 
 from leveret.amqp.subpriorities import SUBPRIORITIES_ARGUMENT
 from leveret.amqp.system_queues import SYSTEM_ARGUMENT, SystemKind
-from leveret.broker.arguments import is_valid_rate
 from leveret.broker.policies.merge import (
     EMPTY_DEFINITION,
     effective_number,
@@ -17,6 +16,8 @@ from leveret.broker.policies.merge import (
     stricter_limit,
 )
 from leveret.broker.policies.system_queues import BOUND_SETTINGS, KINDS_WITHOUT_EXPIRY
+from leveret.broker.settings.checks import is_valid_rate
+from leveret.broker.settings.table import LOSSY_KEYS
 from leveret.broker.stream_arguments import parse_duration_ms
 from leveret.consensus import Durability
 
@@ -172,10 +173,6 @@ class QueueFeatures:
 
 
 DEFAULT_FEATURES = QueueFeatures()
-_LOSSY_SETTINGS: Final = frozenset(
-    {"delivery-limit", "expires", "max-age", "max-length", "max-length-bytes", "overflow"}
-    | {"dead-letter-exchange", "message-ttl", "stream-compact", "stream-delete-retention"}
-)
 _PLAIN_ARGUMENTS: Final = frozenset({"x-queue-type", SYSTEM_ARGUMENT})
 
 
@@ -215,7 +212,7 @@ def resolve_features(
     def text(key: str) -> str | None:
         return effective_string(arguments, definition, key)
 
-    has_lossy_policy = not _LOSSY_SETTINGS.isdisjoint(definition)
+    has_lossy_policy = not LOSSY_KEYS.isdisjoint(definition)
     count, size = (effective_number({}, definition, key) for key in BOUND_SETTINGS)
     bound = (count, size) if system_kind and (count, size) != (None, None) else None
     if arguments.get("x-queue-type") == "stream":

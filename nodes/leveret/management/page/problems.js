@@ -14,6 +14,7 @@ function linkOf({ kind, vhost, subject }) {
   if (kind.startsWith("failed_calls")) return ["Show the failed calls", pageUrl(["tasks"], { vhost })];
   if (kind.endsWith("_runs")) return ["Show the runs", pageUrl(["workflows"], { vhost, workflow: subject, state: { failed_runs: "failure", paused_runs: "paused" }[kind] ?? "running" })];
   if (["backlog", "dead_letters", "dropped"].includes(kind) || kind.startsWith("queue_")) return ["Show the queue", pageUrl(["queues", vhost, subject])];
+  if (kind.startsWith("policy_") && !subject.startsWith("operator ")) return ["Show the policies", pageUrl(["policies"])];
   if (kind === "unroutable") return ["Show the exchange", pageUrl(["exchanges", vhost, subject])];
   if (kind === "link" || kind === "processor") return [`Show the ${kind}s`, pageUrl([`${kind}s`])];
   return kind === "node_down" ? ["Show the nodes", pageUrl(["cluster"])] : [];

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import trio
+from msgspec.structs import astuple
 
 from leveret.catalog import CatalogTimeout
 from leveret.catalog.commands import (
@@ -15,18 +16,21 @@ from leveret.catalog.commands import (
     DeclareExchange,
     DeclareQueue,
     Refusal,
+    SetPolicy,
 )
 from leveret.catalog.model import Binding, Entity
 
 from .json_tables import arguments_as_json
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from leveret.catalog import Catalog
     from leveret.catalog.commands import Command
     from leveret.catalog.model import CatalogModel
 
+
+T = TypeVar("T")
 
 UNSUPPORTED_COMMAND: Final = Refusal("version", "command", "")
 """The reply to a command that at least one cluster member is too old to support."""
@@ -73,7 +77,7 @@ async def submit_all(
 
 
 def already_exists(model: CatalogModel, command: AnyCommand) -> bool:
-    """Return whether the virtual host, exchange, queue or binding of `command` exists."""
+    """Return whether the virtual host, exchange, queue, binding or policy of `command` exists."""
     match command:
         case AddVirtualHost():
             return model.vhost(command.name) is not None
@@ -83,7 +87,20 @@ def already_exists(model: CatalogModel, command: AnyCommand) -> bool:
             return model.queue(command.vhost, command.name) is not None
         case Bind():
             return _is_bound(model, command)
+        case SetPolicy():
+            # Saving an unchanged policy would make it a `PolicyV2`, and could change its effect.
+            stored = model.policy(command.vhost, command.name, is_operator=command.is_operator)
+            return stored is not None and astuple(stored) == astuple(command)
     return False
+
+
+def without_replaced_policies(pairs: Iterable[tuple[T, AnyCommand]]) -> list[tuple[T, AnyCommand]]:
+    """Keep only the last definition of each policy, so that an earlier one can't overwrite it."""
+    kept: dict[object, tuple[T, AnyCommand]] = {}
+    for position, (label, one) in enumerate(pairs):
+        key = (one.vhost, one.is_operator, one.name) if isinstance(one, SetPolicy) else position
+        kept[key] = label, one
+    return list(kept.values())
 
 
 def _is_bound(model: CatalogModel, command: Bind) -> bool:

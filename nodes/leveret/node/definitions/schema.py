@@ -35,7 +35,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Value, encode_table
 from leveret.broker.access import validate_permission_pattern
 from leveret.broker.announcements.event_exchange import EVENT_EXCHANGES, EVENT_VHOST
-from leveret.broker.arguments import QUEUE_TYPES, check_exchange_declaration, check_queue_arguments
+from leveret.broker.arguments import check_exchange_declaration, check_queue_arguments
 from leveret.broker.global_parameters import CLUSTER_SPECIFIC_NAMES, encode_parameter_value
 from leveret.broker.global_parameters import COMPONENT as GLOBAL
 from leveret.broker.passwords import hash_password, hasher_for, import_password_hash, is_known_hash
@@ -47,6 +47,7 @@ from leveret.broker.policies.system_queues import (
 )
 from leveret.broker.routing.exchange_types import EXCHANGE_TYPES
 from leveret.broker.routing.headers import check_arguments as check_header_arguments
+from leveret.broker.settings.table import QUEUE_TYPES
 from leveret.catalog.commands import (
     AddVirtualHost,
     AnyCommand,

@@ -31,7 +31,7 @@ from leveret.management.operations.rows import JsonObject
 from leveret.management.operations.table import OperationError
 from leveret.node.definitions.export import export_catalog, export_vhost
 from leveret.node.definitions.files import decode_definitions, split_into_batches
-from leveret.node.definitions.merge import already_exists
+from leveret.node.definitions.merge import already_exists, without_replaced_policies
 from leveret.node.definitions.schema import (
     Definitions,
     DefinitionsError,
@@ -118,7 +118,7 @@ async def import_definitions(context: NodeContext, definitions: Definitions) -> 
     model = await read_catalog(context)
     pairs = [
         (definition, command)
-        for definition, command in zip(read, commands, strict=True)
+        for definition, command in without_replaced_policies(zip(read, commands, strict=True))
         if not already_exists(model, command)
     ]
     replies = await change_catalog_batch(context, [command for _, command in pairs])

@@ -18,7 +18,7 @@ from leveret.broker.policies.validation import (
     parse_definition,
 )
 from leveret.catalog.commands import ClearPolicy, SetPolicy
-from leveret.catalog.model import ApplyTo, CatalogModel, Exchange, Policy, Queue
+from leveret.catalog.model import ApplyTo, CatalogModel, Exchange, Policy, PolicyV2, Queue
 from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS, PolicyAccess
 from leveret.management.operations.catalog_access import (
     ChangeOutcome,
@@ -33,8 +33,10 @@ from leveret.management.operations.operation import (
     VhostFilter,
     operation,
 )
+from leveret.management.operations.problems.policies import problems_by_policy
 from leveret.management.operations.rows import map_cooperatively
 from leveret.management.operations.table import SUPERUSER, OperationError, current_principal
+from leveret.transport import Format
 
 SUBJECT: Final = "Policies and processors"
 SLOW_MATCHES_MAX: Final = 100
@@ -151,7 +153,8 @@ async def preview_policy(
         vhost, name, pattern, definition, apply_to, priority, is_operator=is_operator
     )
     wanted = await _validate_policy(context, given)
-    policy = Policy(**{field: getattr(wanted, field) for field in Policy.__struct_fields__})
+    kind = PolicyV2 if model.format >= Format.POLICIES_V2 else Policy
+    policy = kind(*msgspec.structs.astuple(wanted))
     effective_policy = context.services.policies.preview_policy(policy)
 
     def name_and_policy(entity: Queue | Exchange) -> tuple[str, Policy | None]:
@@ -206,7 +209,10 @@ async def set_policy(
     if current_principal.get() is SUPERUSER:  # HTTP has no room for a warning, but has a preview
         with trio.move_on_after(PREVIEW_TIMEOUT_S), suppress(OperationError):
             given = vhost, pattern, definition, name, apply_to, priority
-            if not (seen := await preview_policy(context, *given, is_operator=is_operator)).names:
+            problems = await problems_by_policy(context, vhost)
+            if done.entity in problems:
+                warning = problems[done.entity].text
+            elif not (seen := await preview_policy(context, *given, is_operator=is_operator)).names:
                 cause = "other policies win" if seen.others else "its pattern matches nothing"
                 warning = f"the policy has no effect yet, because {cause}"
     return ChangeOutcome(outcome=done.outcome, warning=warning)

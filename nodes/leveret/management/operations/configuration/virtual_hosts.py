@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from leveret.broker.arguments import QUEUE_TYPES
+from leveret.broker.settings.table import QUEUE_TYPES
 from leveret.catalog.commands import AddVirtualHost, DeleteVirtualHost, UpdateVirtualHost
 from leveret.management.operations.access_rules import ADMINISTRATOR, VhostAccess
 from leveret.management.operations.accounts.users import set_permissions

@@ -26,6 +26,7 @@ from .nodes import (
     placement_problems,
     resource_problems,
 )
+from .policies import policy_problems
 from .queues import queue_problems
 from .work import link_problems, processor_problems, run_problems
 
@@ -37,7 +38,9 @@ SEARCH_INTERVAL_S: Final = 15.0
 INTERVAL_PER_QUEUE_S: Final = 0.002
 """With many queues, searches become rarer, so that their share of the CPU stays small."""
 PER_KIND_MAX: Final = 20
-_LOGGED_KINDS: Final = frozenset({"certificate", "failed_calls_limit", "single_point_of_failure"})
+_LOGGED_KINDS: Final = frozenset(
+    {"certificate", "failed_calls_limit", "policy_outdated", "single_point_of_failure"}
+)
 """The problems that nothing else writes to the log."""
 
 
@@ -128,7 +131,13 @@ async def local_problems(context: NodeContext) -> list[Problem]:
 async def _vhost_problems(context: NodeContext) -> list[Problem]:
     """Return the oldest few problems of each kind in each virtual host."""
     found: list[Problem] = []
-    for check in (queue_problems, link_problems, processor_problems, drop_problems):
+    for check in (
+        queue_problems,
+        link_problems,
+        processor_problems,
+        drop_problems,
+        policy_problems,
+    ):
         found += await check(context)
     async for vhost in paced(list(context.catalog.model.vhosts())):
         found += run_problems(context, vhost.name)

@@ -1,0 +1,1 @@
+"""The arguments of queues and the keys of policies."""

@@ -1,0 +1,157 @@
+"""Checks for the values of settings. No I/O.
+
+An argument is an AMQP field, and its check returns RabbitMQ's text for the problem, or None.
+A policy's value is JSON, and its check (`is_…`) returns whether it is valid.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection
+from decimal import Decimal
+from typing import Final
+
+from leveret.amqp.fields import Timestamp
+from leveret.broker.patterns import Pattern
+from leveret.broker.routing.delays import DURATION_MAX_MS
+from leveret.broker.stream_arguments import parse_duration_ms
+from leveret.broker.wire_types import wire_type
+
+ArgumentCheck = Callable[[object], str | None]
+
+POLICY_NUMBER_MAX: Final = 2**63 - 1
+"""The largest count or duration that can be stored."""
+_MAX_AGE_PATTERN: Final = re.compile(r"[0-9]+[YMDhms]")
+
+
+def anything(_: object) -> None:
+    return None
+
+
+def integer(value: object) -> str | None:
+    if isinstance(value, bool | Timestamp) or not isinstance(value, int):
+        return f'"expected integer, got {wire_type(value)}"'
+    return None
+
+
+def non_negative(value: object) -> str | None:
+    problem = integer(value)
+    if problem is None and int(value) < 0:  # type: ignore[call-overload]
+        return f"{{value_negative,{value:d}}}"
+    return problem
+
+
+def positive(value: object) -> str | None:
+    problem = non_negative(value)
+    return "{value_zero,0}" if problem is None and value == 0 else problem
+
+
+def expires(value: object) -> str | None:
+    problem = positive(value)
+    if problem is None and int(value) > DURATION_MAX_MS:  # type: ignore[call-overload]
+        return f"{{value_too_large,{value:d}}}"
+    return problem
+
+
+def _unacceptable_type_error(value: object) -> str:
+    return f"{{unacceptable_type,{wire_type(value)}}}"
+
+
+def string(value: object) -> str | None:
+    return None if isinstance(value, str) else _unacceptable_type_error(value)
+
+
+def boolean(value: object) -> str | None:
+    return None if isinstance(value, bool) else _unacceptable_type_error(value)
+
+
+def is_valid_rate(value: object) -> bool:
+    """Return whether `value` can be a number of messages per second."""
+    is_number = isinstance(value, int | float | Decimal) and not isinstance(value, bool)
+    return is_number and 0 < value < 2**63  # type: ignore[operator]
+
+
+def rate(value: object) -> str | None:
+    return None if is_valid_rate(value) else '"expected a positive number of messages per second"'
+
+
+def header_name(value: object) -> str | None:
+    return string(value) or (None if value else '"expected the name of a header"')
+
+
+def priority(value: object) -> str | None:
+    problem = non_negative(value)
+    if problem is None and int(value) > 255:  # type: ignore[call-overload]
+        return f"{{max_value_exceeded,{value:d}}}"
+    return problem
+
+
+def choice(allowed: Collection[str], problem: str) -> ArgumentCheck:
+    """Return a validator that accepts only the strings in `allowed`.
+
+    For any other string, the validator returns `problem` with `{}` replaced by that string.
+    """
+
+    def check(value: object) -> str | None:
+        return string(value) or (None if value in allowed else problem.replace("{}", str(value)))
+
+    return check
+
+
+def queue_version(value: object) -> str | None:
+    return non_negative(value) or (
+        None if value in {1, 2} else f"\"unsupported queue version '{value:d}'\""
+    )
+
+
+def age(value: object) -> str | None:
+    return string(value) or (None if parse_duration_ms(str(value)) else "invalid_max_age")
+
+
+def is_int_at_least(minimum: int, *, maximum: int | None = None) -> Callable[[object], bool]:
+    def is_valid(value: object) -> bool:
+        return (
+            isinstance(value, int)
+            and not isinstance(value, bool)
+            and value >= minimum
+            and (maximum is None or value <= maximum)
+        )
+
+    return is_valid
+
+
+def is_one_of(*allowed: object) -> Callable[[object], bool]:
+    def is_valid(value: object) -> bool:
+        return any(type(value) is type(one) and value == one for one in allowed)
+
+    return is_valid
+
+
+def is_string(value: object) -> bool:
+    return isinstance(value, str)
+
+
+def is_pattern(value: object) -> bool:
+    if not isinstance(value, str):
+        return False
+    try:
+        Pattern(value)
+    except ValueError:
+        return False
+    return True
+
+
+def is_header_name(value: object) -> bool:
+    return isinstance(value, str) and bool(value)
+
+
+def is_age(value: object) -> bool:
+    return isinstance(value, str) and _MAX_AGE_PATTERN.fullmatch(value) is not None
+
+
+def is_percentage(value: object) -> bool:
+    return isinstance(value, (int, float)) and not isinstance(value, bool) and 0 <= value <= 100
+
+
+def is_anything(_: object) -> bool:
+    return True

@@ -1,0 +1,572 @@
+"""One row for each queue argument and policy key. No I/O.
+
+Validation, redeclaration, the choice of a policy and the manual's tables follow from the rows.
+To add a setting, add its row, read it in `queues/features.py`, and run `make docs`.
+Unknown arguments are stored but ignored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, Literal, NamedTuple
+
+from leveret.broker.stream_arguments import SEGMENT_BYTES_MAX
+
+from . import checks
+
+QUEUE_TYPES: Final = frozenset({"classic", "quorum", "stream"})
+
+CLASSIC: Final = frozenset({"classic"})
+QUORUM: Final = frozenset({"quorum"})
+STREAM: Final = frozenset({"stream"})
+QUEUES: Final = CLASSIC | QUORUM
+ALL: Final = QUEUE_TYPES
+ON_REQUEST: Final = frozenset[str]()
+"""Only a passive declaration with `x-compare` compares the argument."""
+NEVER: Final = None
+NO_EFFECT: Final = "No effect"
+
+
+class Argument(NamedTuple):
+    """A setting in a declaration, where its name has the prefix `x-`."""
+
+    type: type
+    """Protocols that have only strings convert the value to this type, or omit an `object`."""
+    check: checks.ArgumentCheck
+    accepted_by: frozenset[str]
+    compared_for: frozenset[str] | None
+    """The queue types that refuse a redeclaration with another value."""
+
+
+class PolicyKey(NamedTuple):
+    """A setting in a policy."""
+
+    is_valid: Callable[[object], bool]
+    problem: str
+    """RabbitMQ's text after an invalid value."""
+    applies_to: frozenset[str]
+    """Other queue types skip the whole policy. Stored policies depend on this column, so a change
+    needs a new format: see `policies/resolver.py`."""
+    allowed_in: Literal["ordinary", "both"]
+    """With "both", operator policies accept the key, too."""
+    risk: Literal["harmless", "disruptive", "lossy"]
+    """A lossy key makes a queue remove something. A disruptive one reorders, recalls or redirects
+    messages. System queues ignore both."""
+
+
+class Setting(NamedTuple):
+    """A row of the table. `value` and `effect` are Markdown for the manual."""
+
+    name: str
+    value: str
+    effect: str
+    argument: Argument | None
+    policy_key: PolicyKey | None
+
+
+_OVERFLOWS: Final = ("drop-head", "reject-publish", "reject-publish-dlx")
+_MODES: Final = ("default", "lazy")
+_DURABILITIES: Final = ("synced", "written")
+_RETRY_TYPES: Final = ("disabled", "all", "failed", "returned")
+_STRATEGIES: Final = ("at-most-once", "at-least-once")
+_LOCATORS: Final = ("client-local", "balanced", "random", "least-leaders")
+_IS_COUNT: Final = checks.is_int_at_least(0)
+_MIRRORING_KEY: Final = PolicyKey(checks.is_anything, "", CLASSIC, "ordinary", "harmless")
+"""These keys depend on `ha-mode`, so `policies/validation.py` checks them together."""
+
+SETTINGS: Final = (
+    Setting(
+        "expires",
+        "ms, above 0 and at most ten years",
+        "Deletes the queue after this time without a consumer, a declaration or a `basic.get`. A "
+        "new leader restarts the countdown.",
+        Argument(int, checks.expires, accepted_by=QUEUES, compared_for=QUEUES),
+        PolicyKey(
+            checks.is_int_at_least(1), "is not a valid queue expiry", QUEUES, "both", "lossy"
+        ),
+    ),
+    Setting(
+        "message-ttl",
+        "ms",
+        "Messages [expire](#the-life-of-a-message) after this time.",
+        Argument(int, checks.non_negative, accepted_by=QUEUES, compared_for=QUEUES),
+        PolicyKey(_IS_COUNT, "is not a valid message TTL", QUEUES, "both", "lossy"),
+    ),
+    Setting(
+        "dead-letter-routing-key",
+        "text",
+        "Replaces the routing key of dead letters.",
+        Argument(str, checks.string, accepted_by=QUEUES, compared_for=QUEUES),
+        PolicyKey(
+            checks.is_string,
+            "is not a valid dead letter routing key",
+            QUEUES,
+            "ordinary",
+            "disruptive",
+        ),
+    ),
+    Setting(
+        "max-length",
+        "number",
+        "The most messages that can wait for delivery",
+        Argument(int, checks.non_negative, accepted_by=QUEUES, compared_for=QUEUES),
+        PolicyKey(_IS_COUNT, "is not a valid maximum length", QUEUES, "both", "lossy"),
+    ),
+    Setting(
+        "max-length-bytes",
+        "number",
+        "The limit for the total size of the waiting messages' bodies, or for a stream's size",
+        Argument(int, checks.non_negative, accepted_by=ALL, compared_for=ALL),
+        PolicyKey(_IS_COUNT, "is not a valid maximum length in bytes", ALL, "both", "lossy"),
+    ),
+    Setting(
+        "max-priority",
+        "0 to 255",
+        "Messages with a higher `priority` are delivered first.",
+        Argument(int, checks.priority, accepted_by=QUEUES, compared_for=CLASSIC),
+        None,
+    ),
+    Setting(  # Earlier releases accept any value, so an invalid one is ignored.
+        "leveret-subpriorities",
+        "integer",
+        "Divides each priority into this many levels, up to 256 in all. A message with a "
+        "`priority` selects one, from 0, with the header `x-leveret-subpriority`. Only the first "
+        "declaration counts.",
+        Argument(object, checks.anything, accepted_by=ALL, compared_for=NEVER),
+        None,
+    ),
+    Setting(
+        "overflow",
+        "`drop-head`, `reject-publish`, `reject-publish-dlx`",
+        "A full queue drops its oldest messages, refuses the new one with `basic.nack`, or "
+        "refuses it and also dead-letters it.",
+        Argument(
+            str,
+            checks.choice(_OVERFLOWS, "invalid_overflow"),
+            accepted_by=QUEUES,
+            compared_for=QUEUES,
+        ),
+        PolicyKey(
+            checks.is_one_of(*_OVERFLOWS), "is not a valid overflow value", QUEUES, "both", "lossy"
+        ),
+    ),
+    Setting(
+        "queue-mode",
+        "`default` or `lazy`",
+        NO_EFFECT,
+        Argument(
+            str,
+            checks.choice(_MODES, "\"unsupported queue mode '{}'\""),
+            accepted_by=QUEUES,
+            compared_for=CLASSIC,
+        ),
+        PolicyKey(
+            checks.is_one_of(*_MODES),
+            "is not a valid queue-mode value",
+            CLASSIC,
+            "ordinary",
+            "harmless",
+        ),
+    ),
+    Setting(
+        "single-active-consumer",
+        "boolean",
+        "Only the consumer with the highest priority gets messages, or the oldest among equals. A"
+        " new consumer with a higher priority takes over once the active consumer has no "
+        "unacknowledged messages left. A new leader [normally](limits.md#failures) keeps the "
+        "active consumer. With this argument, a `quorum` queue refuses `basic.get` with 405.",
+        Argument(bool, checks.boolean, accepted_by=QUEUES, compared_for=QUEUES),
+        None,
+    ),
+    Setting(
+        "queue-type",
+        "`classic`, `quorum` or [`stream`](../guides/streams.md)",
+        "The default is `classic`, unless the virtual host sets another one for durable queues. "
+        "`classic` and `quorum` give the same guarantees. A `quorum` queue must be durable and "
+        "named, and can't be exclusive.",
+        Argument(
+            str,
+            checks.choice(QUEUE_TYPES, "\"unsupported queue type '{}'\""),
+            accepted_by=ALL,
+            compared_for=ALL,
+        ),
+        None,
+    ),
+    Setting(
+        "queue-version",
+        "1 or 2",
+        NO_EFFECT,
+        Argument(int, checks.queue_version, accepted_by=QUEUES, compared_for=CLASSIC),
+        PolicyKey(
+            checks.is_one_of(1, 2), "is not a valid queue-version value", ALL, "both", "harmless"
+        ),
+    ),
+    Setting(
+        "delivery-limit",
+        "number",
+        "With a limit of 3, a message becomes a dead letter when it is returned for the fourth "
+        "time, for whatever reason. A negative number means no limit.",
+        Argument(int, checks.integer, accepted_by=QUEUES, compared_for=QUORUM),
+        PolicyKey(
+            checks.is_int_at_least(-checks.POLICY_NUMBER_MAX),
+            "is not a valid delivery limit",
+            QUORUM,
+            "both",
+            "lossy",
+        ),
+    ),
+    Setting(
+        "consumer-timeout",
+        "ms",
+        "If a consumer doesn't acknowledge a message within this time, the message returns to the"
+        " queue and the consumer is cancelled. It overrides `limits.consumer_timeout_s`.",
+        Argument(int, checks.non_negative, accepted_by=ALL, compared_for=ON_REQUEST),
+        PolicyKey(_IS_COUNT, "is not a valid consumer timeout", ALL, "both", "disruptive"),
+    ),
+    Setting(
+        "durability",
+        "`synced` or `written`",
+        "See [Durability](#durability).",
+        Argument(
+            str,
+            checks.choice(_DURABILITIES, "invalid_durability"),
+            accepted_by=ALL,
+            compared_for=ALL,
+        ),
+        PolicyKey(
+            checks.is_one_of(*_DURABILITIES),
+            "is not a valid durability",
+            ALL,
+            "ordinary",
+            "harmless",
+        ),
+    ),
+    Setting(
+        "delayed-retry-type",
+        "`disabled`, `all`, `failed`, `returned`",
+        "Delays the messages that a consumer gives back with `basic.nack`, `basic.reject` or "
+        "`basic.recover` (`returned`), those whose consumer disconnects or times out (`failed`), "
+        "or both (`all`). You must also set `x-delayed-retry-min`.",
+        Argument(
+            str,
+            checks.choice(_RETRY_TYPES, "invalid_delayed_retry_type"),
+            accepted_by=QUEUES,
+            compared_for=QUEUES,
+        ),
+        PolicyKey(
+            checks.is_one_of(*_RETRY_TYPES),
+            "is not a valid delayed retry type",
+            ALL,
+            "ordinary",
+            "disruptive",
+        ),
+    ),
+    Setting(
+        "delayed-retry-min",
+        "ms",
+        "The shortest delay. With 1000, the delays are 1 s, 2 s, 3 s, and so on.",
+        Argument(int, checks.non_negative, accepted_by=QUEUES, compared_for=QUEUES),
+        PolicyKey(_IS_COUNT, "is not a valid delayed retry minimum", ALL, "ordinary", "disruptive"),
+    ),
+    Setting(
+        "delayed-retry-max",
+        "ms",
+        "The longest delay",
+        Argument(int, checks.non_negative, accepted_by=QUEUES, compared_for=QUEUES),
+        PolicyKey(_IS_COUNT, "is not a valid delayed retry maximum", ALL, "ordinary", "disruptive"),
+    ),
+    Setting(
+        "group-by",
+        "header name",
+        "Forms [message groups](#message-groups) by this header.",
+        Argument(str, checks.header_name, accepted_by=QUEUES, compared_for=QUEUES),
+        PolicyKey(
+            checks.is_header_name, "is not a valid header name", ALL, "ordinary", "disruptive"
+        ),
+    ),
+    Setting(
+        "group-limit",
+        "number",
+        "Limits the unacknowledged messages of each group.",
+        Argument(int, checks.positive, accepted_by=QUEUES, compared_for=QUEUES),
+        PolicyKey(
+            checks.is_int_at_least(1),
+            "is not a valid limit per group",
+            ALL,
+            "ordinary",
+            "disruptive",
+        ),
+    ),
+    Setting(
+        "group-rate",
+        "number",
+        "Limits the deliveries per second of each group.",
+        Argument(float, checks.rate, accepted_by=QUEUES, compared_for=QUEUES),
+        PolicyKey(
+            checks.is_valid_rate,
+            "is not a valid number of messages per second",
+            ALL,
+            "ordinary",
+            "disruptive",
+        ),
+    ),
+    Setting(
+        "max-age",
+        "an [age](../guides/streams.md#read), such as `7D`",
+        "Deletes older messages.",
+        Argument(str, checks.age, accepted_by=STREAM, compared_for=STREAM),
+        PolicyKey(checks.is_age, "is not a valid max age", STREAM, "ordinary", "lossy"),
+    ),
+    Setting(
+        "stream-max-segment-size-bytes",
+        "number",
+        NO_EFFECT,
+        Argument(int, checks.non_negative, accepted_by=STREAM, compared_for=STREAM),
+        PolicyKey(
+            checks.is_int_at_least(0, maximum=SEGMENT_BYTES_MAX),
+            "is not a valid segment size",
+            STREAM,
+            "ordinary",
+            "harmless",
+        ),
+    ),
+    Setting(
+        "stream-compact",
+        "boolean",
+        "Keeps only the newest message of each [key](../guides/streams.md#keys).",
+        Argument(bool, checks.boolean, accepted_by=STREAM, compared_for=STREAM),
+        PolicyKey(checks.is_one_of(True, False), "is not true or false", ALL, "ordinary", "lossy"),
+    ),
+    Setting(
+        "stream-delete-retention",
+        "ms",
+        "How long a [tombstone](../guides/streams.md#delete-a-key) stays",
+        Argument(int, checks.non_negative, accepted_by=STREAM, compared_for=STREAM),
+        PolicyKey(_IS_COUNT, "is not a valid time in ms", ALL, "ordinary", "lossy"),
+    ),
+    Setting(
+        "initial-cluster-size",
+        "number",
+        NO_EFFECT,
+        Argument(int, checks.positive, accepted_by=ALL, compared_for=STREAM),
+        PolicyKey(_IS_COUNT, "is not a valid cluster size", STREAM, "ordinary", "harmless"),
+    ),
+    Setting(
+        "quorum-initial-group-size",
+        "number",
+        NO_EFFECT,
+        Argument(int, checks.positive, accepted_by=QUEUES, compared_for=QUORUM),
+        None,
+    ),
+    Setting(
+        "dead-letter-strategy",
+        "`at-least-once`",
+        "Keeps unroutable dead letters. You must also set `x-overflow: reject-publish`.",
+        Argument(
+            str,
+            checks.choice(_STRATEGIES, "invalid_dlx_strategy"),
+            accepted_by=QUEUES,
+            compared_for=QUORUM,
+        ),
+        PolicyKey(
+            checks.is_one_of(*_STRATEGIES),
+            "is not a valid dead letter strategy",
+            QUORUM,
+            "ordinary",
+            "disruptive",
+        ),
+    ),
+    Setting(
+        "queue-leader-locator",
+        "`client-local` or `balanced`",
+        NO_EFFECT,
+        Argument(
+            str,
+            checks.choice(_LOCATORS, "invalid_queue_locator_arg"),
+            accepted_by=ALL,
+            compared_for=ALL,
+        ),
+        PolicyKey(
+            checks.is_one_of(*_LOCATORS),
+            "is not a valid queue leader locator value",
+            ALL,
+            "ordinary",
+            "harmless",
+        ),
+    ),
+    Setting(
+        "dead-letter-exchange",
+        "text",
+        "Where [dead letters](#dead-letters) go. You need permission to write to that exchange.",
+        Argument(str, checks.string, accepted_by=QUEUES, compared_for=QUEUES),
+        PolicyKey(
+            checks.is_string,
+            "is not a valid dead letter exchange name",
+            QUEUES,
+            "ordinary",
+            "lossy",
+        ),
+    ),
+    Setting(
+        "queue-master-locator",
+        "text",
+        NO_EFFECT,
+        Argument(object, checks.anything, accepted_by=QUEUES, compared_for=CLASSIC),
+        PolicyKey(
+            checks.is_one_of("min-masters", "client-local", "random"),
+            "invalid queue-master-locator value",
+            CLASSIC,
+            "both",
+            "harmless",
+        ),
+    ),
+    Setting(  # Only streams check the argument, in `check_stream_properties`.
+        "stream-filter-size-bytes",
+        "16 to 255",
+        NO_EFFECT,
+        Argument(int, checks.anything, accepted_by=ALL, compared_for=NEVER),
+        PolicyKey(
+            checks.is_int_at_least(16, maximum=255),
+            "is not a valid stream filter size",
+            ALL,
+            "ordinary",
+            "harmless",
+        ),
+    ),
+    Setting(
+        "max-in-memory-bytes",
+        "number",
+        NO_EFFECT,
+        Argument(object, checks.anything, accepted_by=QUEUES, compared_for=NEVER),
+        PolicyKey(_IS_COUNT, "is not a valid maximum memory in bytes", QUORUM, "both", "harmless"),
+    ),
+    Setting(
+        "max-in-memory-length",
+        "number",
+        NO_EFFECT,
+        Argument(object, checks.anything, accepted_by=QUEUES, compared_for=NEVER),
+        PolicyKey(_IS_COUNT, "is not a valid maximum memory in bytes", QUORUM, "both", "harmless"),
+    ),
+    Setting(
+        "leveret-system",
+        "text",
+        "Marks a [system queue](../guides/look-after-queues.md#system-queues).",
+        Argument(object, checks.anything, accepted_by=ALL, compared_for=NEVER),
+        None,
+    ),
+    Setting(
+        "system-max-length",
+        "number",
+        "Bounds the messages of a [system queue](#system-queues).",
+        None,
+        PolicyKey(_IS_COUNT, "is not a valid maximum length", ALL, "both", "harmless"),
+    ),
+    Setting(
+        "system-max-length-bytes",
+        "number",
+        "Bounds the size of a system queue.",
+        None,
+        PolicyKey(_IS_COUNT, "is not a valid maximum length in bytes", ALL, "both", "harmless"),
+    ),
+    Setting(
+        "trace",
+        "0 to 100",
+        "The percentage of messages to [trace](../guides/tracing.md#trace-other-messages)",
+        None,
+        PolicyKey(
+            checks.is_percentage,
+            "is not a percentage of messages to trace, from 0 to 100",
+            ALL,
+            "both",
+            "harmless",
+        ),
+    ),
+    Setting(
+        "alternate-exchange",
+        "text",
+        "Where an exchange sends the messages that it can't route",
+        None,
+        PolicyKey(
+            checks.is_string, "is not a valid alternate exchange name", ALL, "ordinary", "harmless"
+        ),
+    ),
+    Setting(
+        "federation-upstream",
+        "text",
+        "Selects [upstreams](links.md#upstreams).",
+        None,
+        PolicyKey(
+            checks.is_string, "is not a valid federation upstream name", ALL, "ordinary", "harmless"
+        ),
+    ),
+    Setting(
+        "federation-upstream-set",
+        "text",
+        "Selects [upstreams](links.md#upstreams).",
+        None,
+        PolicyKey(
+            checks.is_string,
+            "is not a valid federation upstream set name",
+            ALL,
+            "ordinary",
+            "harmless",
+        ),
+    ),
+    Setting(
+        "federation-upstream-pattern",
+        "text",
+        "Selects [upstreams](links.md#upstreams).",
+        None,
+        PolicyKey(
+            checks.is_pattern, "is not a valid regular expression", ALL, "ordinary", "harmless"
+        ),
+    ),
+    Setting(
+        "target-group-size",
+        "number",
+        NO_EFFECT,
+        None,
+        PolicyKey(
+            checks.is_int_at_least(1),
+            "is not a valid target group size",
+            QUORUM,
+            "both",
+            "harmless",
+        ),
+    ),
+    Setting(
+        "consumer-disconnected-timeout",
+        "ms",
+        NO_EFFECT,
+        None,
+        PolicyKey(
+            _IS_COUNT, "is not a valid consumer disconnected timeout", ALL, "ordinary", "harmless"
+        ),
+    ),
+    Setting(
+        "ha-mode",
+        "text",
+        NO_EFFECT,
+        None,
+        PolicyKey(
+            checks.is_one_of("all", "exactly", "nodes"),
+            "is not a valid ha-mode value",
+            CLASSIC,
+            "ordinary",
+            "harmless",
+        ),
+    ),
+    Setting("ha-params", "number or list", NO_EFFECT, None, _MIRRORING_KEY),
+    Setting("ha-promote-on-failure", "text", NO_EFFECT, None, _MIRRORING_KEY),
+    Setting("ha-promote-on-shutdown", "text", NO_EFFECT, None, _MIRRORING_KEY),
+    Setting(
+        "ha-sync-batch-size", "number", NO_EFFECT, None, _MIRRORING_KEY._replace(applies_to=ALL)
+    ),
+    Setting("ha-sync-mode", "text", NO_EFFECT, None, _MIRRORING_KEY),
+)
+"""If several arguments are invalid or differ, the error names the first in this order."""
+
+ARGUMENTS: Final = {f"x-{one.name}": one.argument for one in SETTINGS if one.argument}
+POLICY_KEYS: Final = {one.name: one.policy_key for one in SETTINGS if one.policy_key}
+LOSSY_KEYS: Final = frozenset(key for key, one in POLICY_KEYS.items() if one.risk == "lossy")
+HARMFUL_KEYS: Final = frozenset(key for key, one in POLICY_KEYS.items() if one.risk != "harmless")

@@ -1,0 +1,62 @@
+"""Policies that match a queue but are skipped, or whose effect changes when they are saved."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from leveret.actors import paced
+from leveret.broker.policies.resolver import TypeConflict
+from leveret.catalog.model import Policy
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.problem_state import Problem
+from leveret.transport import Format
+
+
+async def policy_problems(context: NodeContext) -> list[Problem]:
+    """Return one problem for each such policy."""
+    found: list[Problem] = []
+    async for vhost in paced(list(context.catalog.model.vhosts())):
+        found += (await problems_by_policy(context, vhost.name)).values()
+    return found
+
+
+async def problems_by_policy(context: NodeContext, vhost: str) -> dict[Policy, Problem]:
+    """Return the problems of the policies in one virtual host."""
+    model, resolver = context.catalog.model, context.services.policies
+    if not resolver.may_have_conflicts(vhost):
+        return {}
+    examples: dict[Policy, dict[TypeConflict, str]] = defaultdict(dict)
+    async for queue in paced(list(model.queues(vhost))):
+        for conflict in resolver.conflicts(queue):
+            examples[conflict.policy].setdefault(conflict, queue.name)
+    return {policy: _problem(policy, found, model.format) for policy, found in examples.items()}
+
+
+def _problem(policy: Policy, examples: dict[TypeConflict, str], agreed_format: int) -> Problem:
+    title = "Operator policy" if policy.is_operator else "Policy"
+    subject = f"operator {policy.name}" if policy.is_operator else policy.name
+    findings = " It ".join(_describe(*example) for example in examples.items())
+    text = f'{title} "{policy.name}" {findings}'
+    if all(one.keys and one.keys_once_saved for one in examples):
+        remedy = (
+            "None of its settings applies to these queues. Give each queue type its own policy "
+            "with `--apply-to`, or narrow the pattern."
+        )
+        return Problem("policy_skipped", subject, text, remedy, policy.vhost)
+    first = "Check" if agreed_format >= Format.POLICIES_V2 else "Finish the upgrade. Then check"
+    command = "set_operator_policy" if policy.is_operator else "set_policy"
+    remedy = (
+        f"It keeps the effect that it had in Leveret 1.1. {first} whether the change would drop "
+        f"messages, and save the policy with `leveret ctl {command}`."
+    )
+    return Problem("policy_outdated", subject, text, remedy, policy.vhost)
+
+
+def _describe(conflict: TypeConflict, example: str) -> str:
+    queues = f'{conflict.queue_type} queues such as "{example}"'
+    keys = ", ".join(conflict.keys_once_saved or conflict.keys)
+    if not conflict.keys:
+        return f"applies to {queues}, but once saved again, it will be skipped because of {keys}."
+    if not conflict.keys_once_saved:
+        return f"is skipped for {queues} because of {keys}, but once saved again, it will apply."
+    return f"is skipped for {queues}, because they don't support {keys}."

@@ -1,0 +1,98 @@
+"""A skipped policy is a problem, and an upgrade doesn't change which policies are skipped."""
+
+import json
+
+import pytest
+import trio
+
+from leveret.catalog.model import NodeVersion
+from leveret.node.members import upgrades
+from tests.support.http_api import managed
+from tests.support.management.requests import ctl
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+
+
+async def put(api, path, **body):
+    assert (await api.call("PUT", f"/api/{path}", body)).status < 300
+
+
+async def problems(api):
+    await trio.sleep(3)
+    found = await api.get("/api/problems")
+    return {one["subject"]: one for one in found if one["kind"].startswith("policy_")}
+
+
+@pytest.mark.parametrize("is_operator", [False, True])
+async def test_a_skipped_policy_is_a_problem_unless_a_higher_priority_wins(is_operator):
+    async def set_policy(name, definition, priority):
+        given = {"name": name, "definition": json.dumps(definition), "priority": priority}
+        return await ctl(
+            here, "set_policy", vhost="/", pattern="^q", is_operator=is_operator, **given
+        )
+
+    async with managed() as here:
+        for name in "other", "q1", "q2":
+            await put(here.api, f"queues/%2F/{name}")
+        await set_policy("lower", {"max-length": 1}, 0)
+        done = await set_policy("p", {"delivery-limit": 3, "max-length": 2}, 1)
+
+        [problem] = (await problems(here.api)).values()
+        assert ("policy_skipped", done.warning) == (problem["kind"], problem["text"])
+        assert done.warning.endswith('such as "q1", because they don\'t support delivery-limit.')
+
+        await set_policy("higher", {"max-length": 3}, 2)
+        assert {} == await problems(here.api)
+
+
+async def test_a_system_queue_reports_only_a_skipped_bound():
+    async with managed() as here:
+        await put(here.api, "queues/%2F/q", arguments={"x-leveret-system": "lock"})
+        for key in "trace", "system-max-length":
+            definition = {"delivery-limit": 3, key: 5}
+            await put(here.api, f"policies/%2F/{key}", pattern="^q", definition=definition)
+
+        assert ["system-max-length"] == list(await problems(here.api))
+
+
+async def test_a_stored_policy_keeps_its_effect_until_it_is_saved_again(monkeypatch, tmp_path):
+    async def state():
+        listed = await problems(here.api)
+        applied = [one["name"] for one in await here.api.get("/api/queues") if one.get("policy")]
+        return applied, {name: one["kind"] for name, one in listed.items()}
+
+    async def save(name):
+        await put(here.api, f"policies/%2F/{name}", **policies[name])
+
+    policies = {
+        name: {"vhost": "/", "name": name, "pattern": name, "definition": definition}
+        for name, definition in {
+            "dlx": {"dead-letter-exchange": "amq.fanout", "max-in-memory-length": 0},
+            "ttl": {"message-ttl": 1, "queue-leader-locator": "balanced"},
+        }.items()
+    }
+    definitions = {
+        # Of two policies with the same name, the last one counts.
+        "policies": [policies["dlx"] | {"pattern": "replaced"}, *policies.values()],
+        "queues": [{"vhost": "/", "name": name, "durable": True} for name in policies],
+    }
+    (file := tmp_path / "definitions.json").write_text(json.dumps(definitions))
+    as_before = ["dlx"], dict.fromkeys(policies, "policy_outdated")
+    monkeypatch.setattr(upgrades, "node_version_of", lambda one: NodeVersion(one.node, "old", 8))
+    async with managed(**{"node.definitions": str(file)}) as here:
+        await ctl(here, "set_global_parameter", name="hold_format", value=True)
+        monkeypatch.undo()
+        await save("ttl")
+        assert as_before == await state()
+        assert "Finish the upgrade" in (await problems(here.api))["ttl"]["remedy"]
+
+        await ctl(here, "clear_global_parameter", name="hold_format")
+        await here.cluster.kill(1)
+        await here.cluster.restart(1)
+        assert (await here.api.call("POST", "/api/definitions", definitions)).status < 300
+        assert as_before == await state()
+
+        await save("ttl")
+        assert (["dlx", "ttl"], {"dlx": "policy_outdated"}) == await state()
+        await save("dlx")
+        assert (["ttl"], {"dlx": "policy_skipped"}) == await state()
