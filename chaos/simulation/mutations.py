@@ -889,7 +889,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "an exchange counts only one message of a returned batch",
         SourceEdit(
             "leveret.broker.exchange:RoutingState.complete_unroutable",
-            "self.returned += len(batch.records)",
+            "self.returned += count",
             "self.returned += 1",
         ),
         simulator="model",

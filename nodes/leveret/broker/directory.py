@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from leveret.actors import ActorStopped, Ref, tell
 from leveret.actors.pacing import PacedQueue
-from leveret.task_protocol.histories.records import is_history_queue
 
 from .exchange import ExchangeActor, ExchangeBalance, RoutingState
+from .queue_traits import traits_of
 from .queues.idle_reaper import IdleQueueReaper
 from .queues.interfaces import LeaderStatus, QueueActorState, QueueContext
 from .queues.messages import (
@@ -130,7 +130,7 @@ class ActorDirectory:
                 f"queue {queue.name!r} in {queue.vhost!r}",
                 fallback=quarantine,
             )
-            if queue.shard and is_history_queue(queue.name):
+            if queue.shard and traits_of(queue).stops_when_idle:
                 tell(self._idle_reaper, (uid, ref, actor_state))
         return ref
 

@@ -12,6 +12,7 @@ import msgspec
 from leveret.actors import Actor, ActorStopped, EndBatch, EndSlice, Latch, Pacer, tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX, STEP_WORK_MAX
 from leveret.catalog.delay_queues import delaying_exchange
+from leveret.catalog.model import DELAY_QUEUE_PREFIX
 
 from .direct_reply_to import REPLY_PREFIX
 from .publishing.batch import BatchReturned, PublishBatch
@@ -85,6 +86,7 @@ class RoutingState:
         self._router_version = -1
         self._divert = divert
         self._drops = drops
+        self._delay_queue_name = DELAY_QUEUE_PREFIX + name
         self.vhost = vhost
         self.batch: PublishBatch | None = None
         self.sub_batches: deque[PublishBatch] = deque()
@@ -131,7 +133,8 @@ class RoutingState:
             if queue.uid not in self._running_queues and self.find_queue(queue.uid) is None:
                 targets.remove(queue)
         count = batch.pending_queue_count = batch.queue_count = len(targets)
-        self.publish_in += len(batch.records)
+        if not batch.is_due:
+            self.publish_in += len(batch.records)
         if count > 1:
             batch.charge_fan_out(count)
         if batch.needs_verification and self.guard.reads.is_needed:
@@ -142,9 +145,11 @@ class RoutingState:
 
     def hand_out(self, batch: PublishBatch, targets: deque[Queue], count: int) -> None:
         """Send a batch to the first `count` of its targets, and remove them."""
-        self.publish_out += len(batch.records) * count
+        message_count = len(batch.records)
         for _ in range(count):
             queue = targets[0]
+            if queue.name != self._delay_queue_name:  # That message is counted when it is due.
+                self.publish_out += message_count
             ref = self._running_queues.get(queue.uid) or self.find_queue(queue.uid)
             copy = batch.copy_for_queue(queue.name)
             try:
@@ -163,11 +168,12 @@ class RoutingState:
         if type(batch) is PublishBatch and self._divert(batch):
             self.publish_out += len(batch.records)
             return
-        self.unroutable += len(batch.records)
+        count = 0 if batch.is_due else len(batch.records)
+        self.unroutable += count
         batch.is_dropped = True
         # The source queue decides what becomes of a dead letter, and counts it.
         if batch.mandatory or isinstance(batch, DeadLetter):
-            self.returned += len(batch.records)
+            self.returned += count
         else:
             self._drops.on_unroutable(self.vhost, batch)
         if batch.mandatory:

@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 import trio
 
+from leveret.amqp import errors
 from leveret.broker.clients.permissions import ClientPermissions
+from leveret.catalog.model import RETAINED_STREAM
 from leveret.protocols.amqp091.connection import AMQP, Amqp091Connection
 from leveret.protocols.amqp091.handshake import Handshake
 
@@ -126,10 +128,15 @@ class _LinkHandshake(_UserHandshake):
 class _UserPermissions(ClientPermissions):
     """The permissions of a link's user. A target queue is reached through the default exchange."""
 
-    has_target_queue = False
+    target_queue: str | None = None
 
     def authorize_publish(self, exchange: str, routing_key: str) -> Ref[PublishBatch] | None:
-        return super().authorize_publish("" if self.has_target_queue else exchange, routing_key)
+        if self.target_queue is not None:
+            exchange, routing_key = "", self.target_queue
+        # A link may have more permissions than its author, or than the sender of a message.
+        if not exchange and routing_key == RETAINED_STREAM:
+            raise errors.access_refused(f"a link cannot publish to queue '{routing_key}'")
+        return super().authorize_publish(exchange, routing_key)
 
 
 class _LinkPermissions(_UserPermissions):
@@ -148,7 +155,7 @@ def _make_actor(context: ConnectionContext[Any]) -> Amqp091Connection:
     actor, session = Amqp091Connection(context), context.session
     kind = _LinkPermissions if session.is_link else _UserPermissions
     permissions = kind(context.services, session)
-    permissions.has_target_queue = session.target_queue is not None
+    permissions.target_queue = session.target_queue
     permissions.on_renewed = actor.permissions.on_renewed
     actor.permissions = permissions
     return actor

@@ -31,10 +31,8 @@ from .messages import (
     BODY_BYTES_MAX,
     JSON_CONTENT_TYPE,
     ProcessingFailed,
-    build_output,
     decode_text,
     encode_json,
-    encode_output_header,
     is_json,
     is_msgpack,
 )
@@ -446,10 +444,8 @@ class AggregateActor(ProcessorActor):
         else:
             body = b"[" + b",".join(_part_as_json(part) for part in parts) + b"]"
             properties.content_type, properties.content_encoding = JSON_CONTENT_TYPE, None
-        if group.incomplete_reason and definition.incomplete_queue is not None:
-            header = encode_output_header(properties, len(body))
-            return build_output("", definition.incomplete_queue, header, body)
-        return self._destination.build_message(parts[0], properties, body)
+        queue = definition.incomplete_queue if group.incomplete_reason else None
+        return self._destination.build_message(parts[0], properties, body, queue)
 
     def reset(self) -> None:
         super().reset()

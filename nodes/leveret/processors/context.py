@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import xxhash
 
 from leveret.amqp.fields import encode_table
+from leveret.broker.queue_traits import is_reserved_name
 from leveret.catalog.commands import DeclareQueue
 
 from .definition import encode_output_settings, failed_queue_name, plan_queue_name
@@ -84,7 +85,7 @@ class ProcessorContext:
 
     def declare_if_failed_queue(self, queue: str) -> None:
         """Declare a missing queue, but only if it is this processor's queue for failed messages."""
-        if queue == self.failed_queue:
+        if queue == self.failed_queue and not is_reserved_name(queue):
             command = declare_queue_command(self.broker, self.vhost, queue, {})
             self.broker.catalog.submit(command, lambda _: None)
 

@@ -17,6 +17,7 @@ import msgspec
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import SHORTSTR_MAX
 from leveret.broker.arguments import decode_arguments
+from leveret.broker.queue_traits import traits_of
 from leveret.broker.routing.binding_checks import check_binding
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.model import Exchange, Queue
@@ -404,6 +405,8 @@ def source_queue_problem(queue: Queue) -> str | None:
         )
     if is_stream(queue):
         return f"queue {queue.name!r} is a stream, and processors cannot take messages from streams"
+    if (traits := traits_of(queue)).feature:
+        return traits.describe_refusal(queue)
     return None
 
 

@@ -34,10 +34,14 @@ class Destination:
     ) -> OutputMessage:
         """Build an output message for this destination, or for `queue` if that is given.
 
+        queue: where the results of failed work are kept. They don't expire there.
+
         Raises:
             ProcessingFailed, ExpressionError: the header or routing key can't be built.
         """
         if queue is not None:
+            properties = properties.copy()
+            properties.expiration = None
             return build_output("", queue, encode_output_header(properties, len(body)), body)
         key = self.routing_key_for(input_message)
         return build_output(self.exchange, key, encode_output_header(properties, len(body)), body)

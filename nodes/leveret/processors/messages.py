@@ -190,7 +190,7 @@ def encode_output_header(properties: Properties, size_bytes: int) -> bytes:
 def build_failed_output(
     input_message: InputMessage, processor: str, failure: ProcessingFailed, queue: str
 ) -> OutputMessage:
-    """Return the original message, with error headers added, addressed to `queue`."""
+    """Return the original message for `queue`, with error headers and without its expiration."""
     record = input_message.record
     header = record.header
     try:
@@ -198,6 +198,8 @@ def build_failed_output(
     except AmqpError:
         pass
     else:
+        if editor.pop_expiration() is not None:
+            header = editor.encode()
         editor["x-processor"] = processor
         editor["x-processor-error"] = str(failure)
         for name, value in failure.details.items():

@@ -13,7 +13,12 @@ from leveret.amqp.codec import summarize_records
 from leveret.amqp.delivery import Record
 from leveret.amqp.events import split_route
 from leveret.amqp.owners import OWNER, Fence, KeyClaim
-from leveret.broker.publishing.batch import ALL_MESSAGES, ChannelIdentity, PublishBatch
+from leveret.broker.publishing.batch import (
+    ALL_MESSAGES,
+    BROKER_IDENTITY,
+    ChannelIdentity,
+    PublishBatch,
+)
 from leveret.broker.publishing.deferral import NO_DEFERRAL, Deferral
 from leveret.broker.queues.dead_letters import adopt_death_history
 from leveret.broker.tracing.fingerprints import TASK_OUTCOMES_ROUTING_KEY
@@ -309,14 +314,31 @@ class PublishHandler:
             self.flush_batch()
 
     def publish_to_queue(self, queue: str, record: bytes) -> None:
-        """Publish a message straight to a queue, without permission checks."""
+        """Publish a message of the broker's own, in order with the client's.
+
+        It takes a confirm tag, but needs no permission, and doesn't count as the client's publish.
+        """
+        assert self.confirms is not None, "the caller waits for the outcome"
         self.flush_batch()
         actor = self._services.directory.exchange(self._vhost, "")
         assert actor is not None, "each virtual host has the default exchange"
-        route, records = _AuthorizedRoute("", queue, actor), [record]
-        has_attributes = any_has_attributes(records)
-        self._add(route, records, mandatory=False, is_traced=False, has_attributes=has_attributes)
-        self.flush_batch()
+        self.confirms.last_issued_tag += 1
+        batch = PublishBatch(
+            connection=self._connection.ref,
+            channel=self._channel,
+            epoch=self._epoch,
+            exchange="",
+            routing_key=queue,
+            first_confirm=self.confirms.last_issued_tag,
+            publisher_sequence=self._publisher_sequence,
+        )
+        batch.records, batch.size_bytes = [record], len(record)
+        batch.has_attributes = any_has_attributes(batch.records)
+        batch.is_awaited = batch.first_confirm_tag <= self.awaited_tag
+        self._flow.on_batch_sent(batch)
+        self.in_flight += 1
+        self._pending_response_count += 1
+        self._route(batch, actor)
 
     def renumber(self, sequence: PublisherSequence | None) -> None:
         """Number the following messages from `sequence` on. The open batch must be flushed."""
@@ -398,7 +420,8 @@ class PublishHandler:
             returned = tuple(batch.records)
         if batch.is_dropped and batch.fence is not None:  # Its queue was deleted.
             batch.accepted_count, batch.is_from_former_owner = 0, True
-        if batch.is_dropped:
+        is_counted = batch.sender is not BROKER_IDENTITY
+        if batch.is_dropped and is_counted:
             self._recorder.on_unroutable(self._vhost, batch)
             if batch.mandatory:
                 self._counters.returned += len(batch.records)
@@ -425,8 +448,9 @@ class PublishHandler:
                     )
                     continue
                 self.confirms.record_outcome(first, taken, refused=False, returned=returned)
-                self._counters.confirmed += taken
-                self._counts.confirmed += taken
+                if is_counted:
+                    self._counters.confirmed += taken
+                    self._counts.confirmed += taken
             return
         for record in returned:
             self._connection.on_return(self._channel, record)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from leveret.amqp import errors
-from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
+from leveret.broker.publishing.batch import BROKER_IDENTITY, MESSAGE_OVERHEAD_BYTES
 from leveret.broker.publishing.budget import InFlightBudget
 
 if TYPE_CHECKING:
@@ -209,6 +209,8 @@ class FlowControl:
         self.in_flight_bytes += size_bytes
         if self.in_flight_bytes > self.in_flight_bytes_max:
             self._stop_reading()
+        if batch.sender is BROKER_IDENTITY:
+            return  # Its memory must be bounded, but an alarm mustn't block the client for it.
         if not self.is_publisher:
             self._mark_as_publisher()
         if self.reserve is not None:
@@ -237,6 +239,8 @@ class FlowControl:
         self.in_flight_bytes -= batch.flow_bytes
         if self._is_reading_stopped:
             self._resume_if_possible()
+        if batch.sender is BROKER_IDENTITY:
+            return
         self.lag = batch.lag
         self._lagging_messages = (
             0 if batch.lag is None else self._lagging_messages + len(batch.records)

@@ -17,6 +17,7 @@ from leveret.broker.access import (
 )
 from leveret.broker.outside_users import Question, Subject, settle
 from leveret.broker.publishing.batch import PublishBatch
+from leveret.broker.queue_traits import is_built_in, traits_of
 from leveret.catalog.model import RETAINED_STREAM, Exchange
 
 from .services import BrokerServices
@@ -147,6 +148,11 @@ class ClientPermissions:
         self.check_resource("exchange", exchange, "write")
         if not exchange and routing_key == RETAINED_STREAM:  # It would bypass topic permissions.
             self.check_resource("queue", routing_key, "write")
+        queue = None if exchange else self._services.catalog.model.queue(self._vhost, routing_key)
+        if queue is not None and is_built_in(queue):
+            traits = traits_of(queue)
+            if not (traits.allows_clients or traits.is_filled_by_exchange):  # That has no route.
+                raise errors.access_refused(traits.describe_refusal(queue))
         known = self._services.catalog.model.exchange(self._vhost, exchange)
         if known is None:
             return None

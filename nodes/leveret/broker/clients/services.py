@@ -20,6 +20,7 @@ from leveret.broker.direct_reply_to import RETURN_QUEUE, ReplyRouter
 from leveret.broker.directory import ActorDirectory
 from leveret.broker.exchange import ExchangeActor, RoutingState
 from leveret.broker.policies.system_queues import declared_kind
+from leveret.broker.queue_traits import ORDINARY, traits_of
 from leveret.broker.queues.drops import RecentDrops
 from leveret.broker.queues.expiry_override import effective_arguments
 from leveret.broker.queues.features import as_delay_queue, resolve_features
@@ -251,6 +252,8 @@ class BrokerServices:
             features = replace(features, subpriorities=1)
         if not self._negates_delay:
             features = replace(features, negates_delay=False)
+        if (traits := traits_of(queue)) is not ORDINARY:
+            features = replace(features, traits=traits)
         exchange = delaying_exchange(queue)
         return features if exchange is None else as_delay_queue(features, exchange)
 

@@ -100,6 +100,10 @@ class PublishBatch:
     """The names of queues that must not receive this batch."""
     is_unroutable = False
     """Whether no binding matched. Set only for dead letters."""
+    is_from_queue = False
+    """Whether a queue passes the messages on, as dead letters, failed copies or in a move."""
+    is_due = False
+    """Whether the message returns to its exchange after a delay, and so was counted already."""
     is_queue_move = False
     """Whether the messages are being moved here from another queue.
 
@@ -308,6 +312,10 @@ class PublishBatch:
 
         Subclasses override this.
         """
+
+    def on_queue_reserved(self) -> None:
+        """Record that a built-in queue takes no messages from this sender."""
+        self.on_queue_done(accepted=0)
 
     def complete_unrouted(self) -> None:
         """Complete the batch without any queue, because its exchange was deleted."""

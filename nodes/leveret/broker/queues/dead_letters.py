@@ -51,6 +51,7 @@ class DeadLetter(PublishBatch):
         "excluded_queues",
         "has_waited",
         "is_at_least_once",
+        "is_due",
         "is_unroutable",
         "lines",
         "owner",
@@ -98,7 +99,8 @@ class DeadLetter(PublishBatch):
             routing_key=record.routing_key if routing_key is None else routing_key,
         )
         self.past_queues: tuple[Value, ...] = ()
-        if features.is_delay_queue and sequence is not None:
+        self.is_due = features.is_delay_queue
+        if self.is_due and sequence is not None:
             # The message hasn't failed, so it keeps its route and its TTL, and gets no history.
             dead, self.excluded_queues = mark_delay_elapsed(data), frozenset()
             self.has_attributes = True
@@ -132,6 +134,15 @@ class DeadLetter(PublishBatch):
         self.lines = lines
         self.refused_by: tuple[str, ...] = ()
         """The lines in which the message has to wait."""
+
+    def discard_expiration(self) -> None:
+        """Keep the message from expiring in its next queue."""
+        record = Record(self.records[0])
+        with suppress(AmqpError):
+            editor = HeaderEditor(record.header)
+            if editor.pop_expiration() is not None:
+                self.records = [record.with_other(editor.encode())]
+                self.size_bytes = len(self.records[0])
 
     def identity(self) -> str:
         """Return the message's position in its source queue."""
@@ -187,6 +198,7 @@ class DeadLetterCopy(PublishBatch):
     """The copy of a dead letter for one destination queue, which records that queue's outcome."""
 
     __slots__ = ("dead_letter", "is_stored", "keeps_place", "queue")
+    is_from_queue = True
 
     def __init__(self, letter: DeadLetter, queue: str) -> None:
         super().__init__(
@@ -211,6 +223,11 @@ class DeadLetterCopy(PublishBatch):
         """Record that the queue was deleted and hasn't stored the copy."""
         self.is_stored = False
         super().on_queue_deleted()
+
+    def on_queue_reserved(self) -> None:
+        """Treat the queue as missing, because a refused dead letter would wait for it forever."""
+        self.dead_letter.is_unroutable = self.dead_letter.queue_count == 1
+        self.on_queue_deleted()
 
     def complete(self) -> None:
         """Report the outcome to the dead letter."""

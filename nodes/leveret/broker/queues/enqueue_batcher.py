@@ -15,10 +15,7 @@ from leveret.actors import tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.amqp.delivery import Record
 from leveret.amqp.properties import is_persistent
-from leveret.catalog.model import RETAINED_STREAM
 from leveret.consensus import Durability, UnknownReply
-from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
-from leveret.task_protocol.histories.records import is_history_queue
 from leveret.transport import Format
 
 from .dead_letters import DeadLetterCopy
@@ -181,13 +178,13 @@ class EnqueueBatcher:
         )
 
     def _needs_no_room(self, batch: PublishBatch) -> bool:
-        """Return whether the batch deletes retained messages, or is this queue's own dead letter.
+        """Return whether the batch has only tombstones, or is this queue's own dead letter.
 
         The latter is like a requeued message. If it were refused, its ordered group would wait
         for it, and so the queue might never have room again. The same holds if it returns through
         another queue, as in a retry loop.
         """
-        if self.features.name == RETAINED_STREAM:
+        if self.features.traits.always_admits_tombstones:
             return not any(Record(one).body_size for one in batch.records)
         return isinstance(batch, DeadLetterCopy) and (
             batch.dead_letter.source == self._uid or batch.queue in batch.dead_letter.past_queues
@@ -383,10 +380,8 @@ class EnqueueBatcher:
         """Turn message groups on before the first message with the group header is stored."""
         if self._has_turned_groups_on or self.features.stream is not None:
             return
-        if is_history_queue(self.features.name):
-            return  # a start record has the header only for the workflow's wake-up queue
-        if self.features.name.startswith(FAILED_QUEUE_PREFIX):
-            return  # a failed call has the header only for its original queue
+        if self.features.traits.ignores_groups:
+            return
         for record in records:
             if GROUP_HEADER_ENCODED in record and turns_groups_on(record):
                 if self._context.cluster_format() < Format.MESSAGE_GROUPS:

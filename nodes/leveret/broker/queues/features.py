@@ -16,6 +16,7 @@ from leveret.broker.policies.merge import (
     stricter_limit,
 )
 from leveret.broker.policies.system_queues import BOUND_SETTINGS, KINDS_WITHOUT_EXPIRY
+from leveret.broker.queue_traits import ORDINARY, QueueTraits
 from leveret.broker.settings.checks import is_valid_rate
 from leveret.broker.settings.table import LOSSY_KEYS
 from leveret.broker.stream_arguments import parse_duration_ms
@@ -132,6 +133,7 @@ class QueueFeatures:
     has_ttl_policy: bool = False
     bound: LengthLimit | None = None
     """The limit at which a system queue or stream refuses messages. All stored messages count."""
+    traits: QueueTraits = ORDINARY
     # Derived values, precomputed because every batch of messages needs them.
     limit: LengthLimit | None = field(init=False, compare=False, repr=False)
     """The length limit, whatever the overflow mode. None if there is no limit."""

@@ -78,6 +78,8 @@ class DeadLetterParking:
                 self.dropped_count,
             )
             return False
+        if dead_letter.is_due:
+            dead_letter.discard_expiration()
         dead_letter.is_unroutable = False
         dead_letter.pending_queue_count = 1
         if self._try_enqueue(vhost, dead_letter):

@@ -233,6 +233,8 @@ class QueueActor(Actor[QueueMessage]):
             case PublishBatch():
                 if self._is_deleted:
                     self._batcher.on_queue_deleted([message])
+                elif (traits := self._features.traits).feature and not traits.admits(message):
+                    message.on_queue_reserved()
                 else:
                     self._actor_state.pending_publishes.append(message)
             case Settle():

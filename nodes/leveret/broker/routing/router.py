@@ -14,6 +14,7 @@ from itertools import chain, repeat
 from typing import Final, Literal
 
 from leveret.actors.pacing import STEP_ROWS_MAX, STEP_WORK_MAX, STEPS_BETWEEN_CLOCK_READS
+from leveret.broker.queue_traits import is_built_in
 from leveret.broker.routing import exchange_types
 from leveret.broker.routing.delays import waits_in_exchange
 from leveret.broker.routing.headers import HeadersMatcher
@@ -327,7 +328,11 @@ class RouterRegistry:
                 # cached result.
                 dependence = "more"
                 named = (self._named_queue(vhost, key) for key in routing_keys)
-                queues_by_uid |= {queue.uid: queue for queue in named if queue is not None}
+                queues_by_uid |= {
+                    queue.uid: queue
+                    for queue in named
+                    if queue is not None and (router is start or not is_built_in(queue))
+                }
                 continue
             if router.is_delaying:
                 dependence = "more"
@@ -365,7 +370,7 @@ class RouterRegistry:
                 # The queue was deleted, and the events that delete its bindings will follow.
                 if queue is None:
                     dependence = "more"
-                else:
+                elif not is_built_in(queue):
                     queues_by_uid[queue.uid] = queue
             if not matches:
                 dependence = "more"

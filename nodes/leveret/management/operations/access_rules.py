@@ -18,6 +18,7 @@ from typing import Any, Final, Literal
 
 from leveret.broker.access import AccessError, ResourceRefused
 from leveret.broker.access import AccessRight as Permission
+from leveret.broker.announcements.event_exchange import EVENT_EXCHANGE, EVENT_EXCHANGES
 from leveret.broker.channels.operations.names import locked_queue_error
 from leveret.broker.outside_users import settle
 from leveret.broker.stream_arguments import is_stream, not_supported_error
@@ -107,6 +108,19 @@ async def may_use(
     user = principal.subject
     try:
         await settle(user, partial(context.access.check_resource, user, vhost, kind, name, right))
+    except ResourceRefused:
+        return False
+    return True
+
+
+async def may_read_topic(context: NodeContext, vhost: str, exchange: str, key: str) -> bool:
+    """Return whether topic permissions let the user of the current request read a routing key."""
+    known = context.catalog.model.exchange(vhost, exchange)
+    if (principal := current_principal.get()) is SUPERUSER or (known and known.type != "topic"):
+        return True
+    user, name = principal.subject, EVENT_EXCHANGE if exchange in EVENT_EXCHANGES else exchange
+    try:
+        await settle(user, partial(context.access.check_topic, user, vhost, name, key, "read"))
     except ResourceRefused:
         return False
     return True

@@ -45,6 +45,7 @@ from leveret.broker.policies.system_queues import (
     kind_by_declaration,
     marked_kind,
 )
+from leveret.broker.queue_traits import is_reserved_name
 from leveret.broker.routing.exchange_types import EXCHANGE_TYPES
 from leveret.broker.routing.headers import check_arguments as check_header_arguments
 from leveret.broker.settings.table import QUEUE_TYPES
@@ -456,6 +457,7 @@ class Definitions(msgspec.Struct, omit_defaults=True):
             and (kind not in {"history", "timers"} or (vhost, name.partition("/")[0]) in workflows)
             and not (name.startswith(SCHEDULER_PREFIXES) and (vhost, name) in bound)
         } | {(q.vhost, q.name) for q in self.queues if marked_kind(q.name, q.arguments)}
+        system |= {(vhost, name) for vhost, name in (*kinds, *bound) if is_reserved_name(name)}
         return msgspec.structs.replace(
             self,
             exchanges=[x for x in self.exchanges if (x.vhost, x.name) not in listings],

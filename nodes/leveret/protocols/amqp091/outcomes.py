@@ -14,6 +14,7 @@ from leveret.amqp.editing import ATTEMPTS_HEADER
 from leveret.amqp.fields import encode_table
 from leveret.broker.channels.notifications import send_to_queue
 from leveret.broker.channels.unacked import REVOKED_UID
+from leveret.broker.queue_traits import is_built_in
 from leveret.broker.queues import protocol
 from leveret.task_protocol import outcomes
 from leveret.task_protocol.failures import COPY_IS_SAFE, HAS_CONSUMER_TIMEOUT, IS_TAKEN_BACK
@@ -110,8 +111,10 @@ def _fail(channel: ChannelState, unacked: UnackedMessage, request: OutcomeReques
             channel.connection.permissions.authorize_publish("", request.keep_in)
         except errors.AmqpError:
             return Answer.DECLINED
-        if channel.services.catalog.model.queue(channel.vhost, request.keep_in) is None:
+        if (kept := channel.services.catalog.model.queue(channel.vhost, request.keep_in)) is None:
             return Answer.NO_QUEUE
+        if is_built_in(kept):
+            return Answer.DECLINED
     if fate != _NO_EXCHANGE and request.error:
         failure: Table = {
             outcomes.ERROR_HEADER: request.error,

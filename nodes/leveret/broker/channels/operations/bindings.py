@@ -15,6 +15,7 @@ from leveret.broker.announcements.event_exchange import (
     visible_event_exchange,
 )
 from leveret.broker.arguments import decode_arguments
+from leveret.broker.queue_traits import traits_of
 from leveret.broker.routing.binding_checks import check_binding
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import (
@@ -99,6 +100,10 @@ async def bind_queue(
         queue = lookup_queue(channel, name)
     if queue is not None:
         check_queue_owner(channel, queue)
+        traits = traits_of(queue)
+        # For an exchange's own queue, the catalog refuses the binding.
+        if traits.feature and not (unbind or traits.is_filled_by_exchange):
+            raise errors.access_refused(traits.describe_refusal(queue))
     await _change_binding(
         channel,
         is_bind=not unbind,

@@ -16,6 +16,7 @@ from leveret.broker.arguments import decode_arguments
 from leveret.broker.channels.consumer_entry import ConsumerEntry
 from leveret.broker.channels.positions import POSITION_ARGUMENT, POSITION_NAME_MAX, PositionHeader
 from leveret.broker.labels import MessageLabels
+from leveret.broker.queue_traits import traits_of
 from leveret.broker.queues.messages import (
     Attach,
     Cancel,
@@ -101,7 +102,7 @@ async def consume(
     queue = lookup_queue(channel, name) if KEY_ARGUMENT in arguments else None
     if queue is None:
         queue = await find_queue(channel, name)
-    check_queue_owner(channel, queue)
+    _check_may_take(channel, queue)
     if not tag:
         tag = make_consumer_tag(channel)
     where = f"for queue '{name}' in vhost '{channel.vhost}'"
@@ -300,7 +301,7 @@ async def get_message(
     queue = lookup_queue(channel, name)
     if queue is None:
         queue = await find_queue(channel, name)
-    check_queue_owner(channel, queue)
+    _check_may_take(channel, queue)
     if is_stream(queue):
         raise not_supported_error("basic.get", queue)
     if _forbids_basic_get(queue.arguments):
@@ -326,6 +327,13 @@ async def get_message(
     if got is None or channel.is_closed:
         return None
     return channel.delivery_handler.register_get(entry, got, no_ack=no_ack), got
+
+
+def _check_may_take(channel: ChannelState, queue: Queue) -> None:
+    """Raise an error if the queue belongs to another connection, or to the broker."""
+    check_queue_owner(channel, queue)
+    if not (traits := traits_of(queue)).allows_clients:
+        raise errors.access_refused(traits.describe_refusal(queue))
 
 
 def _parse_consumer_timeout(arguments: Mapping[str, Value], *, where: str) -> int | None:

@@ -29,7 +29,6 @@ from leveret.broker.queues.replicated.message_attributes import (
     read_attributes,
 )
 from leveret.broker.queues.replicated.ranges import to_ranges
-from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 
 from .action import LeaderAction, NotForStreams, NotLeader
 from .operator_actions import (
@@ -323,8 +322,8 @@ class ResumeMove(LeaderAction[None]):
 
 
 def _restores_routes(leader: QueueLeader, destination: MoveDestination) -> bool:
-    """Return whether failed calls go back to their queue. They then have to be written anew."""
-    return leader.messages.features.name == FAILED_QUEUE_PREFIX + destination.features.name
+    """Return whether failed messages go back to their queue, and so must be rewritten."""
+    return leader.messages.features.traits.keeps_failures_of == destination.features.name
 
 
 def _scan_dead_letter_sources(leader: QueueLeader, after: int) -> Iterator[tuple[int, str | None]]:
@@ -410,7 +409,8 @@ def _publish_and_settle(
     for group in _consecutive_groups(located):
         records = [_read_for_move(leader, sequence, location) for _, sequence, location in group]
         if _restores_routes(leader, destination):
-            records = list(map(with_original_route, records))
+            header = leader.messages.features.traits.route_header
+            records = [with_original_route(record, header) for record in records]
         batch = MoveBatch(leader.uid, label, group[0][0], records, on_complete)
         batches[batch] = [sequence for _, sequence, _ in group]
     if not batches:

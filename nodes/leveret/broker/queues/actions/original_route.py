@@ -1,4 +1,4 @@
-"""Gives a failed call its route back when it is moved. Retries and dead letters depend on it."""
+"""Gives a failed message its route back when it is moved. Retries and dead letters need it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import decode_value
 from leveret.amqp.properties import find_header
-from leveret.task_protocol.failures import FAILURE_HEADER
 
 
 class _Route(msgspec.Struct):
@@ -16,11 +15,11 @@ class _Route(msgspec.Struct):
     routing_key: str
 
 
-def with_original_route(data: bytes) -> bytes:
-    """Return a stored message with the route that its failure header names, if any."""
+def with_original_route(data: bytes, header: str) -> bytes:
+    """Return a stored message with the route that this header names, if any."""
     record = Record(data)
     try:
-        encoded = find_header(record.header, FAILURE_HEADER.encode())
+        encoded = find_header(record.header, header.encode())
         found = msgspec.json.decode(str(encoded and decode_value(encoded)), type=_Route)
         route = encode_route(found.exchange, found.routing_key)
     except (AmqpError, ValueError, RecursionError):

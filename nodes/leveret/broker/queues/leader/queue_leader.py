@@ -910,6 +910,10 @@ class QueueLeader(Leader):
         if isinstance(message, protocol.CountWaiting):
             ready += self._delayed_count + self.reserved_count + self.dead_letterer.waiting_count
             unacked -= self.reserved_count
+        elif self._features.is_delay_queue:  # Otherwise it would always look empty.
+            ready += self._delayed_count
+            if type(message) is not protocol.PeekCounts:  # Monitoring adds them itself.
+                ready += self.dead_letterer.waiting_count
         elif isinstance(message, protocol.CountMatches):
             consumer = self.dispatcher.consumers.get((node, message.consumer))
             if consumer is not None and consumer.selection is not None:
@@ -921,7 +925,9 @@ class QueueLeader(Leader):
                     )
                     return
                 ready = len(self.messages.ready.among(consumer.selection.matches))
-        counts = protocol.QueueCounts(ready, unacked, self.dispatcher.subscribed_count)
+        clients = self.dispatcher.subscribed_count
+        consumers = self._features.traits.count_consumers(clients, self._state.live_count)
+        counts = protocol.QueueCounts(ready, unacked, consumers)
         self._sender.send_reply(node, message.request, counts)
 
     def _add_get_consumer(self, node: int, get: protocol.Get) -> Consumer:

@@ -272,7 +272,9 @@ class StreamLeader(Leader):
                 for key in [k for k in self._readers if k[0] == node and k[1] not in known]:
                     self._remove_reader(key)
             case protocol.GetCounts():
-                counts = protocol.QueueCounts(self.state.live_count, 0, len(self._readers))
+                live = self.state.live_count
+                consumers = self._features.traits.count_consumers(len(self._readers), live)
+                counts = protocol.QueueCounts(live, 0, consumers)
                 self._sender.send_reply(node, message.request, counts)
             case protocol.Purge():
                 self._purge(node, message)

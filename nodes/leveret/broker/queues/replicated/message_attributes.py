@@ -17,7 +17,6 @@ from typing import Final, TypeVar
 from leveret.amqp.delivery import Record, record_offsets
 from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor, decode_or_none, split_off_header
 from leveret.amqp.errors import AmqpError
-from leveret.amqp.fields import encode_table
 from leveret.amqp.properties import EXPIRATION, HEADERS, PRIORITY, Properties, flags
 from leveret.amqp.subpriorities import SUBPRIORITY_HEADER
 from leveret.broker.policies.merge import stricter_limit
@@ -37,9 +36,6 @@ T = TypeVar("T")
 
 DELAY_HEADER_ENCODED: Final = b"x-delay"
 """The bytes to search for, as a quick test of whether a message may have a delay header."""
-
-_RETAINED_COPY: Final = encode_table({"x-mqtt-retain": 2})[4:]
-"""Marks a topic's current value on its way to a new subscriber. Only its own expiry applies."""
 
 _INTEGER: Final = re.compile(r"([+-]?[0-9]+)(.*)", re.ASCII | re.DOTALL)
 
@@ -122,7 +118,7 @@ def read_attributes(
         header = data[header_at:body_at]
         present = flags(header)
         ttl, delay, priority = features.message_ttl_ms, None, 0
-        if ttl is not None and _RETAINED_COPY in header and features.name.startswith("mqtt-sub"):
+        if ttl is not None and (exemption := features.traits.ttl_exemption) and exemption in header:
             ttl = None
         if DELAY_HEADER_ENCODED in header:
             delay = read_delay_or_none(header)

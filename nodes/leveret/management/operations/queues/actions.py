@@ -10,6 +10,7 @@ import click
 import msgspec
 import trio
 
+from leveret.broker.queue_traits import is_built_in, traits_of
 from leveret.broker.queues.actions.move import (
     MOVE_MESSAGES_MAX,
     DestinationGone,
@@ -30,7 +31,7 @@ from leveret.management.operations.context import NodeContext
 from leveret.management.operations.http_call import ApiCall, bad_request
 from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
-from leveret.management.operations.table import OperationError
+from leveret.management.operations.table import OperationError, current_principal
 from leveret.node.definitions.json_tables import arguments_as_json
 
 from .leaders import call_queue_leader, find_queue, run_as_leader
@@ -282,6 +283,11 @@ async def move_messages(
                 f'queue "{queue.name}" is a stream. Messages cannot be moved from or to a stream',
                 remedy="read the messages with a consumer, and publish them again",
             )
+    if origin_queue.uid != target.uid:
+        if is_built_in(target):
+            raise OperationError("refused", traits_of(target).describe_refusal(target))
+        if is_built_in(origin_queue):  # An operator may have to rescue its messages.
+            check_tag(current_principal.get(), "administrator")
     # Send these arguments only when needed, because earlier releases reject them.
     only: dict[str, object] = {}
     if sequences is not None:

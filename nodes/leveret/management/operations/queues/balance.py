@@ -16,6 +16,7 @@ from leveret.management.operations.access_rules import (
     VHOST_CONTENTS_ACCESS,
     VHOST_OVERVIEW_ACCESS,
     has_tag,
+    may_read_topic,
     may_use,
 )
 from leveret.management.operations.catalog_access import read_catalog_requiring
@@ -130,10 +131,17 @@ async def list_drops(
     )
     sees_connections, visible = has_tag(current_principal.get(), "monitoring"), []
     async for drop in paced([drop for drops in replies.values() for drop in drops]):
+        sees_key = await may_read_topic(context, vhost, drop.exchange, drop.routing_key)
         if drop.queue:
             if await may_use(context, vhost, "queue", drop.queue, "read"):
-                visible.append(drop)
-        elif await may_use(context, vhost, "exchange", drop.exchange or "amq.default", "read"):
+                visible.append(
+                    drop
+                    if sees_key
+                    else msgspec.structs.replace(drop, routing_key="", publisher="")
+                )
+        elif sees_key and await may_use(
+            context, vhost, "exchange", drop.exchange or "amq.default", "read"
+        ):
             visible.append(
                 drop if sees_connections else msgspec.structs.replace(drop, publisher="")
             )

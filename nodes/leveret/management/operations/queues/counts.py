@@ -9,6 +9,7 @@ import msgspec
 import trio
 
 from leveret.actors import paced, tell
+from leveret.broker.queue_traits import traits_of
 from leveret.broker.queues.messages import GetCounts, QueueFailed, QueueGone
 from leveret.broker.queues.protocol import QueueCounts
 from leveret.broker.queues.replicated.balance import Balance
@@ -91,7 +92,8 @@ async def count_local_queues(
         if is_rough or is_idle_history or queue.uid not in services.directory.queue_actors:
             state = services.queue_state(queue.uid)
             live = 0 if state is None else state.live_count
-            counted[queue.uid] = QueueCounts(max(live - unacked, 0), unacked, 0)
+            consumers = live and traits_of(queue).count_consumers(0, live)
+            counted[queue.uid] = QueueCounts(max(live - unacked, 0), unacked, consumers)
             continue
         ref, count = services.directory.queue(queue.uid), GetCounts()
         if ref is not None and tell(ref, count):
@@ -137,7 +139,8 @@ async def sum_counts_by_vhost(
     sums: dict[str, tuple[int, int]] = {}
     async for report in paced(reports):
         queue = context.catalog.model.queue_by_uid(report.uid)
-        if queue is not None:
+        # As in other queues, messages don't count for the totals until they are due.
+        if queue is not None and not traits_of(queue).is_filled_by_exchange:
             ready, unacknowledged = sums.get(queue.vhost, (0, 0))
             ready += report.messages - report.unacknowledged  # with the waiting dead letters
             sums[queue.vhost] = ready, unacknowledged + report.unacknowledged

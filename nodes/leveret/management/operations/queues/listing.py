@@ -232,7 +232,7 @@ async def list_queues(
     counts_by_uid: dict[int, QueueCountsReport] = {}
     silent: list[str] = []
     if counts:
-        counts_by_uid, silent = await _fetch_queue_counts(context, vhost, names)
+        counts_by_uid, silent = await fetch_queue_counts(context, vhost, names)
     queues = sorted(select_queues(model, vhost, names), key=full_name)
     groups = {queue.shard for queue in queues if queue.shard}
     voters = {group: sorted(context.replicas.groups[group].status().voters) for group in groups}
@@ -269,7 +269,7 @@ async def rank_queues(
     # Don't count the messages of all workflow runs only to rank a few other queues.
     is_few = system is False and len(queues) <= EXACT_COUNT_QUEUES_MAX
     names = sorted({queue.name for queue in queues}) if is_few else None
-    counts_by_uid, _ = await _fetch_queue_counts(context, vhost, names, is_rough=is_rough)
+    counts_by_uid, _ = await fetch_queue_counts(context, vhost, names, is_rough=is_rough)
     sign = -1 if is_reversed else 1
 
     def rank(queue: Queue) -> tuple[float, QueueKey]:
@@ -323,7 +323,7 @@ async def _listed_queues(
     )
 
 
-async def _fetch_queue_counts(
+async def fetch_queue_counts(
     context: NodeContext, vhost: str | None, names: list[str] | None, *, is_rough: bool = False
 ) -> tuple[dict[int, QueueCountsReport], list[str]]:
     """Return the queues' counts by uid, and the names of the nodes that didn't reply."""
@@ -736,7 +736,7 @@ def _counts_json(queue: QueueInfo, traffic: QueueTraffic | None) -> JsonObject:
     if traffic is not None:
         rates, idle_fraction = QueueSample._make(traffic.rates), traffic.idle_fraction
         deliveries = stats_json(DELIVERY_STATS, [(traffic.counts, rates)])
-        if traffic.last_changed_slot:
+        if traffic.last_changed_slot and not (queue.system and queue.messages and queue.consumers):
             since = datetime.fromtimestamp(
                 traffic.last_changed_slot * HISTORY_INTERVAL_MS // 1000, UTC
             )

@@ -19,7 +19,15 @@ from leveret.actors import paced
 from leveret.amqp.fields import encode_table
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.exchange import ExchangeBalance
-from leveret.catalog.model import Binding, CatalogModel, DestinationKind, Exchange, Queue
+from leveret.catalog.delay_queues import DELAYED_MESSAGE
+from leveret.catalog.model import (
+    DELAY_QUEUE_PREFIX,
+    Binding,
+    CatalogModel,
+    DestinationKind,
+    Exchange,
+    Queue,
+)
 from leveret.management.operations.access_rules import MANAGEMENT, VHOST_CONTENTS_ACCESS
 from leveret.management.operations.catalog_access import ChangeOutcome, read_catalog_requiring
 from leveret.management.operations.cluster_wide import call_all_nodes
@@ -30,6 +38,7 @@ from leveret.management.operations.operation import VhostFilter, operation
 from leveret.management.operations.queues.counts import entities_in_vhosts, select_queues
 from leveret.management.operations.queues.listing import (
     RPC_TIMEOUT_S,
+    fetch_queue_counts,
     full_name,
     get_queue_info,
     policy_name,
@@ -73,6 +82,8 @@ class ExchangeInfo(msgspec.Struct, frozen=True, kw_only=True):
     flow: ExchangeTraffic | None = None
     """The traffic summed over all nodes; None if there was none, or it wasn't requested."""
     balance: ExchangeBalance | None = None
+    messages_delayed: int | None = None
+    """How many messages wait in a delayed-message exchange, if its queue's leader has replied."""
 
 
 class ExchangeTraffic(msgspec.Struct, frozen=True, array_like=True):
@@ -115,7 +126,7 @@ async def count_local_exchanges(
     replies = []
     for exchange in _select_exchanges(context.catalog.model, vhost, keys):
         routing_state = routing_states.get(key := full_name(exchange))
-        if routing_state is not None and routing_state.publish_in:
+        if routing_state is not None and (routing_state.publish_in or routing_state.publish_out):
             counts = routing_state.publish_in, routing_state.publish_out, routing_state.unroutable
             in_rate, out_rate, unroutable_rate = flows.sample(key, *counts)
             rates = in_rate, out_rate, unroutable_rate
@@ -184,6 +195,8 @@ async def list_exchanges(
             keys=keys,
         )
         flows = _sum_by_exchange(flow for of_node in replies.values() for flow in of_node)
+    exchanges = sorted(_select_exchanges(model, vhost, keys), key=full_name)
+    delayed = await _count_delayed(context, vhost, exchanges) if counts else {}
     return [
         ExchangeInfo(
             name=exchange.name,
@@ -196,9 +209,28 @@ async def list_exchanges(
             vhost=exchange.vhost,
             flow=flows.get(full_name(exchange)),
             balance=_balance_of(flows.get(full_name(exchange))) if counts else None,
+            messages_delayed=delayed.get(full_name(exchange)),
         )
-        async for exchange in paced(sorted(_select_exchanges(model, vhost, keys), key=full_name))
+        async for exchange in paced(exchanges)
     ]
+
+
+async def _count_delayed(
+    context: NodeContext, vhost: str | None, exchanges: list[Exchange]
+) -> dict[ExchangeKey, int]:
+    """Return how many messages wait in each delayed-message exchange."""
+    queues = {
+        full_name(one): queue
+        for one in exchanges
+        if one.type == DELAYED_MESSAGE
+        and (queue := context.catalog.model.queue(one.vhost, DELAY_QUEUE_PREFIX + one.name))
+    }
+    if not queues:
+        return {}
+    names = sorted({queue.name for queue in queues.values()})
+    # A rough count has all stored messages as ready, even if the leader runs an older version.
+    counts, _ = await fetch_queue_counts(context, vhost, names, is_rough=True)
+    return {key: counts[one.uid].ready for key, one in queues.items() if one.uid in counts}
 
 
 @operation(access=VHOST_CONTENTS_ACCESS)
@@ -299,6 +331,7 @@ def _exchange_json(exchange: ExchangeInfo) -> JsonObject:
     return {
         **pick_fields(exchange, "name", "vhost", "type", "durable", "auto_delete", "internal"),
         **pick_fields(exchange, "arguments", "policy"),
+        **({} if exchange.messages_delayed is None else pick_fields(exchange, "messages_delayed")),
         "balance": msgspec.to_builtins(exchange.balance),
         "message_stats": {
             "publish_in": flow.publish_in,

@@ -1,0 +1,106 @@
+"""Turns the purpose of a queue into named flags, so that queues needn't know who uses them.
+
+A *built-in queue* is a system queue whose feature runs in the broker. Only that feature writes to
+it or takes from it. The other system queues belong to clients, such as workers.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from leveret.amqp.fields import encode_table
+from leveret.catalog.delay_queues import delaying_exchange
+from leveret.catalog.model import DELAY_QUEUE_PREFIX, RETAINED_STREAM, Queue
+from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX, FAILURE_HEADER
+from leveret.task_protocol.histories.records import QUEUE_PREFIX, is_history_queue
+
+if TYPE_CHECKING:
+    from .publishing.batch import PublishBatch
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QueueTraits:
+    """How a queue differs from an ordinary one, whatever its arguments and policies say."""
+
+    feature: str = ""
+    """What a built-in queue belongs to, as error messages call it. Empty for other queues."""
+    is_filled_by_exchange: bool = False
+    """Whether its messages come from its own exchange, and never by the queue's name."""
+    allows_clients: bool = True
+    """Whether a user with the permission may consume from it, and publish to it by name."""
+    always_admits_tombstones: bool = False
+    """Whether messages without a body pass its limit, because they make room."""
+    ignores_groups: bool = False
+    """Whether the group header of its messages is meant for another queue."""
+    stops_when_idle: bool = False
+    """Whether its actor stops between uses, because there are very many such queues."""
+    ttl_exemption: bytes = b""
+    """The encoded header of the messages to which the queue's TTL doesn't apply."""
+    keeps_failures_of: str | None = None
+    """The queue whose failed messages it keeps."""
+    route_header: str = ""
+    """The header with the route that such a message gets back when it returns."""
+
+    def admits(self, batch: PublishBatch) -> bool:
+        """Return whether a batch may enter a built-in queue."""
+        if self.is_filled_by_exchange:
+            return bool(batch.exchange)  # Routers lead there from no other exchange.
+        if batch.exchange or batch.is_from_queue:
+            return False
+        return self.allows_clients if batch.sender.user else not batch.is_forwarded
+
+    def count_consumers(self, clients: int, messages: int) -> int:
+        """Add the feature as a consumer while it has messages, so that clean-ups spare them."""
+        return clients + bool(self.feature and messages)
+
+    def describe_refusal(self, queue: Queue) -> str:
+        """Return why others can't use a built-in queue."""
+        return f"queue '{queue.name}' in vhost '{queue.vhost}' is reserved for {self.feature}"
+
+
+ORDINARY: Final = QueueTraits()
+_DELAYED: Final = QueueTraits(
+    feature="its delayed-message exchange", is_filled_by_exchange=True, allows_clients=False
+)
+_RETAINED: Final = QueueTraits(feature="retained MQTT messages", always_admits_tombstones=True)
+_PLAN: Final = QueueTraits(feature="its processor", allows_clients=False)
+_HISTORY: Final = QueueTraits(ignores_groups=True, stops_when_idle=True)
+# The header marks a topic's current value on its way to a new subscriber.
+_SUBSCRIPTION: Final = QueueTraits(ttl_exemption=encode_table({"x-mqtt-retain": 2})[4:])
+_SUBSCRIPTION_PREFIX: Final = "mqtt-sub"
+_BUILT_IN_PREFIXES: Final = (DELAY_QUEUE_PREFIX, RETAINED_STREAM, "processor.")
+_PREFIXES: Final = (*_BUILT_IN_PREFIXES, FAILED_QUEUE_PREFIX, QUEUE_PREFIX, _SUBSCRIPTION_PREFIX)
+
+
+def traits_of(queue: Queue) -> QueueTraits:
+    """Return a queue's traits. They never change, and all nodes agree on them."""
+    name, traits = queue.name, ORDINARY
+    if not name.startswith(_PREFIXES):
+        return traits
+    if name.startswith(_SUBSCRIPTION_PREFIX):
+        traits = _SUBSCRIPTION
+    elif is_history_queue(name):
+        traits = _HISTORY
+    elif name.startswith(FAILED_QUEUE_PREFIX):
+        source = name.removeprefix(FAILED_QUEUE_PREFIX)
+        traits = QueueTraits(
+            ignores_groups=True, keeps_failures_of=source, route_header=FAILURE_HEADER
+        )
+    elif name == RETAINED_STREAM:
+        traits = _RETAINED
+    elif delaying_exchange(queue):
+        traits = _DELAYED
+    elif name.endswith(".plan") and b"x-processor" in queue.arguments:
+        traits = _PLAN
+    return traits
+
+
+def is_reserved_name(name: str) -> bool:
+    """Return whether a feature needs this name for its queue, even if that doesn't exist yet."""
+    return name == RETAINED_STREAM or name.startswith(DELAY_QUEUE_PREFIX)
+
+
+def is_built_in(queue: Queue) -> bool:
+    """Return whether a queue belongs to a feature of the broker."""
+    return queue.name.startswith(_BUILT_IN_PREFIXES) and bool(traits_of(queue).feature)
