@@ -24,7 +24,7 @@ class QueueTraits:
     """How a queue differs from an ordinary one, whatever its arguments and policies say."""
 
     feature: str = ""
-    """What a built-in queue belongs to, as error messages call it. Empty for other queues."""
+    """The owner of a built-in queue, as error messages call it. Empty for other queues."""
     is_filled_by_exchange: bool = False
     """Whether its messages come from its own exchange, and never by the queue's name."""
     allows_clients: bool = True
