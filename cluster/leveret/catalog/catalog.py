@@ -21,6 +21,7 @@ from leveret.catalog.commands import (
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import Binding, CatalogModel, Entity
 from leveret.catalog.quorum_reads import QuorumReads
+from leveret.catalog.wills import StoredWill
 from leveret.consensus import UnknownReply
 from leveret.transport import Format, Peers
 
@@ -88,6 +89,7 @@ class Catalog:
         self._machine = machine
         self._listeners: list[Callable[[Event], None]] = []
         self._binding_listeners: list[Callable[[Event], None]] = []
+        self._will_listeners: list[Callable[[Event], None]] = []
         self._is_barrier_in_flight = False
         self._next_barrier: Latch | None = None
         """The latch for the next read barrier. All callers that arrive while a barrier is in flight
@@ -112,6 +114,10 @@ class Catalog:
         self._listeners.append(listener)
         if include_bindings:
             self._binding_listeners.append(listener)
+
+    def on_will_change(self, listener: Callable[[Event], None]) -> None:
+        """Call `listener` with `Restored`, and with the events of wills, which others don't get."""
+        self._will_listeners.append(listener)
 
     def submit(
         self,
@@ -249,8 +255,15 @@ class Catalog:
 
     def _notify_listeners(self) -> None:
         for event in self._machine.take_events():
-            is_binding = not isinstance(event, Restored) and isinstance(event.entity, Binding)
-            for listener in self._binding_listeners if is_binding else self._listeners:
+            if isinstance(event, Restored):
+                listeners = self._listeners + self._will_listeners
+            elif isinstance(event.entity, Binding):
+                listeners = self._binding_listeners
+            elif isinstance(event.entity, StoredWill):
+                listeners = self._will_listeners
+            else:
+                listeners = self._listeners
+            for listener in listeners:
                 listener(event)
         if self._announced_format != self.model.format:
             self._announced_format = self.model.format

@@ -34,6 +34,7 @@ from leveret.catalog.model import (
     User,
     VirtualHost,
 )
+from leveret.catalog.wills import ClientKey, ConnectionId, StoredWill
 from leveret.transport import Format
 
 ENCODING_VERSION: Final = 1
@@ -457,6 +458,31 @@ class SetPolicyV2(SetPolicy, frozen=True, gc=False, tag=41):
     """Like `SetPolicy`, but store a `PolicyV2`."""
 
 
+class _WillCommand(Command[StoredWill], frozen=True, gc=False):
+    """A command about the will of one connection."""
+
+    client: ClientKey
+    connection: ConnectionId
+
+
+class PutWill(_WillCommand, frozen=True, gc=False, tag=45):
+    """Store a will. Reply `exists` if the client has one that is due, or not of `replaces`."""
+
+    delay_s: NonNegativeInt
+    message: bytes
+    replaces: ConnectionId | None
+
+
+class TriggerWill(_WillCommand, frozen=True, gc=False, tag=46):
+    """Make a will due. Reply `absent` if it has been deleted or replaced."""
+
+
+class DeleteWill(_WillCommand, frozen=True, gc=False, tag=47):
+    """Delete a will. Reply `exists` if it is due, unless it `is_published`."""
+
+    is_published: bool
+
+
 _REQUIRED_FORMATS: Final[dict[type, int]] = {
     ReportNodeVersion: Format.NODE_VERSIONS,
     SetParameter: Format.PARAMETERS,
@@ -473,6 +499,9 @@ _REQUIRED_FORMATS: Final[dict[type, int]] = {
     DeclareBuiltInQueue: Format.SYSTEM_QUEUES,
     SetClusterId: Format.CLUSTER_ID,
     SetPolicyV2: Format.POLICIES_V2,
+    PutWill: Format.STORED_WILLS,
+    TriggerWill: Format.STORED_WILLS,
+    DeleteWill: Format.STORED_WILLS,
 }
 
 Outcome = Literal["created", "exists", "changed", "deleted", "absent"]

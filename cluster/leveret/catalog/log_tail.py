@@ -36,15 +36,18 @@ _HARMLESS_COMMANDS: Final = (
     c.ClearPermission,
     c.ClearTopicPermission,
     c.DeleteUser,
+    c.DeleteWill,
     c.PausePlacement,
     c.PlaceGroup,
     c.PutUser,
+    c.PutWill,
     c.RehashPassword,
     c.ReportLocation,
     c.ReportNodeVersion,
     c.SetParameter,
     c.SetPermission,
     c.SetTopicPermission,
+    c.TriggerWill,
     c.UpdateVirtualHost,
 )
 

@@ -49,6 +49,7 @@ from leveret.catalog.model import (
 )
 from leveret.catalog.placement import pick_shard
 from leveret.catalog.users import UserCommandHandlers
+from leveret.catalog.wills import StoredWill
 from leveret.storage import NewerFormat
 from leveret.transport import Format
 
@@ -56,8 +57,8 @@ SNAPSHOT_VERSION: Final = 7
 """The version of the catalog's snapshot encoding.
 
 Version 2 added incarnations and removed nodes, version 3 policies, version 4 format versions,
-version 5 parameters and placements, version 6 the audit trail, and version 7 the cluster's ID and
-`PolicyV2`. Fields that an older snapshot lacks get their defaults."""
+version 5 parameters and placements, version 6 the audit trail, and version 7 the cluster's ID,
+wills and `PolicyV2`. Fields that an older snapshot lacks get their defaults."""
 FIRST_RELEASE_SNAPSHOT_VERSION: Final = 3
 """The snapshot version that is written while the cluster uses format 1, so that the first release
 can read it."""
@@ -118,6 +119,9 @@ class CatalogMachine:
             c.GrowShards: self._grow_shards,
             c.AppendAudit: self._append_audit,
             c.AsUser: self._apply_as_user,
+            c.PutWill: self._put_will,
+            c.TriggerWill: self._trigger_will,
+            c.DeleteWill: self._delete_will,
         }
 
     def apply(
@@ -420,6 +424,10 @@ class CatalogMachine:
         for parameter in self.model.owned_by("vhost", vhost.name, Parameter):
             yield
             self._drop_parameter(parameter)
+        for will in list(self.model.wills.by_client.values()):
+            yield
+            if will.client[0] == vhost.name:
+                self._drop_will(will)
         self.model.remove_vhost(vhost)
         self._events.append(c.Deleted(vhost))
         return c.CommandResult("deleted", vhost)
@@ -480,6 +488,36 @@ class CatalogMachine:
     def _drop_parameter(self, parameter: Parameter) -> None:
         self.model.remove_parameter(parameter)
         self._events.append(c.Deleted(parameter))
+
+    # Wills.
+
+    def _put_will(self, command: c.PutWill) -> c.Reply:
+        if self.model.vhost(vhost := command.client[0]) is None:
+            return c.Refusal("not_found", "vhost", vhost)
+        if (old := self.model.wills.by_client.get(command.client)) is not None:
+            if old.number or old.connection != command.replaces:
+                return c.CommandResult("exists", old)
+            self._drop_will(old)
+        will = StoredWill(command.client, command.connection, command.delay_s, command.message)
+        return c.put_entity(will, None, self.model.wills.add, self._events)
+
+    def _trigger_will(self, command: c.TriggerWill) -> c.Reply:
+        will = self.model.wills.of(command.client, command.connection)
+        if will is None or will.number:
+            return c.CommandResult("exists" if will else "absent", will)
+        self._events.append(c.Changed(due := self.model.wills.make_due(will)))
+        return c.CommandResult("changed", due)
+
+    def _delete_will(self, command: c.DeleteWill) -> c.Reply:
+        will = self.model.wills.of(command.client, command.connection)
+        if will is None or bool(will.number) != command.is_published:
+            return c.CommandResult("exists" if will else "absent", will)
+        self._drop_will(will)
+        return c.CommandResult("deleted", will)
+
+    def _drop_will(self, will: StoredWill) -> None:
+        self.model.wills.remove(will)
+        self._events.append(c.Deleted(will))
 
     # Exchanges and bindings.
 

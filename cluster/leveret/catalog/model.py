@@ -18,6 +18,7 @@ from leveret.actors.pacing import Steps, run_at_once
 from leveret.transport import Format
 
 from .sorted_entities import WHOLE_CLUSTER, SortedEntities
+from .wills import StoredWill, WillTable
 
 DELAY_QUEUE_PREFIX: Final = "amq.delayed."
 RETAINED_STREAM: Final = "amq.mqtt-retained"
@@ -260,6 +261,7 @@ Entity = (
     | Binding
     | Policy
     | Parameter
+    | StoredWill
 )
 
 
@@ -301,7 +303,7 @@ class SnapshotV3(SnapshotV2, frozen=True, array_like=True):
 
 
 class SnapshotV4(SnapshotV3, frozen=True, array_like=True):
-    """A snapshot of a cluster without a random ID."""
+    """A snapshot of a cluster without a random ID or wills."""
 
     audit_trail: tuple[tuple[str, tuple[bytes, ...]], ...] = ()
 
@@ -312,6 +314,8 @@ class CatalogSnapshot(SnapshotV4, frozen=True, array_like=True):
     unique_id: int = 0
     v2_policies: tuple[int, ...] = ()
     """The positions in `policies` of those that are a `PolicyV2`."""
+    wills: tuple[StoredWill, ...] = ()
+    last_will_numbers: tuple[tuple[int, int], ...] = ()
 
 
 Owned = TypeVar("Owned", Permission, TopicPermission, Parameter)
@@ -351,6 +355,7 @@ class CatalogModel:
         self.cluster = state.cluster
         self.unique_id = state.unique_id
         """The cluster's random ID, or 0 if it has none yet."""
+        self.wills = WillTable(state.last_will_numbers)
         self.next_queue_uid = state.next_queue_uid
         self.next_node_id = state.next_node_id
         """The ID for the next new node. It is greater than every ID used so far."""
@@ -406,6 +411,7 @@ class CatalogModel:
             (self.put_permission, state.permissions),
             (self.put_topic_permission, state.topic_permissions),
             (self.put_parameter, state.parameters),
+            (self.wills.add, state.wills),
         )
         for add, entities in tables:
             yield from map(add, entities)
@@ -417,7 +423,8 @@ class CatalogModel:
         """
         policies = tuple(p for in_vhost in self._policies.values() for p in in_vhost.values())
         v2_policies = tuple(i for i, one in enumerate(policies) if isinstance(one, PolicyV2))
-        needs_newest_fields = self.unique_id or v2_policies
+        wills = tuple(self.wills.by_client.values()), tuple(self.wills.last_numbers.items())
+        needs_newest_fields = self.unique_id or v2_policies or any(wills)
         v1_fields = (
             self.cluster,
             self.next_queue_uid,
@@ -449,7 +456,7 @@ class CatalogModel:
         trail = tuple((name, tuple(entries)) for name, entries in self.audit_trail.items())
         if not needs_newest_fields:
             return SnapshotV4(*v2_fields, *v3_fields, trail)
-        return CatalogSnapshot(*v2_fields, *v3_fields, trail, self.unique_id, v2_policies)
+        return CatalogSnapshot(*v2_fields, *v3_fields, trail, self.unique_id, v2_policies, *wills)
 
     # Reading.
 

@@ -80,6 +80,7 @@ class Format:
     PENDING_CHANGES: Final = 9  # the answer to a quorum read names them
     CLOCK_STEPS: Final = 9
     OWNERS: Final = 9
+    STORED_WILLS: Final = 9
     SUBPRIORITIES: Final = 9
     ANSWERED_REQUESTS: Final = 9  # a node that can't serve a request says so
     POLICIES_V2: Final = 9

@@ -314,6 +314,9 @@ class ExchangeActor(Actor[PublishBatch]):
         state.batch = batch
         router = state.get_router()
         if not state.sub_batches:
+            if batch.is_withdrawn is not None and batch.is_withdrawn():
+                batch.reject()
+                return True
             if self._publish_reply is not None and batch.routing_key.startswith(REPLY_PREFIX):
                 self._publish_reply(batch)
                 batch.finish_routing()

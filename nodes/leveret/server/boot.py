@@ -492,7 +492,7 @@ async def _run_broker(
             # Transfer leadership while still serving, so that other nodes' clients notice nothing.
             await replicas.transfer_all_leadership(LEADER_TRANSFER_TIMEOUT_S)
             listeners.close()
-            await listeners.listener.close_all(SHUTDOWN_REASON)
+            await listeners.close_connections(SHUTDOWN_REASON)
             services.recorder.flush()
         stack.peers.routing_leases.release()
         stack.peers.delivery_leases.release()

@@ -8,6 +8,8 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+import trio
+
 from leveret.broker.connections.certificates import UserNameSource
 from leveret.broker.connections.listener import Listener, ListenerConfig
 from leveret.broker.connections.protocol_handler import ProtocolHandler
@@ -23,6 +25,8 @@ from leveret.protocols.amqp091.connection import AMQP
 from leveret.protocols.amqp10.listener import PROTOCOL_PREFIXES, make_amqp10_handler
 from leveret.protocols.mqtt.listener import make_mqtt_handler
 from leveret.protocols.mqtt.retained import RetainedStore
+from leveret.protocols.mqtt.will_publisher import WillPublisher
+from leveret.protocols.mqtt.wills import WillRegistry
 from leveret.protocols.stomp.connection import make_stomp_handler
 from leveret.protocols.stream.connection import make_stream_handler
 from leveret.protocols.stream.hub import StreamHub
@@ -30,8 +34,6 @@ from leveret.transport import Address
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-
-    import trio
 
     from leveret.broker.clients.services import BrokerServices
     from leveret.node.configuration.sections import NodeConfig
@@ -86,16 +88,31 @@ class ClientListeners:
             "stream_tls": make_stream_handler(self._stream_hub, is_tls=True),
         }
         retained = RetainedStore(services, stack.peers, nursery)
+        self._will_publisher = WillPublisher(
+            services,
+            stack.peers,
+            retained,
+            nursery,
+            is_leader=stack.leads_catalog,
+            lost_after_s=config.node.lost_after_s,
+        )
+        self._wills: WillRegistry | None = None
         if config.mqtt.listen or config.mqtt.tls_listen or self._has_websocket("mqtt"):
-            self._handlers["mqtt"] = make_mqtt_handler(
+            self._wills = WillRegistry(
                 services,
                 stack.peers,
+                self._will_publisher,
+                exchange=config.mqtt.exchange,
+                keeps_dots=config.mqtt.keeps_dots,
+                lost_after_s=config.node.lost_after_s,
+            )
+            self._handlers["mqtt"] = make_mqtt_handler(
+                stack.peers,
                 retained,
+                self._wills,
                 keeps_dots=config.mqtt.keeps_dots,
                 exchange=config.mqtt.exchange,
                 session_expiry_max_s=config.mqtt.session_expiry_max_s,
-                lost_after_s=config.node.lost_after_s,
-                nursery=nursery,
             )
         self.listener = Listener(
             services,
@@ -173,6 +190,7 @@ class ClientListeners:
 
     async def serve(self, nursery: trio.Nursery) -> None:
         """Start accepting clients."""
+        self._will_publisher.start()
         if (watch_stalls := self._stack.environment.watch_stalls) is not None:
             nursery.start_soon(watch_stalls, self._counters.count_stall)
         wanted, endpoints = self._config.stream, self.endpoints
@@ -206,6 +224,14 @@ class ClientListeners:
         for port in self._sockets_by_protocol.values():
             for bound in (*port.plain, *port.tls):
                 bound.close()
+
+    async def close_connections(self, reason: str) -> None:
+        """Close all connections, and publish as many of their wills as there is time for."""
+        self._will_publisher.stop_at_s = trio.current_time() + self._config.node.stop_timeout_s / 3
+        await self.listener.close_all(reason)
+        if self._wills is not None:
+            await self._wills.flush()
+        self._will_publisher.stop_at_s = trio.current_time()  # Stopped queues would refuse them.
 
 
 def with_bound_ports(config: NodeConfig, endpoints: Endpoints) -> NodeConfig:

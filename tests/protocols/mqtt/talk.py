@@ -26,6 +26,7 @@ from leveret.protocols.mqtt.packets import (
     PubRec,
     PubRel,
     Subscribe,
+    SubscriptionRequest,
     Unsubscribe,
 )
 from leveret.testing import Cluster
@@ -191,3 +192,30 @@ async def join(
     assert isinstance(answer, Said), answer
     assert (answer.first, answer.content[1]) == (0x20, 0)
     return client, answer.content[0] == 1
+
+
+async def retain(
+    client: Client, topic: str, payload: bytes, props: Properties | None = None
+) -> None:
+    await client.say(Publish(topic, payload, 1, retain=True, packet_id=1, properties=props or {}))
+    answer = await client.hear()
+    assert isinstance(answer, PubAck)
+    assert answer.reason < 0x80
+
+
+async def drain(client: Client) -> list[tuple[str, bytes]]:
+    heard = []
+    with trio.move_on_after(2):
+        while packet := await client.hear():
+            heard.append((packet.topic, packet.payload))
+            if packet.qos:
+                await client.say(PubAck(packet.packet_id))
+    return heard
+
+
+async def found(nodes: Cluster, node: int, topic_filter: str = "#") -> list[tuple[str, bytes]]:
+    client, _ = await join(nodes, node, "reader")
+    await client.subscribe(SubscriptionRequest(topic_filter, 1))
+    heard = await drain(client)
+    client.reset()
+    return heard

@@ -11,7 +11,7 @@ import trio
 from leveret.catalog.commands import UpdateVirtualHost
 from leveret.catalog.model import RETAINED_STREAM
 from leveret.protocols.mqtt import connection, key_index, retained_index, session
-from leveret.protocols.mqtt.fields import Properties, Property
+from leveret.protocols.mqtt.fields import Property
 from leveret.protocols.mqtt.packets import (
     PubAck,
     Publish,
@@ -22,7 +22,7 @@ from leveret.protocols.mqtt.packets import (
 from leveret.protocols.mqtt.retained import RetainedStore
 from leveret.testing import Cluster, cluster
 from leveret.transport.formats import NEWEST_FORMAT
-from tests.protocols.mqtt.talk import Client, join
+from tests.protocols.mqtt.talk import Client, drain, found, join, retain
 from tests.support.http_api import managed
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -45,33 +45,6 @@ def stores(monkeypatch: pytest.MonkeyPatch) -> list[RetainedStore]:
 def stored(store: RetainedStore) -> dict[str, int]:
     queues = [one for one in store._catalog.model.queues("/") if "retained" in one.name]
     return {one.name: store._services.queue_state(one.uid).live_count for one in queues}
-
-
-async def retain(
-    client: Client, topic: str, payload: bytes, props: Properties | None = None
-) -> None:
-    await client.say(Publish(topic, payload, 1, retain=True, packet_id=1, properties=props or {}))
-    answer = await client.hear()
-    assert isinstance(answer, PubAck)
-    assert answer.reason < 0x80
-
-
-async def drain(client: Client) -> list[tuple[str, bytes]]:
-    heard = []
-    with trio.move_on_after(2):
-        while packet := await client.hear():
-            heard.append((packet.topic, packet.payload))
-            if packet.qos:
-                await client.say(PubAck(packet.packet_id))
-    return heard
-
-
-async def found(nodes: Cluster, node: int, topic_filter: str = "#") -> list[tuple[str, bytes]]:
-    client, _ = await join(nodes, node, "reader")
-    await client.subscribe(SubscriptionRequest(topic_filter, 1))
-    heard = await drain(client)
-    client.reset()
-    return heard
 
 
 async def test_nothing_is_left_of_expired_or_deleted_messages(stores: list[RetainedStore]) -> None:

@@ -154,6 +154,9 @@ async def run_mqtt(nodes, count):
         async with count("connect"):
             sender, _ = await mqtt.join(nodes, 1, f"sender-{number}")
             receiver, _ = await mqtt.join(nodes, 1, topic, clean=False)
+        for step in "connect with a will", "take over a connection that has a will":
+            async with count(step):
+                await mqtt.join(nodes, 1, f"device-{number}", will=packets.Will("will", b""))
         async with count("first subscription of a clean session"):
             await sender.subscribe(packets.SubscriptionRequest(f"own{number}", 0))
         async with count("first subscription of a persistent session"):

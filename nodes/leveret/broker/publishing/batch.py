@@ -104,6 +104,10 @@ class PublishBatch:
     """Whether a queue passes the messages on, as dead letters, failed copies or in a move."""
     is_due = False
     """Whether the message returns to its exchange after a delay, and so was counted already."""
+    may_confirm_early = True
+    """Whether a fan-out may complete without the transient queues of a node that is silent."""
+    is_withdrawn: Callable[[], bool] | None = None
+    """Asked just before the exchange's actor routes the batch. If so, no queue gets it."""
     is_queue_move = False
     """Whether the messages are being moved here from another queue.
 
@@ -316,6 +320,9 @@ class PublishBatch:
     def on_queue_reserved(self) -> None:
         """Record that a built-in queue takes no messages from this sender."""
         self.on_queue_done(accepted=0)
+
+    def on_outcome_unknown(self) -> None:
+        """Note that the next refusal only means that a reply was lost. Subclasses override this."""
 
     def complete_unrouted(self) -> None:
         """Complete the batch without any queue, because its exchange was deleted."""

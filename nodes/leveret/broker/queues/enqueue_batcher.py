@@ -131,6 +131,9 @@ class EnqueueBatcher:
                     batches, size = [], 0
                 self._submit_batches([batch])
                 continue
+            if batches and batch.may_confirm_early != batches[0].may_confirm_early:
+                self._submit_batches(batches)
+                batches, size = [], 0
             batches.append(batch)
             size += batch.size_bytes
             if size >= COMMAND_BYTES_MAX:
@@ -283,6 +286,7 @@ class EnqueueBatcher:
             isinstance(self._log, RemoteTransientLog)
             and cannot_be_refused
             and any(batch.queue_count > 1 for batch in batches)
+            and batches[0].may_confirm_early
         ):
             self._log.submit_fan_out(
                 command, unconfirmed.track_uncounted(stored) if unconfirmed else stored
@@ -473,6 +477,8 @@ class EnqueueBatcher:
                 on_queue_full(
                     self._uid, batch, own, features=features, context=self._context, ref=self._ref
                 )
+            elif own and reply != machine.INVALID:
+                batch.on_outcome_unknown()
             batch.on_queue_refused(own)
         if self.gate is not None and limit:
             for batch, own in reversed(refusals):  # Each sender's first refusal counts.

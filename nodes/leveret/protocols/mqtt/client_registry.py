@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from leveret.actors import tell
 from leveret.transport import NodeId, Peers
 
+from .wills import TakenOver
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -16,10 +18,6 @@ if TYPE_CHECKING:
 
 CHANNEL: Final = "mqtt"
 """The channel on the links between nodes that is used to announce newly connected clients."""
-
-
-class TakenOver:
-    """An actor message that closes a connection because its client has connected again."""
 
 
 class _LocalConnection(NamedTuple):
@@ -68,13 +66,11 @@ class ClientRegistry:
 
     def _take_over(self, vhost: str, client_id: str) -> None:
         connection = self._local_connections.pop((vhost, client_id), None)
+        self._wills.on_connected((vhost, client_id))
         if connection is not None:
-            self._wills.on_taken_over((vhost, client_id))
             # The connection's actor handles no messages while a send is blocked.
             connection.abort_send()
             tell(connection.ref, TakenOver())
-        else:
-            self._wills.on_connected((vhost, client_id))
 
     def _on_peer_message(self, _: NodeId, payload: object) -> None:
         match payload:

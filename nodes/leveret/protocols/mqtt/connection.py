@@ -24,8 +24,8 @@ from leveret.broker.connections.one_channel import ONLY_CHANNEL, OneChannelConne
 from leveret.broker.outside_users import Question
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 from leveret.catalog.model import RETAINED_STREAM
+from leveret.catalog.wills import ConnectionId
 
-from .client_registry import TakenOver
 from .codec import PINGRESP, DecodeFailed, Encoder
 from .deliveries import BACKLOG_END, DeliveryState
 from .fields import Property
@@ -48,6 +48,7 @@ from .retained import unavailable_error
 from .retained_index import encode_stream_record
 from .session import TOPIC_ALIASES_MAX, MqttSession
 from .topics import topic_to_routing_key
+from .wills import LocalWill, TakenOver
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -59,7 +60,6 @@ if TYPE_CHECKING:
     from .client_registry import ClientRegistry
     from .fields import Properties
     from .login import MqttCodec
-    from .packets import Will
     from .retained import RetainedStore
     from .wills import WillRegistry
 
@@ -126,7 +126,10 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         self._unreleased_packet_ids: set[int] = set()
         """The packet IDs of QoS 2 messages that the client may still resend."""
         self._topic_aliases: dict[int, str] = {}
-        self._will: Will | None = None
+        self._will: LocalWill | None = None
+        self._will_topic: str | None = None
+        self._has_caught_up = False
+        """Whether the first packet in the backlog has already waited for the catalog."""
         self._has_sent_connack = False
 
     def start(self) -> None:
@@ -237,7 +240,9 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             publisher=self._mqtt_session.client_id,
         )
         if self._open_only_channel():
-            self.start_work(self._open_session(packet))
+            connection = ConnectionId(self.services.node, self.services.boot, self.session.number)
+            self._will = LocalWill(self._client_key, connection, self.ref)
+            self.start_work(self._open_session(packet, self._will))
 
     def _register_client(self, *, is_clean: bool) -> None:
         """Register this connection, which closes the client's other connections."""
@@ -245,16 +250,18 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             self._clients.end_session(*self._client_key)
         self._clients.register(*self._client_key, self.ref, self._output.abort)
 
-    async def _open_session(self, packet: Connect) -> WorkCallback:
+    async def _open_session(self, packet: Connect, local: LocalWill) -> WorkCallback:
         is_session_present = await self._mqtt_session.open(
             packet, partial(self._register_client, is_clean=packet.clean)
         )
         will = packet.will
         if will is not None and not await self._mqtt_session.prepare_will(will):
             will = None
+        expiry_s = self._mqtt_session.expiry_s
+        await self._wills.register(local, will, expiry_s=expiry_s, is_clean=packet.clean)
 
         def on_done() -> None:
-            self._on_session_opened(packet, will, is_session_present=is_session_present)
+            self._on_session_opened(packet, is_session_present=is_session_present)
             if self._mqtt_session.unfinished:
                 self._mqtt_session.deliveries.retained_order.begin_subscribe()
                 self.start_work(self._restart_retained())
@@ -266,15 +273,10 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         self._unsent_retained = await self._mqtt_session.find_unfinished()
         return self._send_retained
 
-    def _on_session_opened(
-        self, packet: Connect, will: Will | None, *, is_session_present: bool
-    ) -> None:
-        """Register the will and send CONNACK, now that the session is ready."""
-        self._will, self._has_sent_connack = will, True
-        if will is not None:
-            if not self._mqtt_session.expiry_s:  # No will waits longer than its session lasts.
-                will.properties.pop(Property.WILL_DELAY, None)
-            self._wills.add(self._client_key, will)
+    def _on_session_opened(self, packet: Connect, *, is_session_present: bool) -> None:
+        """Send CONNACK, now that the session is ready."""
+        self._has_sent_connack = True
+        self._will_topic = packet.will.topic if packet.will else None
         props: Properties = {}
         if self._encoder.is_v5:
             if self._mqtt_session.expiry_s != packet.properties.get(Property.SESSION_EXPIRY, 0):
@@ -355,8 +357,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
                 self._mqtt_session.set_expiry(min(expiry, self._expiry_max_s))
             else:
                 self._mqtt_session.delete()
-        if packet.reason != ReasonCode.DISCONNECT_WITH_WILL:
-            self._wills.discard(self._client_key)
+        if packet.reason != ReasonCode.DISCONNECT_WITH_WILL and self._will is not None:
+            self._will.is_armed = False
         self._close_after_send()
 
     # Publishing
@@ -368,6 +370,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         topic = packet.topic
         key = topic_to_routing_key(topic, keeps_dots=self._keeps_dots)
         if self.permissions.asks_server and self._waits_for_permission(key, packet):
+            return
+        if topic == self._will_topic and self._may_replace_will(packet):
             return
         if qos == 2:
             if (
@@ -395,6 +399,25 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             return
         if qos:
             self._receipts.add(_make_publish_ack(packet), tags)
+
+    def _may_replace_will(self, packet: Publish) -> bool:
+        """Hold back a message that could replace the will that another node has published."""
+        if self._will is None or not self._will.is_registered:
+            return False
+        if self._wills.is_outdated(self._will):
+            return True  # The connection is about to close.
+        has_caught_up, self._has_caught_up = self._has_caught_up, False
+        if has_caught_up or (is_current := self.services.catalog_guard.renew()) is None:
+            return False
+
+        async def catch_up() -> WorkCallback:
+            await is_current.wait()
+            self._has_caught_up = True
+            return lambda: None
+
+        self._add_to_backlog(packet, is_first=True)
+        self.start_work(catch_up())
+        return True
 
     def _waits_for_permission(self, key: str, packet: Publish) -> bool:
         """If the back end must be asked first, do that, and put the packet into the backlog."""
@@ -568,9 +591,11 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             and not self._mqtt_session.expiry_s
         ):
             self._mqtt_session.delete()
+        sent = self.channel.publish_handler if self._is_channel_open else None
         super()._release_resources()
         will, self._will = self._will, None
-        self._wills.on_connection_lost(self._client_key, will, expiry_s=self._mqtt_session.expiry_s)
+        if will is not None:
+            self._wills.on_closed(will, sent, expiry_s=self._mqtt_session.expiry_s)
 
     def _backlog_bytes(self, event: object) -> int:
         return _packet_size(event)

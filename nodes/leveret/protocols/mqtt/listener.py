@@ -16,38 +16,22 @@ from .retained import RetainedStore
 from .wills import WillRegistry
 
 if TYPE_CHECKING:
-    import trio
-
-    from leveret.broker.clients.services import BrokerServices
     from leveret.transport import Peers
 
 
 def make_mqtt_handler(
-    services: BrokerServices,
     links: Peers,
     retained: RetainedStore,
+    wills: WillRegistry,
     *,
     keeps_dots: bool,
     exchange: str,
     session_expiry_max_s: int,
-    lost_after_s: float,
-    nursery: trio.Nursery,
 ) -> ProtocolHandler:
     """Return the protocol handler for MQTT. Call this once per node.
 
     exchange: the topic exchange at which clients publish and subscribe.
-    lost_after_s: how long another node may be unreachable before it counts as lost.
-    nursery: runs the tasks that outlive connections.
     """
-    wills = WillRegistry(
-        services,
-        links,
-        retained,
-        exchange=exchange,
-        keeps_dots=keeps_dots,
-        lost_after_s=lost_after_s,
-        start=nursery.start_soon,
-    )
     return ProtocolHandler(
         "{'MQTT',\"5.0\"}",
         MqttCodec,

@@ -1,273 +1,302 @@
-"""Publishes the Will Messages of MQTT clients, even if their node fails.
+"""Ties each will to its connection, and ends it before the client's next CONNACK.
 
-Each node sends its clients' wills to the others, which keep them in memory. When a node has been
-unreachable for `node.lost_after_s`, the lowest-numbered remaining node publishes them, if it had a
-majority all that time. Clients that have reconnected by then are skipped.
+The catalog decides whether a will is published or discarded. Timers only choose who asks for which.
+
+Spec: docs/decisions/0039-wills-are-stored-in-the-catalog.md.
 """
 
 from __future__ import annotations
 
-import logging
+import math
+from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 import trio
 
-from leveret.actors import tell
-from leveret.amqp.delivery import Record, encode_record, encode_route
-from leveret.broker.announcements.system_publisher import SystemMessage
-from leveret.broker.queues.replicated.message_attributes import may_have_attributes
-from leveret.catalog.catalog import CatalogTimeout, ChangeRefused
-from leveret.catalog.model import RETAINED_STREAM
-from leveret.transport import Format, NodeId, Peers
+from leveret.actors import Latch, tell
+from leveret.actors.pacing import PacedQueue
+from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S, no_majority_error
+from leveret.broker.connections.messages import Shutdown
+from leveret.broker.connections.one_channel import ConnectionEnded
+from leveret.catalog.commands import DeleteWill, PutWill, Restored, TriggerWill
+from leveret.catalog.wills import ClientKey, ConnectionId, StoredWill
+from leveret.transport import Format
 
-from .fields import FieldReader, Property, encode_properties
-from .messages import encode_content_header, encode_retained_copy
-from .packets import Will
-from .reasons import MqttError
-from .retained import RetainedStore
-from .retained_index import encode_stream_record
-from .topics import topic_to_routing_key
+from .fields import Property, encode_properties
+from .will_copies import WillCopies
+from .will_publisher import RETRY_DELAY_S, WillMessage
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
+    from leveret.actors import Ref
+    from leveret.broker.channels.publish_handler import PublishHandler
     from leveret.broker.clients.services import BrokerServices
+    from leveret.catalog.commands import Event
+    from leveret.transport import Peers
 
-log = logging.getLogger(__name__)
+    from .packets import Will
+    from .will_publisher import WillPublisher
 
-CHANNEL: Final = "mqtt wills"
-"""The channel on the links between nodes that is used to exchange Will Messages."""
-MAJORITY_TIMEOUT_S: Final = 30.0
+TAKEOVER_WAIT_S: Final = 1.0
+"""How long a new connection leaves the previous will to its node, which alone knows whether the
+client has sent DISCONNECT."""
 
-_ALL_PROPERTIES: Final = frozenset(Property)
 
-ClientKey = tuple[str, str]
-"""Virtual host and client identifier."""
+class TakenOver:
+    """An actor message that closes a connection because its client has connected again."""
+
+
+@dataclass(slots=True, eq=False)
+class LocalWill:
+    """The will of a connection on this node. Without a `message`, the client has set none."""
+
+    client: ClientKey
+    connection: ConnectionId
+    ref: Ref[object] | None
+    """None once the connection has closed."""
+    message: WillMessage | None = None
+    delay_s: int = 0
+    is_submitted: bool = False
+    """Whether the catalog may have it."""
+    is_armed: bool = False
+    """Whether it is published if the connection is lost."""
+    is_registered: bool = False
+    """Whether the catalog has agreed that this is the client's current connection."""
+    wake_up: Latch | None = None
 
 
 class WillRegistry:
-    """One node's view of the wills of all MQTT clients in the cluster."""
+    """The wills of this node's clients."""
 
     def __init__(
         self,
         services: BrokerServices,
         links: Peers,
-        retained: RetainedStore,
+        publisher: WillPublisher,
         *,
         exchange: str,
         keeps_dots: bool,
         lost_after_s: float,
-        start: Callable[[Callable[[], Awaitable[None]]], None],
     ) -> None:
-        """start: runs a task for the lifetime of the node."""
         self._services = services
+        self._catalog = catalog = services.catalog
         self._links = links
-        self._retained = retained
-        self._keeps_dots = keeps_dots
-        self._exchange = exchange
-        self._lost_after_s = lost_after_s
-        self._start_task = start
-        self._local_wills: dict[ClientKey, Will] = {}
-        self._remote_wills: dict[int, tuple[int, dict[ClientKey, Will]]] = {}
-        """For each other node, its boot number (which changes when it restarts) and its clients'
-        wills."""
-        self._orphaned_wills: list[dict[ClientKey, Will]] = []
-        """The wills from before a node's restart that are waiting to be published."""
-        links.on_message(CHANNEL, self._on_peer_message)
-        links.on_up(self._on_link_up)
-        links.on_down(self._on_link_down)
+        self._publisher = publisher
+        self._make_message = partial(WillMessage, exchange, keeps_dots)
+        self._copies = WillCopies(services, links, publisher, self._make_message, lost_after_s)
+        self._local: dict[ClientKey, dict[ConnectionId, LocalWill]] = {}
+        self._ending: set[ConnectionId] = set()
+        """The wills whose end is submitted, but not applied yet."""
+        self._to_check = PacedQueue(self._check)
+        to_store = PacedQueue(self._store_after_upgrade)
+        catalog.on_upgrade(lambda: to_store.extend(self._local))
+        catalog.on_will_change(self._on_catalog_changed)
 
-    def add(self, client: ClientKey, will: Will) -> None:
-        """Register the will of a local client, and send it to the other nodes."""
-        self._local_wills[client] = will
-        self._broadcast(("keep", *client, *_encode_will(will)))
+    def _stored(self, client: ClientKey) -> StoredWill | None:
+        return self._catalog.model.wills.by_client.get(client)
 
-    def discard(self, client: ClientKey) -> None:
-        """Discard a local client's will without publishing it."""
-        if self._local_wills.pop(client, None) is not None:
-            self._broadcast(("forget", *client))
+    def _local_wills(self, client: ClientKey) -> list[LocalWill]:
+        return list(self._local.get(client, {}).values())
+
+    # A connection begins
+
+    async def register(
+        self, local: LocalWill, will: Will | None, *, expiry_s: int, is_clean: bool
+    ) -> None:
+        """End the client's previous will, and store this one. The catalog must be up to date.
+
+        Raises:
+            AmqpError: 506 if that takes too long.
+        """
+        await self._copies.wait_for_other_nodes(local.client, TAKEOVER_WAIT_S)
+        if local.ref is None:
+            raise ConnectionEnded
+        if will is not None:
+            fields = will.topic, will.payload, will.qos, will.retain
+            delay_s = will.properties.get(Property.WILL_DELAY, 0)
+            assert isinstance(delay_s, int)
+            local.delay_s = min(delay_s, expiry_s)
+            props = encode_properties(will.properties)
+            local.message = self._make_message(*fields, props)
+        for previous in self._local_wills(local.client):
+            if previous.is_armed and not previous.is_submitted:
+                self._end(previous, publishes=True)
+        self._local.setdefault(local.client, {})[local.connection] = local
+        if self._services.supports_format(Format.STORED_WILLS):
+            with trio.move_on_after(REQUEST_TIMEOUT_S) as timeout:
+                await self._replace_previous(local, is_clean=is_clean)
+            if timeout.cancelled_caught:
+                raise no_majority_error()
+            local.is_registered = True
+        elif local.message is not None:
+            self._copies.add(local.client, local.message)
+        local.is_armed = True
+
+    async def _replace_previous(self, local: LocalWill, *, is_clean: bool) -> None:
+        deadline_s = trio.current_time() + TAKEOVER_WAIT_S
+        while not self._agrees_with_catalog(local):
+            previous = self._stored(local.client)
+            if previous and previous.connection == local.connection:
+                raise no_majority_error()  # This node was cut off, so the will is already due.
+            waits = previous and trio.current_time() < deadline_s and self._is_attended(previous)
+            if previous and (previous.number or (waits and (is_clean or not previous.delay_s))):
+                if not waits:
+                    self._publisher.publish(previous)
+                local.wake_up = Latch()
+                await local.wake_up.wait(TAKEOVER_WAIT_S / 2)
+            elif previous and previous.delay_s and is_clean:  # Its session ends.
+                trigger = TriggerWill(local.client, previous.connection)
+                await self._catalog.change(trigger, math.inf)
+            elif local.message is not None:
+                # Otherwise, a client that is lost now would have neither will published.
+                local.is_submitted, local.is_armed = True, previous is not None
+                await self._catalog.change(_put_command(local, previous), math.inf)
+            elif previous is not None:
+                discard = DeleteWill(local.client, previous.connection, is_published=False)
+                await self._catalog.change(discard, math.inf)
+            if local.ref is None:
+                raise ConnectionEnded
+
+    def _is_attended(self, will: StoredWill) -> bool:
+        node, boot = will.connection.node, will.connection.boot
+        return self._publisher.is_running(node, boot) and node not in self._links.overdue_nodes
 
     def nodes_with_will(self, client: ClientKey) -> list[int]:
         """Return the other nodes that must learn of the end of a client's session."""
-        if not self._services.supports_format(Format.MQTT_SESSION_END):
-            return []
-        return [node for node, (_, wills) in self._remote_wills.items() if client in wills]
+        will = self._stored(client)
+        if will and will.delay_s and will.connection.node != self._services.node:
+            return [will.connection.node]
+        return self._copies.nodes_with_will(client)
 
     def on_session_ended(self, client: ClientKey) -> None:
         """Publish a local client's delayed will without further delay."""
-        will = self._local_wills.get(client)
-        if will is not None and will.properties.get(Property.WILL_DELAY):
-            self.discard(client)
-            self.publish(client[0], will)
-
-    def on_taken_over(self, client: ClientKey) -> None:
-        """Discard a delayed will, because its client has reconnected within the delay."""
-        will = self._local_wills.get(client)
-        if will is not None and will.properties.get(Property.WILL_DELAY):
-            self.discard(client)
+        for local in self._local_wills(client):
+            if local.delay_s:
+                local.delay_s = 0
+                if local.ref is None:
+                    self._end(local, publishes=local.is_armed)
 
     def on_connected(self, client: ClientKey) -> None:
-        """Discard any pending will of a client that has connected to any node."""
-        self.discard(client)
-        for wills in [*self._orphaned_wills, *(wills for _, wills in self._remote_wills.values())]:
-            wills.pop(client, None)
+        """Discard the waiting wills in memory, because their client has connected to some node."""
+        self._copies.on_connected(client)
+        for local in self._local_wills(client):
+            if local.delay_s and local.is_armed and not local.is_submitted:
+                self._end(local, publishes=False)
 
-    def on_connection_lost(self, client: ClientKey, will: Will | None, *, expiry_s: int) -> None:
-        """Publish a local client's will after its delay, or at session expiry if earlier.
+    # A connection ends
 
-        will: the will of the lost connection. The client may have reconnected with a new one.
+    def on_closed(self, local: LocalWill, sent: PublishHandler | None, *, expiry_s: int) -> None:
+        """Publish an armed will after its delay, or at session expiry if that is earlier.
+
+        sent: has the connection's last messages, which the will must follow.
         """
-        if will is None or self._local_wills.get(client) is not will:
+        local.ref, local.delay_s = None, min(local.delay_s, expiry_s)
+        sent = sent if sent and sent.in_flight and local.is_submitted else None
+        if local.is_armed and local.message and (local.delay_s or sent):
+            local.wake_up = Latch()
+            self._publisher.start_background(self._end_later, local, sent, local.wake_up)
+        else:
+            self._end(local, publishes=local.is_armed)
+
+    async def _end_later(self, local: LocalWill, sent: PublishHandler | None, ended: Latch) -> None:
+        if sent is not None:
+            await sent.wait_routed(math.inf)
+        if local.delay_s and local in self._local_wills(local.client):
+            await ended.wait(local.delay_s)
+        self._end(local, publishes=True)
+
+    def _end(self, local: LocalWill, *, publishes: bool) -> None:
+        if not self._forget(local) or local.message is None:
             return
-        delay = will.properties.get(Property.WILL_DELAY, 0)
-        assert isinstance(delay, int)
-        delay_s = min(delay, expiry_s)
-        if not delay_s:
-            self.discard(client)
-            self.publish(client[0], will)
-            return
+        discard_copies = partial(self._copies.discard, local.client, local.message)
+        if local.is_submitted:
+            ids = local.client, local.connection
+            end = TriggerWill(*ids) if publishes else DeleteWill(*ids, is_published=False)
+            self._submit_end(end)
+        elif publishes:
+            self._publisher.publish_unstored(local.client[0], local.message, discard_copies)
+        else:
+            discard_copies()
 
-        async def publish_after_delay() -> None:
-            await trio.sleep(delay_s)
-            if self._local_wills.get(client) is will:
-                self.discard(client)
-                self.publish(client[0], will)
+    def _submit_end(self, command: TriggerWill | DeleteWill) -> None:
+        self._ending.add(command.connection)
+        self._catalog.submit(command, lambda _: self._ending.discard(command.connection))
 
-        self._start_background(publish_after_delay)
+    def _forget(self, local: LocalWill) -> bool:
+        """Return False if the will has already ended."""
+        if self._local.get(local.client, {}).pop(local.connection, None) is None:
+            return False
+        if not self._local[local.client]:
+            del self._local[local.client]
+        if local.wake_up is not None:
+            local.wake_up.open()
+        return True
 
-    def publish(self, vhost: str, will: Will) -> None:
-        """Publish a will, and update the retained message if its retain flag is set."""
-        key = topic_to_routing_key(will.topic, keeps_dots=self._keeps_dots)
-        props = dict(will.properties)
-        props.pop(Property.WILL_DELAY, None)
-        route, now_ms = encode_route(self._exchange, key), self._services.latest_ms()
-        size = len(will.payload)
-        if will.retain:
-            copy = encode_retained_copy(route, will.payload, will.qos, props, now_ms)
-            if self._retained.is_ready(vhost, key):
-                self._publish_record(vhost, "", RETAINED_STREAM, encode_stream_record(key, *copy))
-            else:
-                self._start_background(lambda: self._put_retained(vhost, key, *copy))
-        header = encode_content_header(
-            size, will.qos, int(will.retain), props, now_ms=now_ms, keeps_dots=self._keeps_dots
-        )
-        self._publish_record(vhost, self._exchange, key, encode_record(route, header, will.payload))
+    async def flush(self) -> None:
+        """Wait briefly for the wills of the connections that a stopping node has closed."""
+        with trio.move_on_at(self._publisher.stop_at_s):
+            while self._links.has_responsive_majority and self._is_publishing():  # noqa: ASYNC110
+                await trio.sleep(RETRY_DELAY_S)
 
-    async def _put_retained(self, vhost: str, key: str, record: bytes, deadline_ms: int) -> None:
-        try:
-            if await self._retained.put(vhost, key, record, deadline_ms):
-                return
-            reason = "a queue refused it"
-        except (ChangeRefused, MqttError) as error:
-            reason = str(error)
-        log.warning(
-            "could not retain a client's will message", extra={"vhost": vhost, "reason": reason}
+    def _is_publishing(self) -> bool:
+        return (
+            bool(self._ending)
+            or self._services.node in self._catalog.model.wills.due
+            or any(not one.delay_s for wills in self._local.values() for one in wills.values())
+            or any(client not in self._local for client in self._copies.local_wills)
         )
 
-    def _publish_record(self, vhost: str, exchange: str, key: str, record: bytes) -> None:
-        actor = self._services.directory.exchange(vhost, exchange)
-        if actor is None:
-            return  # The virtual host has been deleted.
-        batch = SystemMessage(actor, exchange, key, _do_nothing)
-        batch.records.append(record)
-        batch.size_bytes = len(record)
-        batch.has_attributes = may_have_attributes(Record(record).header)
-        tell(actor, batch)
+    # The catalog changes
 
-    def _start_background(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run a background task. A bug in it loses a will, but doesn't stop the node."""
+    def is_outdated(self, local: LocalWill) -> bool:
+        """Return whether the cluster has gone on without this connection."""
+        return local.is_registered and not self._agrees_with_catalog(local)
 
-        async def run() -> None:
-            try:
-                await work()
-            except Exception:
-                log.exception(
-                    "could not publish a client's will message because of an error in "
-                    "Leveret; please report the stack trace"
-                )
+    def _agrees_with_catalog(self, local: LocalWill) -> bool:
+        if (will := self._stored(local.client)) is None:
+            return local.message is None
+        return will.connection == local.connection and not will.number
 
-        self._start_task(run)
+    def _on_catalog_changed(self, event: Event) -> None:
+        if isinstance(event, Restored):
+            own = self._catalog.model.wills.by_boot.get((self._services.node, self._services.boot))
+            self._to_check.extend([*self._local, *(own or ())])
+        elif isinstance(event.entity, StoredWill):
+            self._check(event.entity.client)
 
-    # Between nodes
+    def _check(self, client: ClientKey) -> None:
+        will = self._stored(client)
+        for local in self._local_wills(client):
+            if self.is_outdated(local):
+                self._forget(local)
+                if local.ref is not None:  # Its subscribers may think that the client is gone.
+                    is_replaced = will is not None and will.connection != local.connection
+                    tell(local.ref, TakenOver() if is_replaced else Shutdown("its will has ended"))
+            elif local.ref is not None and local.wake_up is not None:
+                local.wake_up.open()
+        # `Catalog` repeats a command whose reply was lost, and so can bring back an ended will.
+        if will is not None and not will.number:
+            owner = will.connection
+            is_own = (owner.node, owner.boot) == (self._services.node, self._services.boot)
+            if is_own and owner not in self._ending and owner not in self._local.get(client, ()):
+                self._submit_end(DeleteWill(client, owner, is_published=False))
 
-    def _broadcast(self, message: tuple[object, ...]) -> None:
-        for node in self._links.up_nodes:
-            self._links.send(NodeId(node), CHANNEL, message)
+    def _store_after_upgrade(self, client: ClientKey) -> None:
+        if self._services.supports_format(Format.STORED_WILLS):
+            for local in self._local_wills(client):
+                if local.is_armed and local.message and not local.is_submitted:
+                    local.is_submitted = True
+                    on_done = partial(self._on_stored_after_upgrade, local, local.message)
+                    self._catalog.submit(_put_command(local, None), on_done)
 
-    def _on_link_up(self, node: NodeId) -> None:
-        self._links.send(node, CHANNEL, ("begin", self._services.boot))
-        for client, will in self._local_wills.items():
-            self._links.send(node, CHANNEL, ("keep", *client, *_encode_will(will)))
-
-    def _on_link_down(self, node: NodeId) -> None:
-        remote_entry = self._remote_wills.get(node)
-
-        async def publish_after_delay() -> None:
-            links, lapses = self._links, self._services.lapses
-            while True:
-                had_majority, lapse_count = links.has_responsive_majority, lapses.count()
-                await trio.sleep(self._lost_after_s)
-                if node in links.up_nodes or remote_entry is not self._remote_wills.get(node):
-                    return
-                # To a node that is frozen or cut off itself, all others look lost.
-                if had_majority and links.has_responsive_majority and lapse_count == lapses.count():
-                    break
-            _, wills = self._remote_wills.pop(node)
-            await self._publish_for_lost_node(node, wills)
-
-        if remote_entry is not None:
-            self._start_background(publish_after_delay)
-
-    async def _publish_for_lost_node(self, node: NodeId, wills: dict[ClientKey, Will]) -> None:
-        """Publish the wills of a lost node's clients, if this node is responsible for that."""
-        others = [
-            other for other in self._links.up_nodes if other in self._remote_wills and other != node
-        ]
-        if min([self._services.node, *others]) != self._services.node:
-            return
-        try:
-            await self._services.catalog.barrier(MAJORITY_TIMEOUT_S)
-        except CatalogTimeout:
-            return  # This node can't reach a majority, so it is the one that is cut off.
-        log.info(
-            "a node has failed; publishing the Will Messages of its MQTT clients",
-            extra={"node": node},
-        )
-        for (vhost, _), will in wills.items():
-            self.publish(vhost, will)
-
-    def _on_peer_message(self, node: NodeId, payload: object) -> None:
-        boot, wills = self._remote_wills.get(node, (0, {}))
-        match payload:
-            case ("begin", int(new_boot)):
-                self._remote_wills[node] = (new_boot, {})
-                if wills and new_boot != boot:
-                    self._on_node_restarted(node, wills)
-            case ("forget", str(vhost), str(client_id)):
-                wills.pop((vhost, client_id), None)
-            case ("keep", str(vhost), str(client_id), str(topic), bytes(payload), int(qos), *rest):
-                retain, encoded = rest
-                assert isinstance(encoded, bytes)
-                props = FieldReader(encoded, 0, len(encoded)).read_properties(_ALL_PROPERTIES)
-                wills[vhost, client_id] = Will(topic, payload, qos, bool(retain), props)
-            case _:
-                pass
-
-    def _on_node_restarted(self, node: NodeId, wills: dict[ClientKey, Will]) -> None:
-        """Schedule publishing the wills of a node that restarted before it was declared lost."""
-        self._orphaned_wills.append(wills)
-
-        async def publish_after_delay() -> None:
-            await trio.sleep(self._lost_after_s)  # give its clients time to reconnect
-            self._orphaned_wills.remove(wills)
-            await self._publish_for_lost_node(node, wills)
-
-        self._start_background(publish_after_delay)
+    def _on_stored_after_upgrade(self, local: LocalWill, message: WillMessage, _: object) -> None:
+        self._copies.discard(local.client, message)
+        local.is_registered = True
+        self._check(local.client)
 
 
-def _encode_will(will: Will) -> tuple[object, ...]:
-    return will.topic, will.payload, will.qos, will.retain, encode_properties(will.properties)
-
-
-def _do_nothing() -> None:
-    pass
+def _put_command(local: LocalWill, previous: StoredWill | None) -> PutWill:
+    message = msgspec.msgpack.encode(local.message)
+    replaces = None if previous is None else previous.connection
+    return PutWill(local.client, local.connection, local.delay_s, message, replaces)

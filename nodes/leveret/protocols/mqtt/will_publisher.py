@@ -1,0 +1,310 @@
+"""Publishes the wills that are due, and makes those of lost nodes due.
+
+A will's own node publishes it, so that it follows the connection's messages. If that node fails,
+any other may: all copies have the same number, and a queue stores only the first.
+
+Spec: docs/decisions/0039-wills-are-stored-in-the-catalog.md.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from contextlib import suppress
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import trio
+
+from leveret.actors import Latch, paced, tell
+from leveret.actors.pacing import burst_gate
+from leveret.amqp.delivery import Record, encode_record, encode_route
+from leveret.broker.announcements.system_publisher import SystemMessage
+from leveret.broker.publishing.publisher_sequence import PublisherSequence
+from leveret.broker.queues.replicated.deduplication import RANGES_PER_PUBLISHER_MAX
+from leveret.broker.queues.replicated.message_attributes import may_have_attributes
+from leveret.catalog.catalog import ChangeRefused
+from leveret.catalog.commands import DeleteWill, TriggerWill
+from leveret.catalog.model import RETAINED_STREAM
+
+from .fields import FieldReader, Properties, Property
+from .messages import encode_content_header, encode_retained_copy
+from .reasons import MqttError
+from .retained_index import encode_stream_record
+from .topics import topic_to_routing_key
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from leveret.broker.clients.services import BrokerServices
+    from leveret.catalog.wills import ConnectionId, StoredWill
+    from leveret.transport import Peers
+
+    from .retained import RetainedStore
+
+log = logging.getLogger(__name__)
+
+POLL_INTERVAL_S: Final = 0.5
+RETRY_DELAY_S: Final = 0.05
+WINDOW: Final = RANGES_PER_PUBLISHER_MAX
+"""How far a will may be ahead of its node's oldest due will. Further ahead, a queue could forget
+that it lacks the oldest one."""
+
+_ALL_PROPERTIES: Final = frozenset(Property)
+
+
+class WillMessage(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A will in its stored form, with the settings of the node that accepted it."""
+
+    exchange: str
+    keeps_dots: bool
+    topic: str
+    payload: bytes
+    qos: int
+    retain: bool
+    properties: bytes
+
+    @property
+    def key(self) -> str:
+        """The routing key."""
+        return topic_to_routing_key(self.topic, keeps_dots=self.keeps_dots)
+
+    def encode(self, now_ms: int) -> bytes:
+        """Return the record for the current subscribers."""
+        size, props = len(self.payload), self._read_properties()
+        header = encode_content_header(
+            size, self.qos, int(self.retain), props, now_ms=now_ms, keeps_dots=self.keeps_dots
+        )
+        return encode_record(encode_route(self.exchange, self.key), header, self.payload)
+
+    def encode_retained(self, now_ms: int) -> tuple[bytes, int]:
+        """Return the record for later subscribers, and when it expires."""
+        route = encode_route(self.exchange, self.key)
+        return encode_retained_copy(route, self.payload, self.qos, self._read_properties(), now_ms)
+
+    def _read_properties(self) -> Properties:
+        reader = FieldReader(self.properties, 0, len(self.properties))
+        props = dict(reader.read_properties(_ALL_PROPERTIES))
+        props.pop(Property.WILL_DELAY, None)
+        return props
+
+
+class WillPublisher:
+    """A node's part in publishing wills. Nodes without MQTT need it too, to lead the catalog."""
+
+    def __init__(
+        self,
+        services: BrokerServices,
+        links: Peers,
+        retained: RetainedStore,
+        nursery: trio.Nursery,
+        *,
+        is_leader: Callable[[], bool],
+        lost_after_s: float,
+    ) -> None:
+        """is_leader: whether this node leads the catalog's group now."""
+        self._services = services
+        self._catalog = services.catalog
+        self._model = services.catalog.model
+        self._links = links
+        self._retained = retained
+        self._nursery = nursery
+        self._is_leader = is_leader
+        self._lost_after_s = lost_after_s
+        self._in_flight: set[ConnectionId] = set()
+        self._changed = Latch()
+        self.stop_at_s = math.inf
+        """When a stopping node leaves its due wills to the others, or to its next start."""
+        services.catalog.on_will_change(lambda _: self._changed.open())
+
+    def start(self) -> None:
+        """Begin to work, now that clients can reconnect to this node."""
+        self._nursery.start_soon(self._publish_due_wills)
+        self._nursery.start_soon(self._watch_nodes)
+
+    def start_background(self, work: Callable[..., Awaitable[None]], *arguments: object) -> None:
+        """Run a background task. A bug in it doesn't stop the node."""
+
+        async def run() -> None:
+            try:
+                await work(*arguments)
+            except Exception:
+                log.exception(
+                    "could not publish a client's will message because of an error in "
+                    "Leveret; please report the stack trace"
+                )
+
+        with suppress(RuntimeError):  # The node is stopping, and has closed the nursery.
+            self._nursery.start_soon(run)
+
+    # Lost nodes
+
+    def is_running(self, node: int, boot: int) -> bool:
+        """Return whether a node is reachable, and hasn't restarted since `boot`."""
+        member = self._model.node(node)
+        return member is not None and member.boot == boot and self._is_reachable(node)
+
+    def _is_reachable(self, node: int) -> bool:
+        return node == self._services.node or node in self._links.up_nodes
+
+    async def _watch_nodes(self) -> None:
+        missing_since_s: dict[tuple[int, int], float] = {}
+        while True:
+            while not self._model.wills.by_client:
+                missing_since_s.clear()
+                await self._wait_for_change(math.inf)
+            lapse_count = self._services.lapses.count()
+            await trio.sleep(POLL_INTERVAL_S)
+            # To a node that is frozen or cut off itself, all others look lost.
+            has_lapsed = lapse_count != self._services.lapses.count()
+            if has_lapsed or not self._links.has_responsive_majority:
+                missing_since_s.clear()
+            now_s = trio.current_time()
+            missing_since_s = {
+                boot: missing_since_s.get(boot, now_s)
+                for boot in self._model.wills.by_boot
+                if not self.is_running(*boot)
+            }
+            for boot, since_s in missing_since_s.items():
+                if self._is_leader() and now_s - since_s >= self._lost_after_s:
+                    await self._trigger_wills(boot, now_s - since_s)
+
+    async def _trigger_wills(self, boot: tuple[int, int], missing_s: float) -> None:
+        stored = list(self._model.wills.by_boot.get(boot, {}).values())
+        wills = [one async for one in paced(stored) if not one.number and one.delay_s <= missing_s]
+        if wills:
+            log.info(
+                "a node has failed; publishing the Will Messages of its MQTT clients",
+                extra={"node": boot[0]},
+            )
+            *others, last = wills
+            async for will in paced(others):
+                self._catalog.submit(TriggerWill(will.client, will.connection), lambda _: None)
+            await self._catalog.change(TriggerWill(last.client, last.connection), math.inf)
+
+    # Publishing
+
+    async def _wait_for_change(self, within_s: float) -> None:
+        if self._changed.is_open:
+            self._changed = Latch()
+        await self._changed.wait(within_s)
+
+    async def _publish_due_wills(self) -> None:
+        while True:
+            for node, wills in self._model.wills.due.items():
+                if node == self._services.node or (
+                    self._is_leader() and not self._is_reachable(node)
+                ):
+                    for will in islice(wills.values(), WINDOW):
+                        self.publish(will)
+            await self._wait_for_change(POLL_INTERVAL_S if self._model.wills.due else math.inf)
+
+    def publish(self, will: StoredWill) -> None:
+        """Begin to publish a due will, unless that has begun, or older ones must come first."""
+        if will.connection not in self._in_flight and self._is_due(will):
+            oldest = next(iter(self._model.wills.due[will.connection.node]))
+            if will.number < oldest + WINDOW:
+                self._in_flight.add(will.connection)
+                self.start_background(self._publish, will)
+
+    async def _publish(self, will: StoredWill) -> None:
+        await burst_gate().wait()
+        message = msgspec.msgpack.decode(will.message, type=WillMessage)
+        vhost, key, now_ms = will.client[0], message.key, self._services.latest_ms()
+        # The retained copy is first, so that a client that subscribes meanwhile gets one of them.
+        if message.retain:
+            while self._is_due(will) and not self._retained.is_ready(vhost, key):
+                with suppress(ChangeRefused):
+                    await self._retained.ensure_stream(vhost)
+                await trio.sleep(RETRY_DELAY_S)
+            record = encode_stream_record(key, *message.encode_retained(now_ms))
+            await self._store(will, "", RETAINED_STREAM, record)
+        await self._store(will, message.exchange, key, message.encode(now_ms))
+        if self._is_due(will):
+            done = DeleteWill(will.client, will.connection, is_published=True)
+            await self._catalog.change(done, math.inf)
+        self._in_flight.remove(will.connection)
+
+    def _is_due(self, will: StoredWill) -> bool:
+        is_stored = self._model.wills.of(will.client, will.connection) is not None
+        return is_stored and trio.current_time() < self.stop_at_s
+
+    def _sequence(self, will: StoredWill) -> PublisherSequence:
+        # Clients can't use an ID with spaces. A restored cluster may repeat numbers.
+        publisher = f"wills {self._model.unique_id} {will.connection.node}"
+        return PublisherSequence(publisher, will.number)
+
+    async def _store(self, will: StoredWill, exchange: str, key: str, record: bytes) -> None:
+        """Publish a record until each of its queues has stored or refused it."""
+        vhost = will.client[0]
+        while self._is_due(will) and (actor := self._services.directory.exchange(vhost, exchange)):
+            batch = _WillBatch(actor, exchange, key, (done := trio.Event()).set)
+            _fill(batch, record)
+            batch.publisher_sequence, batch.needs_response = self._sequence(will), True
+            # The queue of a newer subscriber wouldn't recognize a late copy as a repeat.
+            batch.is_withdrawn = lambda: not self._is_due(will)
+            if tell(actor, batch):
+                await done.wait()
+                if not batch.is_in_doubt:
+                    if batch.is_refused and self._is_due(will):
+                        log.warning(
+                            "a queue refused a client's will message",
+                            extra={"vhost": vhost, "client": will.client[1]},
+                        )
+                    return
+            await trio.sleep(RETRY_DELAY_S)
+
+    # Before format 9
+
+    def publish_unstored(
+        self, vhost: str, message: WillMessage, on_done: Callable[[], None] = lambda: None
+    ) -> None:
+        """Publish a will that the catalog doesn't have, and call back when its queues have it."""
+        key, now_ms = message.key, self._services.latest_ms()
+        sends = [(message.exchange, key, message.encode(now_ms))]
+        if message.retain:
+            copy = message.encode_retained(now_ms)
+            if self._retained.is_ready(vhost, key):
+                sends.insert(0, ("", RETAINED_STREAM, encode_stream_record(key, *copy)))
+            else:
+                self.start_background(self._put_retained, vhost, key, *copy)
+
+        def on_complete() -> None:
+            sends.pop()
+            if not sends:
+                on_done()
+
+        for exchange, routing_key, record in sends.copy():
+            if actor := self._services.directory.exchange(vhost, exchange):
+                _fill(batch := SystemMessage(actor, exchange, routing_key, on_complete), record)
+                tell(actor, batch)
+            else:
+                on_complete()
+
+    async def _put_retained(self, vhost: str, key: str, record: bytes, deadline_ms: int) -> None:
+        try:
+            if await self._retained.put(vhost, key, record, deadline_ms):
+                return
+            reason = "a queue refused it"
+        except (ChangeRefused, MqttError) as error:
+            reason = str(error)
+        log.warning(
+            "could not retain a client's will message", extra={"vhost": vhost, "reason": reason}
+        )
+
+
+class _WillBatch(SystemMessage):
+    """One copy of a due will."""
+
+    may_confirm_early = False
+    is_in_doubt = False
+
+    def on_outcome_unknown(self) -> None:
+        self.is_in_doubt = True
+
+
+def _fill(batch: SystemMessage, record: bytes) -> None:
+    batch.records.append(record)
+    batch.size_bytes = len(record)
+    batch.has_attributes = may_have_attributes(Record(record).header)
