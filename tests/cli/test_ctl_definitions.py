@@ -41,7 +41,7 @@ def test_an_export_is_a_file_that_nobody_else_may_read(folder: Path) -> None:
         result = run("export_definitions", "out.json")
         printed = run("export_definitions", "-").output
 
-    assert "out.json: 1 users, 0 queues\n" == result.output
+    assert "out.json: 1 user, 0 queues\n" == result.output
     assert definitions == json.loads(Path("out.json").read_text()) == json.loads(printed)
     assert 0o600 == stat.S_IMODE(Path("out.json").stat().st_mode)
 
@@ -127,4 +127,4 @@ def test_what_is_left_out_and_what_is_refused_are_named(folder: Path) -> None:
     assert 6 == result.exit_code
     assert "leveret: not supported: runtime (2)\n" in result.stderr
     assert "leveret: refused: binding of 'q' to 'x' in '/': no\n" in result.stderr
-    assert "1 definitions were refused" in result.stderr
+    assert "1 definition was refused" in result.stderr

@@ -56,7 +56,7 @@ def test_a_worker_is_started_asked_told_and_stopped(farm):
         assert "OK" in started.output
         # It is there before it hears: what is asked until then nobody answers.
         asked = (run("status", "-A", "farm", "-t", 5, "-d", name(farm)) for _ in range(12))
-        assert any("1 nodes online." in answer.output for answer in asked)
+        assert any("1 node online." in answer.output for answer in asked)
         listed = run("inspect", "-A", "farm", "-t", 10, "-d", name(farm), "registered").output
         assert "farm.add" in listed
 

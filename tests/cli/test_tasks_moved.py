@@ -36,7 +36,7 @@ def test_waiting_tasks_are_copied_or_moved_to_another_broker(
             there = channel.declare_queue("celery", passive=True).message_count
     sys.modules.pop("moved").app.close()
 
-    assert ("1 tasks copied\n", "2 tasks moved\n", "0 tasks moved\n") == (copied, moved, left)
+    assert ("1 task copied\n", "2 tasks moved\n", "0 tasks moved\n") == (copied, moved, left)
     assert 3 == there
 
 

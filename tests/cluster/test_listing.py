@@ -282,7 +282,7 @@ def test_a_queue_with_consumers_is_not_deleted_as_unused(shelf: Cluster) -> None
         channel.queue_declare("orders", durable=True)
         channel.basic_consume("orders", lambda *_: None)
 
-        with pytest.raises(OperationFailed, match="has 1 consumers"):
+        with pytest.raises(OperationFailed, match="has 1 consumer;"):
             do(shelf[1], "delete_queue", vhost=VHOST, queue="orders", if_unused=True)
         do(shelf[1], "delete_queue", vhost=VHOST, queue="orders")
         wait_for({}, lambda: queues(shelf[0]))

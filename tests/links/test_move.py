@@ -144,13 +144,13 @@ def test_a_plan_is_tried_called_off_and_resumed_without_undoing_changes_here(bro
         raise KeyboardInterrupt
 
     dry = brokers.move("--dry-run", "--all-at-once")
-    assert "would copy: 1 vhosts, 4 users, 1 permissions, 2 queues" in dry.output
+    assert "would copy: 1 vhost, 4 users, 1 permission, 2 queues" in dry.output
     assert (brokers.users(), ctl(brokers.folder, "shovel_status", "-q").output) == ({}, "")
     assert json.loads(brokers.move("--dry-run", "--json").stdout.strip())["copy"]["queues"] == 2
     assert "has no queue 'typo'" in brokers.move("--queue", "typo").output
     assert "run the command again" in brokers.move("--queue", "orders", script=interrupt()).output
     assert ctl(brokers.folder, "move_from_rabbitmq", "--call-off").output.splitlines()[:-1] == [
-        "here: 1 messages of queue 'orders' in '/'"
+        "here: 1 message of queue 'orders' in '/'"
     ]
     assert ctl(brokers.folder, "shovel_status", "-q").output == ""
 
@@ -166,7 +166,7 @@ def test_a_plan_is_tried_called_off_and_resumed_without_undoing_changes_here(bro
     assert "--all-at-once" not in result.output, "it can't move a queue that was deleted here"
     assert brokers.users() == {"changed": ["policymaker"], "follows": ["monitoring"]}
     assert [line for line in result.output.splitlines() if line.startswith("left")] == [
-        "left: 1 messages of queue 'other' in '/'",
+        "left: 1 message of queue 'other' in '/'",
         "left: user 'changed' has also changed here, and stays so",
     ]
 
@@ -202,7 +202,7 @@ def test_a_worker_that_polls_answers_callers_at_the_old_broker(brokers, leveret_
 
     assert answers == [direct, "mine"], (result.output, result.exception)
     assert result.stdout.count("before you switch: exchange 'shards'") == 1
-    assert "left: 1 messages of queue 'newest' in '/' were dropped here: maxlen" in result.output
+    assert "left: 1 message of queue 'newest' in '/' was dropped here: maxlen" in result.output
     assert ctl(brokers.folder, "list_queues", "-q", "name").output.split() == ["jobs", "newest"]
 
 

@@ -193,7 +193,7 @@ def test_applications_move_with_restarts_and_interruptions_and_lose_nothing(
         log.write_text("")
         words = [*CTL, "move_from_rabbitmq", api, *folder]
         process = processes.start(log.name, *words, PYTHONUNBUFFERED=1)
-        wait_until(lambda: "queues up to date" in log.read_text() or process.poll() is not None)
+        wait_until(lambda: " up to date;" in log.read_text() or process.poll() is not None)
         assert process.poll() is None, log.read_text()
         return process
 

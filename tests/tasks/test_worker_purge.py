@@ -17,4 +17,4 @@ def test_purge_empties_only_the_workers_own_queues(celery_project, leveret_drops
         with app.link.channel() as channel:
             print(*(channel.declare_queue(one, passive=True).message_count for one in "abc"))
     """)
-    assert "1 messages deleted" in log.read_text()
+    assert "1 message deleted" in log.read_text()

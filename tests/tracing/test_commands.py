@@ -45,7 +45,7 @@ def test_an_operator_follows_a_message_on_the_command_line(tmp_path) -> None:
         both = ctl("search_messages orders --text n --delete --requeue", 2)
         assert "use only one of the options --move-to, --requeue and --delete" in both
         moved = ctl("search_messages orders --field n=1 --move-to parked")
-        assert moved.endswith("1 of 3 messages match; 1 were moved\n")
+        assert moved.endswith("1 of 3 messages matches; 1 was moved\n")
         published, *_, summary = ctl("trace m1").splitlines()
         assert 'through the binding "order.*" of the topic exchange "amq.topic"' in published
         assert summary == 'Moved from "orders" to "parked" by an operator.'

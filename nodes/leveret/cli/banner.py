@@ -8,6 +8,7 @@ from pathlib import Path
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.endpoints import Endpoints
 from leveret.node.members.membership import CREDENTIALS_FOLDER, Membership
+from leveret.node.plurals import Count
 from leveret.transport.identity import Address
 
 
@@ -117,7 +118,9 @@ def cluster_banner(urls: Sequence[str], management_urls: Sequence[str], folder: 
     rows = [("connect", url) for url in urls]
     rows += [("manage", url) for url in management_urls]
     rows.append(("data", f"{folder} (and each node's log)"))
-    return _format_banner(f"A Leveret cluster of {len(urls)} nodes is ready", rows, urls[:1])
+    return _format_banner(
+        f"A Leveret cluster of {Count(len(urls), 'nodes')} is ready", rows, urls[:1]
+    )
 
 
 def _format_banner(title: str, rows: Sequence[tuple[str, str]], urls: Sequence[str]) -> str:

@@ -20,6 +20,7 @@ from leveret.cli.chaos.verdict import Verdict
 from leveret.cli.formatting import sparkline
 from leveret.cli.local.terminal import LiveTable
 from leveret.node.escaping import escape_invisible
+from leveret.node.plurals import Count
 
 SPARKLINE_S: Final = 20
 
@@ -85,7 +86,7 @@ class Report:
     def _lines(self) -> Iterator[str]:
         for number, one in enumerate(self._seen.activities, 1):
             yield (
-                f"Command {number} sent {one.published.total():,} messages and received "
+                f"Command {number} sent {Count(one.published.total(), 'messages'):,} and received "
                 f"{one.delivered.total():,}: {one.command}"
             )
         yield f"To repeat these faults: {self._repeat}"

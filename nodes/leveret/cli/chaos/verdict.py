@@ -9,6 +9,7 @@ from typing import Final
 
 from leveret.cli.chaos.observations import TEMPORARY, Activity, Observations
 from leveret.cli.chaos.remedies import DROP_REMEDIES, remedy_for
+from leveret.node.plurals import Count
 
 NAMES_MAX: Final = 3
 ERROR_LENGTH_MAX: Final = 200
@@ -156,7 +157,8 @@ def _judge_tasks(seen: Observations) -> Iterator[Finding]:
         tasks = one.tasks
         if failed := [id_ for id_ in tasks.errors if id_ not in finished]:
             text = (
-                f"reported that {len(failed):,} of its {len(tasks.names):,} tasks failed, in "
+                f"reported that {len(failed):,} of its "
+                f"{Count(len(tasks.names), 'tasks'):,} failed, in "
                 f"{_names({tasks.names[id_] for id_ in failed})}. The first error: "
                 f"{tasks.errors[failed[0]][:ERROR_LENGTH_MAX]}"
             )
@@ -217,7 +219,8 @@ def _not_judged(seen: Observations) -> Iterator[str]:
             yield f"Whether `{one.command}` reconnects: no fault ended one of its connections."
         if unknown := _without_end(seen, one.tasks.acked_at):
             yield (
-                f"How {len(unknown):,} of the {len(one.tasks.names):,} tasks of `{one.command}` "
+                f"How {len(unknown):,} of the "
+                f"{Count(len(one.tasks.names), 'tasks'):,} of `{one.command}` "
                 "ended: it acknowledged them, but no event reported their end."
             )
         if one.stall and one.stall.has_short_heartbeat:
@@ -274,7 +277,7 @@ def _names(names: Iterable[str]) -> str:
 
 
 def _messages(count: int) -> str:
-    return "1 message" if count == 1 else f"{count:,} messages"
+    return f"{Count(count, 'messages'):,}"
 
 
 def _losses(counts_by_fault: Counter[str]) -> str:

@@ -23,6 +23,7 @@ from leveret.cli.formatting import format_bytes
 from leveret.cli.node_discovery import find_node
 from leveret.cli.output import echo_escaped
 from leveret.consensus import GroupBackupFailed
+from leveret.node.plurals import Count
 from leveret.server.backup import BackupResult, back_up
 from leveret.server.environment import SYSTEM_ENVIRONMENT
 from leveret.server.restore import CannotRestore, RestoreResult
@@ -148,7 +149,7 @@ async def _back_up(node_folder: Path, temporary_folder: Path, *, is_quiet: bool)
                 task,
                 total=count,
                 completed=done,
-                description=f"{done} of {count} groups, {format_bytes(size_bytes)}",
+                description=f"{done} of {Count(count, 'groups')}, {format_bytes(size_bytes)}",
             )
 
         disk = RealDisk(temporary_folder)

@@ -42,6 +42,7 @@ from leveret.management.operations.replies import (
     ReplicaMove,
     TransferResult,
 )
+from leveret.node.plurals import Count
 
 SUBJECT: Final = "Nodes and cluster"
 POLL_INTERVAL_S: Final = 0.5
@@ -104,7 +105,8 @@ def _rebalance(target: CtlTarget, *, plan: bool, pause: bool, resume: bool) -> N
     if reply.failed:
         first = reply.failed[0]
         raise OperationFailed(
-            f"{len(reply.failed)} Raft groups could not change their leader; try again. Group "
+            f"{Count(len(reply.failed), 'Raft groups')} could "
+            "not get a new leader; try again. Group "
             f"{first.group} gave this reason: {first.text}"
         )
 
@@ -160,7 +162,8 @@ def _survive(target: CtlTarget, groups: tuple[int, ...], *, yes: bool) -> None:
     if not yes:
         if survivor.lost_queues:
             echo_escaped(
-                f"{survivor.lost_queues} queues will lose their messages, because {survivor.name} "
+                f"{Count(survivor.lost_queues, 'queues')} will lose "
+                f"all messages, because {survivor.name} "
                 "has no replica of them. Check whether another remaining node has these queues.",
                 err=True,
             )
@@ -244,7 +247,8 @@ async def _wait_for_replica_moves(folder: Path, *, is_quiet: bool) -> None:
                 task,
                 total=total,
                 completed=total - len(moves),
-                description=f"moving the replicas of {len(moves)} of {total} Raft groups{limit}",
+                description=f"moving the replicas of {len(moves)} of "
+                f"{Count(total, 'Raft groups')}{limit}",
             )
             await trio.sleep(POLL_INTERVAL_S)
 

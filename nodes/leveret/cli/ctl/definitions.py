@@ -25,6 +25,7 @@ from leveret.node.definitions.schema import (
     truncate_list,
 )
 from leveret.node.escaping import escape_invisible
+from leveret.node.plurals import Count, were
 
 SINGLE_VHOST_OPTION: Final = click.Option(
     ["-p", "--vhost"], metavar="VHOST", help="Only this virtual host; its name is not in the file."
@@ -44,7 +45,7 @@ def _export_definitions(target: CtlTarget, file: str, vhost: str | None) -> None
     except OSError as error:
         raise BadConfiguration(f"the file {file} cannot be written: {error.strerror}") from None
     counts = {part: len(items) for part, items in definitions.items() if isinstance(items, list)}
-    text = ", ".join(f"{count} {part}" for part, count in counts.items())
+    text = ", ".join(f"{Count(count, part)}" for part, count in counts.items())
     target.print_result(counts, f"{file}: {text}")
 
 
@@ -64,7 +65,8 @@ def _import_definitions(target: CtlTarget, file: str, vhost: str | None) -> None
         target.warn(f"refused: {escape_invisible(refused)}")
     if total.refused:
         raise OperationFailed(
-            f"{len(total.refused)} definitions were refused. Correct the file and import it "
+            f"{Count(len(total.refused), 'definitions')} {were(len(total.refused))} "
+            "refused. Correct the file and import it "
             "again. A second import is safe, because it keeps the definitions that already exist"
         )
 

@@ -24,6 +24,7 @@ from leveret.management.operations.operation import vhost_option
 from leveret.management.operations.queues.restore import RestoredBatch, restore_messages
 from leveret.node.members.bootstrap import HAS_HELD_DATA_FILE
 from leveret.node.members.membership import read_membership
+from leveret.node.plurals import Count, were
 from leveret.node.repair.folder import open_for_recovery
 from leveret.storage import JournalConfig, RealDisk, StorageError
 
@@ -82,7 +83,8 @@ def restore_queue(target: CtlTarget, folder: Path, queue: str, vhost: str, to: s
         except (ExceptionGroup, StorageError, OSError) as raised:
             error = raised.exceptions[0] if isinstance(raised, ExceptionGroup) else raised
             if done:
-                target.warn(f"at least {sum(one.messages for one in done)} messages were added")
+                added = sum(one.messages for one in done)
+                target.warn(f"at least {Count(added, 'messages')} {were(added)} added")
             if not isinstance(error, StorageError | OSError):
                 raise error from None
             raise DataUnusable(f"the queue could not be restored: {error}") from None
@@ -91,7 +93,9 @@ def restore_queue(target: CtlTarget, folder: Path, queue: str, vhost: str, to: s
     total = RestoredBatch(sum(one.messages for one in done), done[0].is_new)
     note = "; the queue is new, and has no bindings" if total.is_new else ""
     target.print_result(
-        total, f'{total.messages} messages were added to queue "{destination}"{note}'
+        total,
+        f"{Count(total.messages, 'messages')} {were(total.messages)} "
+        f'added to queue "{destination}"{note}',
     )
 
 

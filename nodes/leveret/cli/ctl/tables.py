@@ -26,6 +26,7 @@ from leveret.management.operations.replies import (
     ReplicaMove,
 )
 from leveret.node.escaping import escape_invisible
+from leveret.node.plurals import Count
 
 
 def new_console() -> Console:
@@ -83,8 +84,8 @@ def print_node_status(status: NodeStatus) -> None:
         ("disk alarm", f"below {format_bytes(status.disk_free_limit_bytes)} free"),
         ("connections", format_count(status.connections)),
         ("queues", f"{format_count(status.queues)} in the cluster"),
-        ("ready here", f"{format_count(status.messages_ready)} messages"),
-        ("unacked here", f"{format_count(status.messages_unacked)} messages"),
+        ("ready here", f"{Count(status.messages_ready, 'messages'):,}"),
+        ("unacked here", f"{Count(status.messages_unacked, 'messages'):,}"),
     ]
     rows += [
         (title, f"{format_rate(per_second)}, {format_count(total)} since the start")
@@ -150,7 +151,7 @@ def print_cluster_status(status: ClusterStatus) -> None:
 
 def _skipped_commands_text(count: int) -> str:
     return (
-        f"the cluster skipped {count} commands in its Raft log, because they cause an error on "
+        f"the cluster skipped {Count(count, 'commands')} in its Raft log, because of an error on "
         "every node. This is a bug in Leveret. Please report it, and attach the files from "
         "aside/ in a node's data folder. Then delete these files"
     )

@@ -16,6 +16,7 @@ from leveret.management.operations.connections.clients import (
     close_connection,
     list_clients,
 )
+from leveret.node.plurals import Count, agree
 
 SUBJECT: Final = "Users and permissions"
 
@@ -39,7 +40,10 @@ def close_all_user_connections(target: CtlTarget, user: str, reason: str) -> Non
     for pid in [one.connection.pid for one in listed.rows if one.connection.user == user]:
         with suppress(OperationFailed):  # The client may have disconnected meanwhile.
             count += target.invoke(close_connection, pid=pid, reason=reason, user=user).connections
-    target.print_result(ClosedCount(connections=count), f"{count} connections are closing")
+    target.print_result(
+        ClosedCount(connections=count),
+        f"{Count(count, 'connections')} {agree(count, 'is', 'are')} closing",
+    )
     if not count:
         target.warn(f'warning: user "{user}" has no connections; check the name')
     target.warn_unresponsive(listed.silent, "some connections stay open")
@@ -60,5 +64,6 @@ def set_permissions_globally(
             set_permissions, user=user, vhost=name, configure=configure, write=write, read=read
         )
     target.print_result(
-        {"vhosts": names}, f'user "{user}" has these permissions in {len(names)} virtual hosts'
+        {"vhosts": names},
+        f'user "{user}" has these permissions in {Count(len(names), "virtual hosts")}',
     )

@@ -40,6 +40,7 @@ from leveret.cli.local.children import (
 from leveret.cli.local.free_ports import bind_errno, find_free_port
 from leveret.node.configuration.sections import SETTINGS, StreamSection, environment_name
 from leveret.node.machine.folder import FolderUnusable, lock_folder
+from leveret.node.plurals import Count
 from leveret.transport.identity import Address
 from leveret.transport.security import new_token, write_private
 
@@ -127,7 +128,8 @@ def prepare_folder(
         found = len(set(re.findall(r'"(\d+)@', path.read_text(errors="replace"))))
         if found != node_count:
             raise BadConfiguration(
-                f"{folder} contains the data of a cluster of {found} nodes; use --nodes {found} "
+                f"{folder} contains the data of a cluster of "
+                f"{Count(found, 'nodes')}; use --nodes {found} "
                 "to start that cluster, or choose another --data-dir. To delete the old data, use "
                 "--fresh"
             )

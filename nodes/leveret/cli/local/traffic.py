@@ -15,6 +15,7 @@ import trio
 
 from leveret.cli.exits import InternalFailure, VerificationFailed
 from leveret.cli.local.ledger import MessageLedger
+from leveret.node.plurals import Count
 
 MISSING_AFTER_S = 10.0
 """A confirmed message that isn't received within this time is shown as missing."""
@@ -124,12 +125,14 @@ class DemoTraffic:
         lost = self.ledger.missing_messages(trio.current_time(), after_s=0)
         if lost:
             raise VerificationFailed(
-                f"{len(lost)} confirmed messages did not arrive within {DRAIN_TIMEOUT_S:g} s, "
+                f"{Count(len(lost), 'confirmed messages')} did not "
+                f"arrive within {DRAIN_TIMEOUT_S:g} s, "
                 f"starting with message {lost[0]}. They are lost, or stuck in the queue 'demo'"
             )
         if self.ledger.unexpected:
             raise VerificationFailed(
-                f"the consumer received {self.ledger.unexpected} messages that nobody sent"
+                f"the consumer received {Count(self.ledger.unexpected, 'messages')} "
+                "that nobody sent"
             )
 
     async def _stop_program(self, role: str, *, timeout_s: float) -> None:

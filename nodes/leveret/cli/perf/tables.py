@@ -8,6 +8,7 @@ from typing import Final
 from rich.table import Table
 
 from leveret.cli.formatting import format_bytes, format_count
+from leveret.node.plurals import Count, agree
 from leveret.perf.plan import LoadPlan
 from leveret.perf.result import BrokerSummary, IntervalResult, LatencyStats
 from leveret.perf.verification import VerificationResult
@@ -79,7 +80,7 @@ def interval_notes(frame: IntervalResult) -> list[str]:
         (frame.reconnects, "reconnected"),
         (frame.refused, "refused"),
         (frame.returned, "returned"),
-        (frame.cancelled, "consumers cancelled"),
+        (frame.cancelled, agree(frame.cancelled, "consumer cancelled", "consumers cancelled")),
     )
     notes = [] if frame.phase == "load" else [frame.phase]
     return notes + [f"{count:,} {what}" for count, what in counts if count]
@@ -88,9 +89,9 @@ def interval_notes(frame: IntervalResult) -> list[str]:
 def describe_load(plan: LoadPlan) -> str:
     """Describe a plan's load in one line."""
     parts = [
-        _pluralize(plan.producers, "producer"),
-        _pluralize(plan.consumers, "consumer"),
-        _pluralize(len(plan.queues), "durable queue" if plan.is_durable else "transient queue"),
+        f"{Count(plan.producers, 'producers'):,}",
+        f"{Count(plan.consumers, 'consumers'):,}",
+        f"{Count(len(plan.queues), 'durable queues' if plan.is_durable else 'transient queues'):,}",
     ]
     if plan.processes > 1:
         parts.append(f"{plan.processes} processes")
@@ -102,10 +103,6 @@ def describe_load(plan: LoadPlan) -> str:
     if plan.consumers:
         parts.append("auto-ack" if plan.is_auto_ack else f"prefetch {plan.prefetch:,}")
     return ", ".join(parts)
-
-
-def _pluralize(count: int, what: str) -> str:
-    return f"{count:,} {what}" if count == 1 else f"{count:,} {what}s"
 
 
 # The final table
@@ -201,7 +198,10 @@ SUMMARY_ROWS: Final[tuple[RowSpec, ...]] = (
     ),
     ("client CPU a message, µs", lambda source: f"{source.client_cpu_us:,.1f}", None),
     _count_row("reconnects", lambda source: source.reconnects),
-    _count_row("consumers cancelled", lambda source: source.cancelled),
+    _count_row(
+        "consumers cancelled",
+        lambda source: source.cancelled,
+    ),
     _count_row("refused (basic.nack)", lambda source: source.refused),
     _count_row("returned (no queue)", lambda source: source.returned),
     *(
@@ -274,7 +274,10 @@ def summary_caveats(summary: BrokerSummary) -> list[str]:
 def format_verdict(verdict: VerificationResult) -> str:
     """Describe the result of the verification in one line."""
     if verdict.is_clean:
-        return f"all {verdict.expected:,} messages arrived exactly once, complete and in order"
+        return (
+            f"{agree(verdict.expected, 'the', 'all')} {Count(verdict.expected, 'messages'):,} "
+            "arrived exactly once, complete and in order"
+        )
     counts = [(getattr(verdict, field), label) for label, field in VERIFICATION_FAULTS]
     found = ", ".join(f"{count:,} {label}" for count, label in counts if count)
-    return f"of {verdict.expected:,} expected messages: {found}"
+    return f"of {Count(verdict.expected, 'expected messages'):,}: {found}"

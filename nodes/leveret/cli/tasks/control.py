@@ -13,6 +13,7 @@ import click
 from leveret.cli.exits import BadConfiguration, OperationFailed
 from leveret.cli.output import echo_escaped
 from leveret.cli.tasks.app import app_option, load_app, split_names, translate_task_errors, with_app
+from leveret.node.plurals import Count
 from leveret.tasks import App
 from leveret.tasks.worker.control import COMMANDS
 
@@ -194,7 +195,7 @@ def _print_replies(replies: dict[str, Any], *, as_json: bool) -> None:
             echo_escaped(f"->  {name}:\n{text or '    - empty -'}")
         else:
             echo_escaped(f"->  {name}: {'OK' if text == 'pong' else text}")
-    click.echo(f"\n{len(replies)} nodes online.")
+    click.echo(f"\n{Count(len(replies), 'nodes')} online.")
 
 
 def _command_listing(command_names: list[str]) -> str:
@@ -387,7 +388,9 @@ def purge(
         click.confirm(f"Delete all messages of {names}? This cannot be undone", abort=True)
     with translate_task_errors():
         count = app.control.purge()
-    click.echo(f"Purged {count} messages from {len(selected)} known task queues.")
+    click.echo(
+        f"Purged {Count(count, 'messages')} from {Count(len(selected), 'known task queues')}."
+    )
 
 
 @click.command()

@@ -10,6 +10,7 @@ import click
 from leveret.cli.tasks.app import split_names, translate_task_errors, with_app
 from leveret.client import NotFound
 from leveret.client.blocking import connect
+from leveret.node.plurals import Count
 from leveret.tasks import App
 from leveret.tasks.config.settings import canonical_name
 from leveret.tasks.endpoint.blocking_transport import declare_bound_queue
@@ -79,7 +80,7 @@ def migrate(
                             message.ack()
                         if count == limit:
                             break
-    click.echo(f"{count} tasks {'moved' if ack_messages else 'copied'}")
+    click.echo(f"{Count(count, 'tasks')} {'moved' if ack_messages else 'copied'}")
 
 
 @click.group()

@@ -32,6 +32,7 @@ from leveret.cli.tasks.pool_choice import POOL_NAMES, choose_pool, warn_about_po
 from leveret.cli.tasks.supervisor import fork_supervised, receive_stop_signals
 from leveret.client import connect
 from leveret.node.machine.memory import available_cpus
+from leveret.node.plurals import Count
 from leveret.node.version import version
 from leveret.tasks import App, signals
 from leveret.tasks.app import INCLUDE_ENV_VARIABLE, URL_ENV_VARIABLES
@@ -289,7 +290,7 @@ def worker(
         signals.celeryd_after_setup.send(name, instance=instance, conf=app.conf)
         instance.queues = app.routes.consumed_queues(instance.queues)
         if purge:
-            click.echo(f"{app.control.purge()} messages deleted")
+            click.echo(f"{Count(app.control.purge(), 'messages')} deleted")
         echo_escaped(_worker_banner(instance, pool=choice.name, beat=beat))
         _warn_about_settings(app)
         warn_about_pool(app, choice)

@@ -28,6 +28,7 @@ from leveret.management.operations.operation import Operation
 from leveret.management.operations.workflows.history import read_history
 from leveret.management.operations.workflows.runs import OPEN_STATE, list_runs
 from leveret.node.escaping import escape_invisible
+from leveret.node.plurals import agree
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
 from leveret.tasks import App
@@ -86,7 +87,8 @@ def check_workflows(app: App, url: str | None, data_dir: Path | None) -> None:
         )
     if changed:
         echo_escaped(
-            f"{changed} of the open runs have steps that were recorded with other arguments."
+            f"{changed} of the open runs {agree(changed, 'has', 'have')} steps that were "
+            "recorded with other arguments."
         )
     if broken:
         raise VerificationFailed(

@@ -11,6 +11,7 @@ import click
 import msgspec
 import trio
 
+from leveret.node.plurals import Count, were
 from leveret.task_protocol.bulk import BATCH_MAX, DEFAULT_RATE, Request, Selection
 
 from .operation import CommandTarget, Operation
@@ -89,15 +90,14 @@ def confirm_and_apply(
     """Show the count, ask at a terminal, and apply an action with a progress bar."""
     if not selection.count:
         target.fail(f"no {noun} match, so nothing was {verb}; check the filters and --vhost")
-    target.confirm(f"{selection.count} {noun} will be {verb}")
+    target.confirm(f"{Count(selection.count, noun)} will be {verb}")
     bar: Any = click.progressbar(length=selection.count, show_pos=True, file=sys.stderr)
     with bar:
         done = selection.apply(action, rate, bar.update)
+    text = f"{done} of {Count(selection.count, noun)} {were(done)} {verb}"
     if selection.skipped:
-        target.fail(
-            " ".join([f"{done} of {selection.count} {noun} were {verb}.", *selection.skipped])
-        )
+        target.fail(" ".join([f"{text}.", *selection.skipped]))
     if not done:
         target.fail(f"nothing was {verb}, because the {noun} have changed meanwhile")
     reply = {"matched": selection.count, "changed": done}
-    target.print_result(reply, f"{done} of {selection.count} {noun} were {verb}")
+    target.print_result(reply, text)

@@ -12,6 +12,7 @@ from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import Command, CommandResult, Refusal
 from leveret.catalog.model import CatalogModel, Entity
 from leveret.node.definitions.merge import UNSUPPORTED_COMMAND, submit_all
+from leveret.node.plurals import Count
 
 from .context import NodeContext
 from .table import OperationError, current_origin
@@ -157,7 +158,8 @@ def refusal_to_error(refusal: Refusal) -> OperationError:
         case "limit", "queue":
             return OperationError(
                 "refused",
-                f'virtual host "{refusal.vhost}" has reached its limit of {refusal.limit} queues',
+                f'virtual host "{refusal.vhost}" has reached its '
+                f"limit of {Count(refusal.limit, 'queues')}",
                 remedy="delete queues, or raise the limit with `leveret ctl set_vhost_limits`",
             )
         case "version", _:

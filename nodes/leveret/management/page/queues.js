@@ -5,7 +5,7 @@ import { encodePath, get, request } from "./api.js";
 import { Sparkline } from "./charts.js";
 import { recordSample, useLive } from "./live.js";
 import { Badge, DialogButton, Empty, Filter, Link, Loaded, pageUrl, Pagination, Table, withNames } from "./components.js";
-import { formatNumber, formatRate, formatSize } from "./format.js";
+import { formatNumber, formatRate, formatSize, pluralize } from "./format.js";
 import { toText } from "./values.js";
 
 /** Return a function that looks up a queue's setting in its arguments, then in its policy. */
@@ -35,7 +35,7 @@ export function listFeatures(queue) {
     [queue.auto_delete && "auto-delete", "The queue is deleted when its last consumer leaves"],
     [setting("message-ttl") != null && "TTL", `Messages expire after ${toText(setting("message-ttl"))} ms`],
     [setting("dead-letter-exchange") != null && "dead letters", `Messages that are rejected or expire go to ${target}`],
-    [setting("max-length") != null && "limit", `The queue holds at most ${toText(setting("max-length"))} messages`],
+    [setting("max-length") != null && "limit", `The queue holds at most ${pluralize(Number(toText(setting("max-length"))), "message")}`],
     [setting("max-length-bytes") != null && "limit in bytes", `The queue holds at most ${toText(setting("max-length-bytes"))} bytes`],
     [setting("max-age") != null && "max age", `Messages are deleted when they are older than ${toText(setting("max-age"))}`],
     [setting("max-priority") != null && "priorities", `Messages can have a priority from 0 to ${toText(setting("max-priority"))}`],

@@ -19,6 +19,7 @@ from leveret.client.errors import ClientError
 from leveret.management.operations.configuration.virtual_hosts import list_vhosts
 from leveret.management.operations.forwarding.links import set_link_parameter
 from leveret.management.operations.queues.listing import list_queues
+from leveret.node.plurals import Count
 
 from .cautions import find_cautions
 from .definitions import DefinitionCopier
@@ -84,9 +85,13 @@ class Move:
         left = [*self._list_left(only_unmoved=True), *self._list_notes()]
         lines = [
             "This is a dry run, so nothing changes.",
-            f"would copy: {', '.join(f'{n:,} {part}' for part, n in counts.items()) or 'nothing'}",
+            "would copy: "
+            + (", ".join(f"{Count(n, part):,}" for part, n in counts.items()) or "nothing"),
             *(f"would replace: {title}" for title in replaced),
-            *(f"{_title(one)}, {one.left or 0:,} messages: {one.state}" for one in queues),
+            *(
+                f"{_title(one)}, {Count(one.left or 0, 'messages'):,}: {one.state}"
+                for one in queues
+            ),
             *(f"tied by dead letters: {', '.join(map(repr, names))}" for names in tied),
             *(f"would be left: {one}" for one in left),
         ]
@@ -115,7 +120,7 @@ class Move:
         self._plan.forget("queue")
         self._plan.save()
         left = [*messages, *self._list_notes()]
-        text = f"The move of {len(queues):,} queues is complete"
+        text = f"The move of {Count(len(queues), 'queues'):,} is complete"
         if left:
             text += ", except for what is left above. Check that before you stop RabbitMQ."
         else:
@@ -141,7 +146,7 @@ class Move:
                     left.append(f"any messages of {title}, which can't be counted: {error}")
                 else:
                     if counts is not None and counts.messages:
-                        left.append(f"{counts.messages:,} messages of {title}")
+                        left.append(f"{Count(counts.messages, 'messages'):,} of {title}")
         return left
 
     def _list_notes(self) -> list[str]:
@@ -221,8 +226,8 @@ def _summary(queues: list[QueueProgress], clients: list[str], delayed: int) -> s
     done = sum(one.is_done and not one.left for one in queues)
     left = sum(one.left or 0 for one in queues)
     text = (
-        f"{done:,} of {len(queues):,} queues up to date; {sum(one.moved for one in queues):,} "
-        f"messages moved, {left:,} left; "
+        f"{done:,} of {Count(len(queues), 'queues'):,} up to date; "
+        f"{Count(sum(one.moved for one in queues), 'messages'):,} moved, {left:,} left; "
     )
     if delayed:
         text += f"{delayed:,} still delayed in RabbitMQ's exchanges; "
@@ -248,7 +253,7 @@ def _call_off(target: CtlTarget) -> None:
     plan.forget("queue")
     plan.save()
     left = [
-        f"{one.messages:,} messages of queue {one.name!r} in {vhost.name!r}"
+        f"{Count(one.messages, 'messages'):,} of queue {one.name!r} in {vhost.name!r}"
         for vhost in target.invoke(list_vhosts)
         for one in target.invoke(list_queues, vhost=vhost.name).rows
         if one.messages

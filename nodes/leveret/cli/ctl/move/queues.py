@@ -29,6 +29,7 @@ from leveret.management.operations.queues.listing import (
     list_queues,
 )
 from leveret.management.operations.queues.traffic import list_traffic
+from leveret.node.plurals import Count, were
 
 from .rabbitmq import SHOVEL_PREFIX, QueueCounts, RabbitMq
 from .ties import Json, QueueKey, find_groups
@@ -239,11 +240,12 @@ class QueueMover:
             title = f"queue {one.name!r} in {one.vhost!r}"
             if one.name == RETURN_QUEUE and one.messages:
                 notes.append(
-                    f"{one.messages:,} messages that RabbitMQ didn't take, here in {title}"
+                    f"{Count(one.messages, 'messages'):,} that "
+                    f"RabbitMQ didn't take, here in {title}"
                 )
             elif one.balance and (before := self._plan.get("queue drops", key)):
                 notes += [
-                    f"{count:,} messages of {title} were dropped here: {reason}"
+                    f"{Count(count, 'messages'):,} of {title} {were(count)} dropped here: {reason}"
                     for reason in ("expired", "maxlen")
                     if (
                         count := one.balance.dropped.get(reason, 0)

@@ -29,6 +29,7 @@ from leveret.management.operations.replies import (
     TransferResult,
 )
 from leveret.management.operations.table import OperationError
+from leveret.node.plurals import Count
 from leveret.transport import NodeId
 
 from .lookup import down_nodes_message, find_group, find_member, low_disk_message
@@ -279,7 +280,7 @@ async def transfer_local_leadership(context: NodeContext, group: int, node: int)
     if status.peers[member].lag > LEADERSHIP_TRANSFER_LAG_MAX:
         text = (
             f"node {node} cannot become the leader of group {led.group_id} yet, because it is "
-            f"{status.peers[member].lag} log entries behind"
+            f"{Count(status.peers[member].lag, 'log entries')} behind"
         )
         raise OperationError("unavailable", text, remedy="try again in a moment")
     with trio.move_on_after(TRANSFER_TIMEOUT_S):

@@ -45,6 +45,7 @@ from leveret.management.operations.replies import ClusterListing, Rates, Totals
 from leveret.management.operations.rows import JsonObject, Rows, map_cooperatively, pick_fields
 from leveret.management.operations.stats import MESSAGE_STATS, stats_json
 from leveret.management.operations.table import OperationError
+from leveret.node.plurals import Count, agree
 from leveret.transport import NodeId
 
 from .client_positions import (
@@ -562,7 +563,10 @@ async def close_all_connections(
 def _close_all(target: CommandTarget, reason: str, vhost: str, *, is_global: bool) -> None:
     listed = target.invoke(close_all_connections, reason=reason, vhost=None if is_global else vhost)
     count = sum(closed.connections for closed in listed.rows)
-    target.print_result(ClosedCount(connections=count), f"{count} connections are closing")
+    target.print_result(
+        ClosedCount(connections=count),
+        f"{Count(count, 'connections')} {agree(count, 'is', 'are')} closing",
+    )
     target.warn_unresponsive(listed.silent, "some connections stay open")
 
 

@@ -33,6 +33,7 @@ from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
 from leveret.management.operations.table import OperationError, current_principal
 from leveret.node.definitions.json_tables import arguments_as_json
+from leveret.node.plurals import Count, were
 
 from .leaders import call_queue_leader, find_queue, run_as_leader
 from .listing import confirm_if_system_queue, list_queues
@@ -185,7 +186,11 @@ def _cancel_delayed_command(
         raise click.UsageError("give either the SEQUENCE number of one message, or --all")
     confirm_if_system_queue(target, vhost, queue)
     reply = target.invoke(cancel_delayed, vhost=vhost, queue=queue, sequence=sequence)
-    target.print_result(reply, f'{reply.messages} delayed messages of queue "{queue}" were deleted')
+    target.print_result(
+        reply,
+        f"{Count(reply.messages, 'delayed messages')} of queue "
+        f'"{queue}" {were(reply.messages)} deleted',
+    )
 
 
 @operation(name="node cancel_delayed")
@@ -313,7 +318,8 @@ async def move_messages(
                 raise
             raise OperationError(
                 error.kind,
-                f"{total} messages were moved, then an error occurred: {error.text}",
+                f"{Count(total, 'messages')} {were(total)} moved, "
+                f"then an error occurred: {error.text}",
                 remedy=error.remedy,
             ) from None
         total += batch.messages
@@ -376,7 +382,10 @@ def _move_in_batches(
     if count is None and moved.end == "done":
         moved = MoveResult(messages=total, end="empty")
     end = f'; queue "{destination}" is full' if moved.end == "full" else ""
-    text = f'{total} messages were moved from queue "{source}" to "{destination}"{end}'
+    text = (
+        f"{Count(total, 'messages')} {were(total)} moved from "
+        f'queue "{source}" to "{destination}"{end}'
+    )
     target.print_result(MoveResult(messages=total, end=moved.end), text)
 
 

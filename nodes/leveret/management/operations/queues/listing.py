@@ -65,6 +65,7 @@ from leveret.management.operations.stats import (
 )
 from leveret.management.operations.table import OperationError
 from leveret.node.definitions.json_tables import arguments_as_json
+from leveret.node.plurals import Count, were
 from leveret.transport import NodeId
 
 from .counts import (
@@ -524,7 +525,10 @@ def confirm_if_system_queue(target: CommandTarget, vhost: str, queue: str) -> No
 def _purge_command(target: CommandTarget, vhost: str, queue: str) -> None:
     confirm_if_system_queue(target, vhost, queue)
     reply = target.invoke(purge_queue, vhost=vhost, queue=queue)
-    target.print_result(reply, f'{reply.messages} messages of queue "{queue}" were deleted')
+    target.print_result(
+        reply,
+        f'{Count(reply.messages, "messages")} of queue "{queue}" {were(reply.messages)} deleted',
+    )
 
 
 @operation(access=AmqpQueueAccess("configure"))
@@ -553,13 +557,13 @@ async def delete_queue(
         if if_empty and counts.ready + counts.unacked:
             raise OperationError(
                 "refused",
-                f'queue "{found.name}" has {counts.ready + counts.unacked} messages',
+                f'queue "{found.name}" has {Count(counts.ready + counts.unacked, "messages")}',
                 remedy="purge it first, or leave out --if-empty",
             )
         if if_unused and counts.consumers:
             raise OperationError(
                 "refused",
-                f'queue "{found.name}" has {counts.consumers} consumers',
+                f'queue "{found.name}" has {Count(counts.consumers, "consumers")}',
                 remedy="see `leveret ctl list_consumers`, or leave out --if-unused",
             )
     done = await change_catalog(context, DeleteQueue(found.vhost, found.name, found.uid))

@@ -23,6 +23,7 @@ from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
 from leveret.management.operations.table import OperationError
+from leveret.node.plurals import Count, were
 from leveret.transport import Format
 
 from .actions import DeletedCount, PauseResult
@@ -167,7 +168,10 @@ async def pause_local_group(
 
 
 def _purge_success_message(result: DeletedCount, arguments: Mapping[str, object]) -> str:
-    return f'{result.messages} messages of group "{arguments["group"]}" were deleted'
+    return (
+        f"{Count(result.messages, 'messages')} of group "
+        f'"{arguments["group"]}" {were(result.messages)} deleted'
+    )
 
 
 @operation(

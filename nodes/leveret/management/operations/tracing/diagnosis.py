@@ -26,6 +26,7 @@ from leveret.management.operations.problems.bottlenecks import (
 from leveret.management.operations.problems.listing import local_problems
 from leveret.management.operations.queues.leaders import queue_not_found, run_as_leader
 from leveret.management.operations.table import OperationError
+from leveret.node.plurals import Count
 
 SUBJECT: Final = "Messages"
 
@@ -207,7 +208,7 @@ def _imbalance_bottlenecks(context: NodeContext, queue: Queue) -> Iterator[Bottl
     if fewest is not None and led[group.leader] >= max(fewest + 2, 2 * fewest):
         text = (
             f"The load is uneven: this queue's leader, {node.name}, leads {led[group.leader]} of "
-            f"the {len(shards)} Raft groups, but another node leads only {fewest}."
+            f"the {Count(len(shards), 'Raft groups')}, but another node leads only {fewest}."
         )
         remedy = (
             "Rebalance the cluster on the Cluster page, or with `leveret ctl cluster rebalance`."

@@ -30,6 +30,7 @@ from leveret.management.operations.queues.messages import (
 )
 from leveret.management.operations.table import OperationError
 from leveret.node.configuration.units import SECONDS, SIZE
+from leveret.node.plurals import Count, agree, were
 
 SUBJECT: Final = "Messages"
 
@@ -195,9 +196,13 @@ def _search_queues(
         target.print_table(
             short, ("queue", "sequence", "state", "routing_key", "payload_bytes", "payload")
         )
-    text = f"{totals['matched']} of {totals['scanned']} messages match"
+    text = (
+        f"{totals['matched']} of {Count(totals['scanned'], 'messages')} "
+        f"{agree(totals['matched'], 'matches', 'match')}"
+    )
     if changes:
-        text += f"; {totals['changed']} were {'deleted' if asked['delete'] else 'moved'}"
+        verb = "deleted" if asked["delete"] else "moved"
+        text += f"; {totals['changed']} {were(totals['changed'])} {verb}"
     target.print_result({**totals, "messages": rows}, text)
 
 

@@ -27,6 +27,7 @@ from leveret.management.operations.operation import (
 from leveret.management.operations.queues.leaders import ask_queue_actor
 from leveret.management.operations.rows import format_utc_time
 from leveret.management.operations.table import OperationError
+from leveret.node.plurals import Count, agree
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.timeline import Event, failure_reason, timeline
 
@@ -333,7 +334,10 @@ def _summary_lines(details: RunDetails) -> list[str]:
     lines = [f"{details.state}: {details.reason}" if details.reason else details.state]
     lines += (f"Warning: {text}" for text in details.warnings)
     if details.earlier:
-        lines.append(f"{details.earlier} earlier events are not shown; see --count.")
+        lines.append(
+            f"{Count(details.earlier, 'earlier events')} "
+            f"{agree(details.earlier, 'is', 'are')} not shown; see --count."
+        )
     for event in details.waits_for:
         until = f" until {format_utc_time(event.due_ms)}" if event.due_ms else ""
         lines.append(f"Waiting in step {event.step}: {event.title}{until}")
