@@ -385,6 +385,7 @@ def test_only_the_listed_commands_belong_to_no_operation() -> None:
     commands = [one for group in top for one in getattr(group, "commands", {"": group}).values()]
 
     # These work on folders or on the node's process, also while no broker is running.
-    assert {"backup", "restore", "shutdown", "start_app", "stop_app"} == {
+    # `ping` must not import the operations.
+    assert {"backup", "ping", "restore", "shutdown", "start_app", "stop_app"} == {
         one.name for one in commands if not isinstance(one, OperationCommand)
     }

@@ -16,33 +16,13 @@ from leveret.management.http import app
 from leveret.management.operations.table import OperationTable
 from tests.support.http_api import managed
 from tests.support.management.routes import (
+    GROUPS,
     ROWS,
-    TAGS,
     USERS,
     call_route,
     make_objects,
     peopled,
 )
-
-
-def _both(*tags: str) -> set[str]:
-    return {f"{tag} {place}" for tag in tags for place in ("inside", "outside")}
-
-
-MEMBERS = {f"{tag} inside" for tag in TAGS[1:]}
-GROUPS = {
-    "everybody": set(USERS),
-    "tagged": _both(*TAGS[1:]),
-    "monitors": _both("monitoring", "administrator"),
-    "policymakers": _both("policymaker", "administrator"),
-    "administrators": _both("administrator"),
-    "members": MEMBERS,
-    "viewers": MEMBERS | _both("administrator"),
-    "watchers": MEMBERS | _both("monitoring", "administrator"),
-    "makers": {"policymaker inside"} | _both("administrator"),
-}
-"""members: with permissions in the virtual host, which administrators need, too, where the broker
-checks them. viewers: they, and all administrators. makers: policymakers among the viewers."""
 
 
 async def test_each_route_is_for_whom_it_is_with_rabbitmq(autojump_clock) -> None:
@@ -82,8 +62,9 @@ PLAIN_ROUTES = {
     *("GET /api/feature-flags", "PUT /api/feature-flags/{name}/enable"),
     *("GET /api/deprecated-features", "GET /api/deprecated-features/used"),
     *("GET /metrics", "GET /metrics/per-object", "GET /metrics/detailed"),
+    "POST /api/ctl/{operation}",
 }
-"""The caller's own login, fixed answers for RabbitMQ's tools, and the text of the metrics."""
+"""The caller's own login, fixed answers for RabbitMQ's tools, the metrics, and `ctl --url`."""
 
 
 def test_only_the_listed_routes_belong_to_no_operation() -> None:

@@ -35,6 +35,7 @@ CALLS = {
     "Problems and their causes": "problems drops trace audit",
     "Definitions": "definitions all-configuration",
     "Health checks": "health healthchecks aliveness-test",
+    "Command line": "ctl",
     "Empty lists": "extensions deprecated-features",
 }
 """The first parts of the paths by subject. Any other first part is a subject of its own."""

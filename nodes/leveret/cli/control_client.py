@@ -11,37 +11,22 @@ from typing import Final, Self, TypeVar
 
 import trio
 
-from leveret.cli.exits import (
-    CommandError,
-    DataUnusable,
-    InternalFailure,
-    NodeUnreachable,
-    OperationFailed,
+from leveret.cli.node_requests import (
+    REPLY_BYTES_MAX,
+    REPLY_TIMEOUT_S,
+    command_error,
+    translate_socket_errors,
 )
-from leveret.management.control_socket import short_socket_path
 from leveret.management.operations.table import (
-    ErrorKind,
     OperationError,
     decode_reply,
     encode_request,
 )
+from leveret.management.socket_path import short_socket_path
 
 R = TypeVar("R")
 
-REPLY_TIMEOUT_S: Final = 15.0
-"""Timeout for the node's reply. It is longer than the node's own timeout for a request."""
 CHUNK_BYTES: Final = 256 * 1024
-REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
-
-_ERROR_CLASS_BY_KIND: Final[dict[ErrorKind, type[CommandError]]] = {
-    "malformed": InternalFailure,
-    "not_found": OperationFailed,
-    "refused": OperationFailed,
-    "forbidden": OperationFailed,
-    "unavailable": OperationFailed,
-    "timeout": OperationFailed,
-    "internal": InternalFailure,
-}
 
 
 class ControlClient:
@@ -96,26 +81,13 @@ def translate_node_errors(folder: Path) -> Iterator[None]:
     Raises:
         CommandError: the node isn't running, or the operation failed.
     """
-    try:
-        yield
-    except OperationError as error:
-        remedy = f"; {error.remedy}" if error.remedy else ""
-        raise _ERROR_CLASS_BY_KIND[error.kind](f"{error.text}{remedy}") from None
-    except PermissionError:
-        raise DataUnusable(
-            f"you have no permission to read {folder}; run this command as the user who runs the "
-            "node"
-        ) from None
-    except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
-        raise NodeUnreachable(
-            f"no node is running with the data folder {folder}; to start it: leveret node "
-            f"--data-dir {folder}"
-        ) from None
-    except (OSError, trio.TooSlowError) as error:
-        raise NodeUnreachable(
-            f"the node with the data folder {folder} did not answer "
-            f"({str(error) or 'timed out'}); look at the node's log"
-        ) from None
+    with translate_socket_errors(folder):
+        try:
+            yield
+        except OperationError as error:
+            raise command_error(error.kind, error.text, error.remedy) from None
+        except trio.TooSlowError:
+            raise TimeoutError from None
 
 
 async def call_node(

@@ -9,13 +9,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from leveret.cli.exits import BadConfiguration, NodeUnreachable
-from leveret.management.control_socket import SOCKET_FILE, short_socket_path
-from leveret.node.configuration.sections import environment_name
+from leveret.management.socket_path import SOCKET_FILE, short_socket_path
 from leveret.node.machine.folder import extra_process_numbers, process_folder
 
 NODES_FOLDER = Path(".leveret")
 CLUSTER_FOLDER = NODES_FOLDER / "cluster"
-DATA_DIR_VARIABLE = environment_name("node.data_dir")
+DATA_DIR_VARIABLE = "LEVERET_NODE_DATA_DIR"
 CONNECT_TIMEOUT_S = 1.0
 
 

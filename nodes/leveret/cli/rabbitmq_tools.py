@@ -152,6 +152,7 @@ def _run_ctl(words: list[str], options: dict[str, str]) -> NoReturn:
         sys.stdout.writelines(f"{line}\n" for line in _heading(words, options))
     if len(folders := _data_folders()) == 1:
         os.environ[DATA_DIR_VARIABLE] = str(folders[0])
+    os.environ.pop("LEVERET_CTL_URL", None)  # rabbitmqctl always means the local node
     end = words.index("--") if "--" in words else len(words)
     _run_python("-m", "leveret.cli.main", "ctl", *words[:end], *flags, *words[end:])
 

@@ -3,15 +3,10 @@
 A request is a JSON object on one line, `{"do": "cluster status", …}`. The reply is also one line,
 `{"ok": …}` or `{"error": {"kind": …, "text": …, "remedy": …}}`. The number of connections, the
 length of a line and all waits are limited.
-
-The path of a Unix socket is limited to about 100 bytes, and a data folder's path may be longer. In
-that case, the socket is reached through the folder's file descriptor on Linux, and by a relative
-path on other systems.
 """
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import logging
 import os
@@ -19,7 +14,6 @@ import pwd
 import socket
 import struct
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -32,12 +26,10 @@ from leveret.management.operations.table import (
     encode_error,
     requests_from,
 )
+from leveret.management.socket_path import SOCKET_FILE, short_socket_path
 
 log = logging.getLogger(__name__)
 
-SOCKET_FILE: Final = "control.sock"
-PATH_BYTES_MAX: Final = 100
-"""The maximum length of a socket path. Linux allows 107 bytes, and macOS 103."""
 CONNECTIONS_MAX: Final = 32
 """The connection limit. Further connections get an error and are closed."""
 LINE_BYTES_MAX: Final = 1024 * 1024
@@ -174,31 +166,3 @@ async def _send_line(client: trio.socket.SocketType, line: bytes) -> bool:
 _OUT_OF_RESOURCES_ERRNOS: Final = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
 )
-
-
-@contextlib.contextmanager
-def short_socket_path(folder: Path) -> Iterator[str]:
-    """Yield a path to the control socket in `folder` that is short enough to use.
-
-    The path is valid only inside the context.
-
-    Raises:
-        OSError: there is no such folder, or none of its paths is short enough.
-    """
-    path = str(folder / SOCKET_FILE)
-    if len(os.fsencode(path)) <= PATH_BYTES_MAX:
-        yield path
-        return
-    if sys.platform == "linux":
-        descriptor = os.open(folder, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            yield f"/proc/self/fd/{descriptor}/{SOCKET_FILE}"
-        finally:
-            os.close(descriptor)
-        return
-    relative = os.path.relpath(path)
-    if len(os.fsencode(relative)) > PATH_BYTES_MAX:
-        raise OSError(
-            f"the path {path} is too long for a socket; choose a data folder with a shorter path"
-        )
-    yield relative

@@ -18,8 +18,6 @@ from leveret.cli.control_client import ControlClient
 from leveret.management.control_socket import (
     CONNECTIONS_MAX,
     LINE_BYTES_MAX,
-    PATH_BYTES_MAX,
-    SOCKET_FILE,
     ControlServer,
 )
 from leveret.management.operations.table import (
@@ -28,6 +26,7 @@ from leveret.management.operations.table import (
     OperationError,
     OperationTable,
 )
+from leveret.management.socket_path import PATH_BYTES_MAX, SOCKET_FILE
 
 
 class Move(Arguments, frozen=True):

@@ -32,6 +32,7 @@ tagged          200 GET    /api/healthchecks/node
 tagged          200 GET    /api/healthchecks/node/{name}
 members         200 GET    /api/aliveness-test/{vhost}
 
+tagged          200 POST   /api/ctl/{operation}
 tagged          200 GET    /api/whoami
 tagged          200 GET    /api/overview
 tagged          200 GET    /api/cluster-name
@@ -241,6 +242,7 @@ NAMES = {
         ("name", "queue", "exchange", "user", "source", "destination", "key", "id"), "x"
     ),
     "vhost": "shop",
+    "operation": "ping",
     "workflow": "x",
     "run": "x",
     "kind": "q",
@@ -327,6 +329,26 @@ MADE = (
     *("PUT /api/vhost-limits/{vhost}/{limit}", "PUT /api/user-limits/{user}/{limit}"),
 )
 """What is there before each call."""
+
+
+def _both(*tags: str) -> set[str]:
+    return {f"{tag} {place}" for tag in tags for place in ("inside", "outside")}
+
+
+MEMBERS = {f"{tag} inside" for tag in TAGS[1:]}
+GROUPS = {
+    "everybody": set(USERS),
+    "tagged": _both(*TAGS[1:]),
+    "monitors": _both("monitoring", "administrator"),
+    "policymakers": _both("policymaker", "administrator"),
+    "administrators": _both("administrator"),
+    "members": MEMBERS,
+    "viewers": MEMBERS | _both("administrator"),
+    "watchers": MEMBERS | _both("monitoring", "administrator"),
+    "makers": {"policymaker inside"} | _both("administrator"),
+}
+"""members: with permissions in the virtual host, which administrators need, too, where the broker
+checks them. viewers: they, and all administrators. makers: policymakers among the viewers."""
 
 
 async def call_route(api: Api, route: str, body: bytes | None = None, **names: str) -> int:

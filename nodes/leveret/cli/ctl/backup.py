@@ -15,12 +15,18 @@ import click
 import trio
 from rich.progress import Progress
 
-from leveret.cli.control_client import REPLY_TIMEOUT_S, ControlClient, translate_node_errors
+from leveret.cli.control_client import ControlClient, translate_node_errors
+from leveret.cli.ctl.options import (
+    chosen_remote,
+    node_options,
+    require_local,
+)
 from leveret.cli.ctl.tables import new_console
-from leveret.cli.ctl.target import node_options, print_json
+from leveret.cli.ctl.target import print_json
 from leveret.cli.exits import BadConfiguration, DataUnusable, OperationFailed
 from leveret.cli.formatting import format_bytes
 from leveret.cli.node_discovery import find_node
+from leveret.cli.node_requests import REPLY_TIMEOUT_S
 from leveret.cli.output import echo_escaped
 from leveret.consensus import GroupBackupFailed
 from leveret.node.plurals import Count
@@ -50,6 +56,7 @@ def backup(*, folder: Path, data_dir: Path | None, node_name: str | None, as_jso
       leveret ctl backup /backups/monday
       leveret ctl backup --data-dir /var/lib/leveret /backups/monday
     """  # noqa: D301 - click's marker against rewrapping
+    require_local(chosen_remote(data_dir, node_name))
     node = find_node(data_dir, node_name, accepts_any_member=True)
     folder = folder.absolute()
     try:

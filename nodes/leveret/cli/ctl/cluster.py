@@ -12,9 +12,9 @@ import trio
 from rich.progress import Progress
 
 from leveret.cli.control_client import call_node, call_node_blocking
+from leveret.cli.ctl.node import show_cluster
 from leveret.cli.ctl.tables import (
     new_console,
-    print_cluster_status,
     print_rebalance_result,
     print_replica_moves,
 )
@@ -65,8 +65,8 @@ def cluster() -> None:
 
 
 @custom_command(cluster_status)
-def _status(target: CtlTarget, reply: ClusterStatus) -> None:
-    target.print_reply(reply, print_cluster_status)
+def _status(target: CtlTarget) -> None:
+    show_cluster(target)
 
 
 @custom_command(cluster_transfer)

@@ -1,4 +1,5 @@
-"""The `leveret ctl` command group, which talks to a node through its control socket."""
+"""The `leveret ctl` command group."""
+# ruff: noqa: PLC0415 - `ping` must not wait for the import of all operations
 
 from __future__ import annotations
 
@@ -7,9 +8,10 @@ from typing import Final
 
 import click
 
-from leveret.cli.ctl.target import pass_target
-from leveret.management.click_commands import commands_of
-from leveret.management.operations.registry import OPERATIONS, find_instances, help_heading_of
+from leveret.cli.ctl.options import (
+    url_options,
+)
+from leveret.cli.ctl.ping import ping
 
 NO_TRUNCATION_WIDTH: Final = 1000
 """A column width so large that click never truncates a command's name or description."""
@@ -30,6 +32,10 @@ def _all_commands() -> Iterator[tuple[str, click.Command]]:
 
     Generated commands come first, so that hand-written commands are imported only if needed.
     """
+    from leveret.cli.ctl.target import pass_target
+    from leveret.management.click_commands import commands_of
+    from leveret.management.operations.registry import OPERATIONS, find_instances
+
     for operation in OPERATIONS.values():
         for command in commands_of(operation, pass_target):
             yield operation.function.__module__, command
@@ -48,6 +54,8 @@ def _all_commands() -> Iterator[tuple[str, click.Command]]:
 
 def commands_by_subject() -> dict[str, list[click.Command]]:
     """Return all commands, grouped by help section and sorted by name."""
+    from leveret.management.operations.registry import help_heading_of
+
     found: dict[str, list[click.Command]] = {}
     for module, command in sorted(_all_commands(), key=lambda pair: pair[1].name or ""):
         found.setdefault(help_heading_of(module), []).append(command)
@@ -62,6 +70,8 @@ class _CtlGroup(click.Group):
         return [one.name or "" for commands in commands_by_subject().values() for one in commands]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name == ping.name:
+            return ping
         return next((one for _, one in _all_commands() if one.name == cmd_name), None)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -75,17 +85,22 @@ class _CtlGroup(click.Group):
 
 
 @click.group(cls=_CtlGroup)
+@url_options
 def ctl() -> None:
     """Show and change a running node and its cluster.
 
     If exactly one node runs below .leveret in the current folder, the command finds it. Otherwise,
     choose a node with --data-dir or --node. You need access to the data folder of the node.
 
+    From another machine, use --url. The command asks for the password, unless it is in the
+    variable LEVERET_CTL_PASSWORD.
+
     \b
     Examples:
       leveret ctl status
       leveret ctl cluster status --node node-2
       leveret ctl cluster status --data-dir /var/lib/leveret --json
+      leveret ctl --url https://ada@mq.example.com:15671 list_queues
       leveret ctl add_user ada
       leveret ctl set_permissions -p / ada '.*' '.*' '.*'
 

@@ -1,37 +1,27 @@
-"""`leveret ctl ping`, `await_startup`, `shutdown` and `cluster_status`, as in rabbitmqctl."""
+"""`leveret ctl await_startup`, `shutdown` and `cluster_status`, as in rabbitmqctl."""
 # ruff: noqa: TID251 - these commands block, and no simulator runs them
 
 from __future__ import annotations
 
 import time
-from contextlib import suppress
 from typing import Final
 
 import click
 
 from leveret.cli.control_client import call_node_blocking
-from leveret.cli.ctl.tables import print_cluster_status
+from leveret.cli.ctl.node import show_cluster
+from leveret.cli.ctl.remote import UserRefused
 from leveret.cli.ctl.target import CtlTarget, custom_command, pass_target
 from leveret.cli.exits import NodeUnreachable, OperationFailed
 from leveret.cli.node_discovery import is_running
 from leveret.management.operations.cluster.application import ApplicationState
-from leveret.management.operations.cluster.node import status
+from leveret.management.operations.cluster.node import ping, status
 from leveret.management.operations.cluster.status import cluster_status as status_of_cluster
 
 SUBJECT: Final = "Nodes and cluster"
 POLL_INTERVAL_S: Final = 0.2
 SHUTDOWN_TIMEOUT_S: Final = 660.0
 """This is longer than the highest `node.stop_timeout_s`."""
-
-
-@custom_command(status, has_quiet=True)
-def ping(target: CtlTarget) -> None:
-    """Check that the node answers.
-
-    Examples:
-      leveret ctl ping
-    """
-    target.print_result({"phase": target.invoke(status).phase}, "Ping succeeded")
 
 
 @custom_command(
@@ -52,9 +42,14 @@ def await_startup(target: CtlTarget, timeout: float) -> None:
     """
     deadline = time.monotonic() + timeout
     while True:
-        with suppress(NodeUnreachable, OperationFailed):
-            if target.invoke(status).phase == "serving":
+        try:
+            reply = target.invoke(ping) if target.remote else target.invoke(status)
+            if reply.phase == "serving":
                 break
+        except UserRefused:
+            raise
+        except (NodeUnreachable, OperationFailed):
+            pass
         if time.monotonic() >= deadline:
             raise NodeUnreachable(f"no node serves clients after {timeout:g} s; look at its log")
         time.sleep(POLL_INTERVAL_S)
@@ -86,4 +81,4 @@ def cluster_status(target: CtlTarget) -> None:
     Examples:
       leveret ctl cluster_status
     """
-    target.print_reply(target.invoke(status_of_cluster), print_cluster_status)
+    show_cluster(target)

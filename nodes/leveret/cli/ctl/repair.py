@@ -16,6 +16,9 @@ import trio
 from rich.progress import Progress
 
 from leveret.cli.control_client import call_node, call_node_blocking
+from leveret.cli.ctl.options import (
+    require_local,
+)
 from leveret.cli.ctl.tables import new_console
 from leveret.cli.ctl.target import CtlTarget, custom_command, flag_option, print_json
 from leveret.cli.exits import DataUnusable, NodeUnreachable, OperationFailed
@@ -130,6 +133,7 @@ def _repair(target: CtlTarget, *, yes: bool, dry_run: bool) -> None:
             agreed.append(losses)
         return bool(agreed)
 
+    require_local(target.remote)
     folder = _find_running_or_stopped_node(target.data_dir, target.node_name)
     if is_running(folder):
         if not _scrub_before_repair(folder, is_quiet=as_json):

@@ -12,37 +12,21 @@ import click
 import msgspec
 
 from leveret.cli.control_client import call_node_blocking
+from leveret.cli.ctl.options import (
+    chosen_remote,
+    node_options,
+    quiet_options,
+    require_local,
+)
 from leveret.cli.ctl.tables import new_console, new_table
 from leveret.cli.exits import OperationFailed
 from leveret.cli.node_discovery import find_node
+from leveret.cli.node_requests import command_error
 from leveret.cli.output import echo_escaped
 from leveret.management.click_commands import build_handler_command
 from leveret.management.operations.operation import CommandHandler, Operation
+from leveret.management.operations.table import OperationError, decode_reply
 from leveret.node.escaping import escape_invisible, escape_invisible_json
-
-F = TypeVar("F", bound=Callable[..., object])
-
-
-def node_options(command: F) -> F:
-    """Add the `--data-dir`, `--node` and `--json` options to a command."""
-    options = [
-        click.option(
-            "--data-dir",
-            type=click.Path(path_type=Path, file_okay=False),
-            metavar="DIR",
-            help="Data folder of the node to ask.",
-        ),
-        click.option(
-            "--node",
-            "node_name",
-            metavar="NAME",
-            help="Name or number of the node to ask, in .leveret/cluster or .leveret.",
-        ),
-        click.option("--json", "as_json", is_flag=True, help="Print JSON."),
-    ]
-    for option in reversed(options):
-        command = option(command)
-    return command
 
 
 def json_text(reply: object) -> str:
@@ -73,6 +57,7 @@ class CtlTarget:
     ) -> None:
         self.data_dir = data_dir
         self.node_name = node_name
+        self.remote = chosen_remote(data_dir, node_name)
         self.as_json = as_json
         """Whether to print JSON, which includes all available fields."""
         self._is_quiet = is_quiet
@@ -92,12 +77,19 @@ class CtlTarget:
         Raises:
             CommandError: the node isn't running, or the operation failed.
         """
+        if self.remote is not None and operation.is_remote:
+            answer = self.remote.run(operation.name, msgspec.json.encode(arguments))
+            try:
+                return decode_reply(answer, operation.reply)
+            except OperationError as error:
+                raise command_error(error.kind, error.text, error.remedy) from None
         return call_node_blocking(
             self.any_member_folder(), operation.name, operation.reply, **arguments
         )
 
     def any_member_folder(self) -> Path:
         """Return the data folder of the chosen node, or else of any member of a local cluster."""
+        require_local(self.remote)
         return find_node(self.data_dir, self.node_name, accepts_any_member=True)
 
     def node_folder(self) -> Path:
@@ -106,6 +98,7 @@ class CtlTarget:
         Raises:
             CommandError: the selection is ambiguous, or no node is running.
         """
+        require_local(self.remote)
         return find_node(self.data_dir, self.node_name)
 
     def print_result(self, reply: object, text: str) -> None:
@@ -179,11 +172,7 @@ def pass_target(command: Callable[..., None], *, has_quiet: bool = True) -> Call
         )
         command(target=target, **arguments)
 
-    text = "Print no headings, and separate columns with tabs."
-    add_quiet = click.option("-q", "--quiet", is_flag=True, help=text)
-    # The stand-in for rabbitmqctl needs the column names above tab-separated rows.
-    add_headers = click.option("--table-headers", is_flag=True, hidden=True)
-    return node_options(add_quiet(add_headers(with_target)) if has_quiet else with_target)
+    return node_options(quiet_options(with_target) if has_quiet else with_target)
 
 
 def custom_command(

@@ -18,9 +18,10 @@ from urllib.request import Request, urlopen
 import click
 import msgspec
 
-from leveret.cli.control_client import REPLY_TIMEOUT_S, call_node_blocking
+from leveret.cli.control_client import call_node_blocking
 from leveret.cli.exits import NodeUnreachable, OperationFailed, VerificationFailed
 from leveret.cli.node_discovery import find_node
+from leveret.cli.node_requests import REPLY_TIMEOUT_S
 from leveret.cli.output import echo_escaped
 from leveret.cli.tasks.app import translate_project_errors, with_app
 from leveret.client.address import parse_url

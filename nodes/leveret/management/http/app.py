@@ -97,7 +97,7 @@ def make_app(context: NodeContext, operations: OperationTable, nursery: trio.Nur
         )
         with requests_from(origin_of(request, principal.user)):
             result = await route.handle(call)
-        if request.method not in SAFE_METHODS:
+        if request.method not in SAFE_METHODS and call.is_change:
             fields = {
                 "user": principal.user,
                 "method": request.method,

@@ -155,7 +155,7 @@ def plain_route(*endpoints: str) -> Callable[[Handler], Route]:
     return lambda handler: Route(endpoints, handler, inspect.getdoc(handler) or "")
 
 
-class _OperationRoute(Route):
+class OperationRoute(Route):
     """A route that runs an operation and returns its result."""
 
     def __init__(
@@ -172,6 +172,7 @@ class _OperationRoute(Route):
         if any(one.annotation is JsonText for one in operation.parameters.values()):
             self.body_bytes_max = BODY_BYTES_MAX  # such an argument becomes part of a message
         self._operation = operation
+        self.tagged_endpoint = endpoint
         self._row_selectors = set(PATH_PARAMETER.findall(endpoint)) - operation.parameters.keys()
         """The path parameters that select a single row of a listing."""
 
@@ -180,6 +181,17 @@ class _OperationRoute(Route):
         super().check_access(call)
         if self._operation.access is not None:
             self._operation.access.check_tag(call.principal)
+
+    def can_express(self, arguments: Mapping[str, object]) -> bool:
+        """Return whether a request to this route can run the operation with these arguments."""
+        in_path = PATH_PARAMETER.findall(self.endpoints[0])
+        if self._row_selectors or not all(arguments.get(name) for name in in_path):
+            return False
+        return all(
+            arguments.get(name, one.default) == self._fixed_arguments.get(name, one.default)
+            for name, one in self._operation.parameters.items()
+            if name not in self.parameters
+        )
 
     async def _invoke(self, call: ApiCall, **arguments: object) -> object:
         for name, value in arguments.items():
@@ -219,7 +231,7 @@ def routes_of(operation: Operation[..., Any]) -> Iterator[Route]:
     """Yield the HTTP routes for an operation."""
     for variant in operation.variants:
         for endpoint in variant.http:
-            yield _OperationRoute(operation, variant, endpoint)
+            yield OperationRoute(operation, variant, endpoint)
     for handler, endpoints, fixed, own_max in operation.route_handlers:
         description, size_max = inspect.getdoc(handler) or "", own_max or SMALL_BODY_BYTES_MAX
         yield Route(

@@ -102,6 +102,8 @@ class ApiCall:
     ) -> None:
         self.request = request
         self.principal = principal
+        self.is_change = True
+        """A handler clears this if its POST request only reads."""
         self.path_params: dict[str, Any] = dict(request.path_params)
         vhost = self.path_params.get("vhost", "")
         if "+" in vhost and context.catalog.model.vhost(vhost) is None:
@@ -119,7 +121,7 @@ class ApiCall:
         found: T = self._app_state[state_type]
         return found
 
-    async def invoke(self, operation: Operation[P, R], *_: P.args, **arguments: P.kwargs) -> R:
+    async def invoke(self, operation: Operation[P, R], /, *_: P.args, **arguments: P.kwargs) -> R:
         """Run an operation as this request's user, and return its reply.
 
         Raises:

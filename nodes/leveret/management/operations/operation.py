@@ -154,6 +154,8 @@ class Operation(Generic[P, R_co]):
     http: the routes that need no handler of their own, such as `DELETE /api/users/{user}`. A name
         in braces is an argument, or selects one row of a listing. A route may start with a user tag
         that is required in addition to `access`, or with `anonymous` if it needs no login.
+    http_equivalent: a route that already lets the same users do and see all that the operation
+        does, whatever its arguments. This opens an operation without `http` to `leveret ctl --url`.
     success_message: the text that the command prints on success, or a function that returns the
         text. The text may contain arguments and reply fields in braces.
     columns: the columns that the command prints by default, if the reply is a list.
@@ -167,6 +169,7 @@ class Operation(Generic[P, R_co]):
         name: str,
         access: AccessRule | None,
         http: tuple[str, ...],
+        http_equivalent: str,
         success_message: SuccessMessage,
         columns: tuple[str, ...],
         selectable_columns: bool,
@@ -174,6 +177,7 @@ class Operation(Generic[P, R_co]):
         self.function = function
         self.name = name
         self.access = access
+        self.http_equivalent = http_equivalent
         self.success_message = success_message
         self.columns = columns
         self.selectable_columns = selectable_columns
@@ -256,6 +260,11 @@ class Operation(Generic[P, R_co]):
         )
 
     @property
+    def is_remote(self) -> bool:
+        """Whether `leveret ctl --url` can run the operation."""
+        return bool(self.http_equivalent) or any(one.http for one in self.variants)
+
+    @property
     def reply(self) -> type[R_co]:
         """The function's return type."""
         kind: type[R_co] = self._type_hints["return"]
@@ -271,6 +280,7 @@ def operation(
     name: str | None = None,
     access: AccessRule | None = None,
     http: str | tuple[str, ...] = (),
+    http_equivalent: str = "",
     success_message: SuccessMessage = "",
     columns: tuple[str, ...] = (),
     selectable_columns: bool = False,
@@ -283,6 +293,7 @@ def operation(
             name=name or run.__name__,
             access=access,
             http=_as_tuple(http),
+            http_equivalent=http_equivalent,
             success_message=success_message,
             columns=columns,
             selectable_columns=selectable_columns,

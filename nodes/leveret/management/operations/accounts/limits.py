@@ -50,7 +50,11 @@ class UserLimitsInfo(msgspec.Struct, frozen=True, kw_only=True):
     limits: dict[str, int]
 
 
-@operation(access=ADMINISTRATOR, success_message='virtual host "{vhost}" has these limits')
+@operation(
+    access=ADMINISTRATOR,
+    http_equivalent="PUT /api/vhost-limits/{vhost}/{limit}",
+    success_message='virtual host "{vhost}" has these limits',
+)
 async def set_vhost_limits(
     context: NodeContext, vhost: VhostArgument, limits: dict[str, int]
 ) -> ChangeOutcome:
@@ -84,7 +88,11 @@ async def delete_vhost_limit(call: ApiCall, vhost: str, limit: str) -> None:
     await call.invoke(set_vhost_limits, vhost=vhost, limits=limits)
 
 
-@operation(access=ADMINISTRATOR, success_message='virtual host "{vhost}" has no limits')
+@operation(
+    access=ADMINISTRATOR,
+    http_equivalent="DELETE /api/vhost-limits/{vhost}/{limit}",
+    success_message='virtual host "{vhost}" has no limits',
+)
 async def clear_vhost_limits(context: NodeContext, vhost: VhostArgument) -> ChangeOutcome:
     """Remove all limits of a virtual host.
 
@@ -108,7 +116,7 @@ async def _store_vhost_limits(
     return ChangeOutcome(outcome="exists" if done.outcome == "exists" else "changed")
 
 
-@operation(access=VHOST_OVERVIEW_ACCESS)
+@operation(access=VHOST_OVERVIEW_ACCESS, http_equivalent="GET /api/vhost-limits/{vhost}")
 async def list_vhost_limits(
     context: NodeContext,
     vhost: Annotated[
@@ -142,7 +150,11 @@ def _print_vhost_limits(target: CommandTarget, reply: list[VirtualHostLimitsInfo
     target.print_table(rows, ("vhost", "limits"))
 
 
-@operation(access=ADMINISTRATOR, success_message='user "{user}" has these limits')
+@operation(
+    access=ADMINISTRATOR,
+    http_equivalent="PUT /api/user-limits/{user}/{limit}",
+    success_message='user "{user}" has these limits',
+)
 async def set_user_limits(context: NodeContext, user: str, limits: dict[str, int]) -> ChangeOutcome:
     """Set LIMITS for USER.
 
@@ -196,7 +208,7 @@ async def _store_user_limits(
     return ChangeOutcome(outcome="exists" if done.outcome == "exists" else "changed")
 
 
-@operation(access=MANAGEMENT)
+@operation(access=MANAGEMENT, http_equivalent="GET /api/user-limits")
 async def list_user_limits(
     context: NodeContext,
     user: Annotated[str | None, Option("Only this user.", metavar="USER")] = None,

@@ -136,7 +136,11 @@ async def list_topic_permissions_of_user(
     return Rows(own)
 
 
-@operation(access=ADMINISTRATOR, columns=("vhost", "exchange", "write", "read"))
+@operation(
+    access=ADMINISTRATOR,
+    http_equivalent="GET /api/topic-permissions",
+    columns=("vhost", "exchange", "write", "read"),
+)
 async def list_user_topic_permissions(context: NodeContext, user: str) -> list[TopicPermissionInfo]:
     """List the topic permissions of USER.
 

@@ -81,6 +81,7 @@ def check_permission_patterns(*patterns: str) -> None:
 
 @operation(
     access=ADMINISTRATOR,
+    http_equivalent="PUT /api/users/{user}",
     success_message='user "{user}" was added; to give it access to a virtual host, run:'
     " leveret ctl set_permissions -p / {user} '.*' '.*' '.*'",
 )
@@ -171,7 +172,11 @@ async def delete_users(call: ApiCall) -> None:
             await call.invoke(delete_user, user=user)
 
 
-@operation(access=ADMINISTRATOR, success_message='the password of user "{user}" was changed')
+@operation(
+    access=ADMINISTRATOR,
+    http_equivalent="PUT /api/users/{user}",
+    success_message='the password of user "{user}" was changed',
+)
 async def change_password(context: NodeContext, user: str, password: NewPassword) -> ChangeOutcome:
     """Change the password of USER.
 
@@ -188,7 +193,11 @@ async def change_password(context: NodeContext, user: str, password: NewPassword
     return ChangeOutcome(outcome="changed")
 
 
-@operation(access=ADMINISTRATOR, success_message='user "{user}" has no password')
+@operation(
+    access=ADMINISTRATOR,
+    http_equivalent="PUT /api/users/{user}",
+    success_message='user "{user}" has no password',
+)
 async def clear_password(context: NodeContext, user: str) -> ChangeOutcome:
     """Delete the password of USER.
 
@@ -229,7 +238,11 @@ def _print_authenticated(target: CommandTarget, reply: None, user: str) -> None:
     target.print_result({"outcome": "authenticated"}, f'the password of user "{user}" is correct')
 
 
-@operation(access=ADMINISTRATOR, success_message='user "{user}" has the tags [{tags}]')
+@operation(
+    access=ADMINISTRATOR,
+    http_equivalent="PUT /api/users/{user}",
+    success_message='user "{user}" has the tags [{tags}]',
+)
 async def set_user_tags(context: NodeContext, user: str, tags: list[str]) -> ChangeOutcome:
     """Replace the TAGS of USER.
 
@@ -248,7 +261,7 @@ async def set_user_tags(context: NodeContext, user: str, tags: list[str]) -> Cha
     return ChangeOutcome(outcome="changed", warning=warning)
 
 
-@operation(access=ADMINISTRATOR, columns=("user", "tags"))
+@operation(access=ADMINISTRATOR, http_equivalent="GET /api/users", columns=("user", "tags"))
 async def list_users(context: NodeContext) -> list[UserInfo]:
     """List users and their tags.
 
@@ -314,6 +327,7 @@ async def set_permissions(
 
 @operation(
     access=ADMINISTRATOR,
+    http_equivalent="DELETE /api/permissions/{vhost}/{user}",
     success_message='user "{user}" has no permissions in virtual host "{vhost}"',
 )
 async def clear_permissions(context: NodeContext, user: str, vhost: VhostArgument) -> ChangeOutcome:
@@ -364,7 +378,11 @@ async def list_permissions(context: NodeContext, vhost: VhostFilter = None) -> l
     return _select_permissions(context, lambda permission: vhost in {None, permission.vhost})
 
 
-@operation(access=ADMINISTRATOR, columns=("vhost", "configure", "write", "read"))
+@operation(
+    access=ADMINISTRATOR,
+    http_equivalent="GET /api/permissions",
+    columns=("vhost", "configure", "write", "read"),
+)
 async def list_user_permissions(context: NodeContext, user: str) -> list[PermissionInfo]:
     """List the permissions of USER.
 

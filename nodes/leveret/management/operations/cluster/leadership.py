@@ -43,7 +43,11 @@ SET_PREFERENCE_RPC_TIMEOUT_S: Final = 1.0
 POLL_INTERVAL_S: Final = 0.02
 
 
-@operation(name="cluster transfer", access=ADMINISTRATOR)
+@operation(
+    name="cluster transfer",
+    access=ADMINISTRATOR,
+    http_equivalent="POST /api/cluster/groups/{group}/leader",
+)
 async def cluster_transfer(context: NodeContext, group: int, node: str) -> TransferResult:
     """Make NODE the leader of GROUP.
 

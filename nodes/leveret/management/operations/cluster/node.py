@@ -148,6 +148,18 @@ class NodeHealth(msgspec.Struct, frozen=True, kw_only=True):
     has_majority: bool = True
 
 
+class PingReply(msgspec.Struct, frozen=True):
+    """What every user may know about the node's state."""
+
+    phase: NodePhase
+
+
+@operation(access=MANAGEMENT, http_equivalent="GET /api/healthchecks/node")
+async def ping(context: NodeContext) -> PingReply:
+    """Return the node's phase."""
+    return PingReply(context.phase)
+
+
 @operation(access=MANAGEMENT)
 async def health(context: NodeContext) -> NodeHealth:
     """Return this node's health."""
@@ -185,7 +197,9 @@ class MemoryLimit(msgspec.Struct, frozen=True, kw_only=True):
     memory_limit_bytes: int | None
 
 
-@operation(access=MANAGEMENT, columns=("node", "reason"))
+@operation(
+    access=MANAGEMENT, http_equivalent="GET /api/health/checks/alarms", columns=("node", "reason")
+)
 async def alarms(context: NodeContext) -> list[AlarmInfo]:
     """List the alarms that make publishers wait.
 

@@ -61,7 +61,7 @@ class ImportResult(msgspec.Struct, frozen=True, kw_only=True):
     refused: list[str]
 
 
-@operation(access=ADMINISTRATOR)
+@operation(access=ADMINISTRATOR, http_equivalent="GET /api/definitions")
 async def export_definitions(context: NodeContext, vhost: str | None = None) -> dict[str, object]:
     """Save users, queues and all other definitions to FILE.
 
@@ -92,7 +92,7 @@ async def show_definitions(_: ApiCall, reply: JsonObject) -> JsonObject:
     return reply
 
 
-@operation(access=ADMINISTRATOR)
+@operation(access=ADMINISTRATOR, http_equivalent="POST /api/definitions")
 async def import_definitions(context: NodeContext, definitions: Definitions) -> ImportResult:
     """Load definitions from FILE.
 

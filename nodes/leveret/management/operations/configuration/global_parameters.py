@@ -54,7 +54,7 @@ async def move_global_parameters(context: NodeContext, vhost: str) -> None:
             await change_catalog(context, SetParameter(home, one.component, one.name, one.value))
 
 
-@operation(access=POLICYMAKER)
+@operation(access=POLICYMAKER, http_equivalent="PUT /api/global-parameters/{name}")
 async def set_global_parameter(
     context: NodeContext,
     name: str,

@@ -45,8 +45,9 @@ class VirtualHostInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A virtual host, with its numbers of exchanges and queues."""
 
     name: str
-    exchanges: int
-    queues: int
+    exchanges: int | None
+    queues: int | None
+    """Over HTTP, only administrators get these two counts."""
     description: str = ""
     tags: list[str] = []
     default_queue_type: str = ""
@@ -59,7 +60,11 @@ def _add_vhost_success_message(result: ChangeOutcome, arguments: Mapping[str, ob
     return f'virtual host "{arguments["vhost"]}" {verb}'
 
 
-@operation(access=ADMINISTRATOR, success_message=_add_vhost_success_message)
+@operation(
+    access=ADMINISTRATOR,
+    http_equivalent="PUT /api/vhosts/{vhost}",
+    success_message=_add_vhost_success_message,
+)
 async def add_vhost(
     context: NodeContext,
     vhost: str,
@@ -133,7 +138,11 @@ async def put_vhost(
     return done
 
 
-@operation(access=ADMINISTRATOR, success_message='virtual host "{vhost}" was changed')
+@operation(
+    access=ADMINISTRATOR,
+    http_equivalent="PUT /api/vhosts/{vhost}",
+    success_message='virtual host "{vhost}" was changed',
+)
 async def update_vhost_metadata(
     context: NodeContext,
     vhost: str,
@@ -192,7 +201,11 @@ async def disable_vhost_deletion_protection(context: NodeContext, vhost: str) ->
     return await _update_vhost(context, UpdateVirtualHost(vhost, is_protected=False))
 
 
-@operation(access=ADMINISTRATOR, success_message="Trace enabled for vhost {vhost}")
+@operation(
+    access=ADMINISTRATOR,
+    http_equivalent="PUT /api/vhosts/{vhost}",
+    success_message="Trace enabled for vhost {vhost}",
+)
 async def trace_on(context: NodeContext, vhost: VhostArgument) -> ChangeOutcome:
     """Copy all messages of a virtual host to the exchange amq.rabbitmq.trace.
 
@@ -206,7 +219,11 @@ async def trace_on(context: NodeContext, vhost: VhostArgument) -> ChangeOutcome:
     return await _update_vhost(context, UpdateVirtualHost(vhost, is_traced=True))
 
 
-@operation(access=ADMINISTRATOR, success_message="Trace disabled for vhost {vhost}")
+@operation(
+    access=ADMINISTRATOR,
+    http_equivalent="PUT /api/vhosts/{vhost}",
+    success_message="Trace disabled for vhost {vhost}",
+)
 async def trace_off(context: NodeContext, vhost: VhostArgument) -> ChangeOutcome:
     """Stop copying messages to the exchange amq.rabbitmq.trace.
 
@@ -238,6 +255,7 @@ async def delete_vhost(context: NodeContext, vhost: str) -> ChangeOutcome:
 
 @operation(
     access=VhostAccess(all_vhosts_tag="monitoring", vhost_of=attrgetter("name")),
+    http_equivalent="GET /api/vhosts",
     columns=("name",),
     selectable_columns=True,
 )

@@ -177,7 +177,7 @@ class ClosedCount(msgspec.Struct, frozen=True, kw_only=True):
     connections: int
 
 
-@operation(access=ConnectionAccess())
+@operation(access=ConnectionAccess(), http_equivalent="GET /api/connections")
 async def list_clients(
     context: NodeContext, vhost: str | None = None, queue: str | None = None
 ) -> ClusterListing[ClientInfo]:
@@ -469,7 +469,11 @@ def _channel_rates(
     return {name: rate_tracker.sample((*channel, name), count)[0] for name, count in counts.items()}
 
 
-@operation(access=ConnectionAccess(), success_message="connection {pid} is closing")
+@operation(
+    access=ConnectionAccess(),
+    http_equivalent="DELETE /api/connections/{name}",
+    success_message="connection {pid} is closing",
+)
 async def close_connection(
     context: NodeContext, pid: str, reason: str, user: str | None = None
 ) -> ClosedCount:

@@ -83,7 +83,11 @@ class LinkInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The URIs, queues and exchanges at both ends, under RabbitMQ's names."""
 
 
-@operation(name="parameter set_link", access=_CHANGE_ACCESS)
+@operation(
+    name="parameter set_link",
+    access=_CHANGE_ACCESS,
+    http_equivalent="PUT /api/parameters/{component}/{vhost}/{name}",
+)
 async def set_link_parameter(
     context: NodeContext, vhost: VhostArgument, component: str, name: str, value: str
 ) -> ChangeOutcome:
@@ -114,7 +118,11 @@ async def set_link_parameter(
     return ChangeOutcome(outcome=done.outcome)
 
 
-@operation(name="parameter clear_link", access=_CHANGE_ACCESS)
+@operation(
+    name="parameter clear_link",
+    access=_CHANGE_ACCESS,
+    http_equivalent="DELETE /api/parameters/{component}/{vhost}/{name}",
+)
 async def clear_link_parameter(
     context: NodeContext, vhost: VhostArgument, component: str, name: str
 ) -> ChangeOutcome:
@@ -334,7 +342,9 @@ async def restart_shovel(context: NodeContext, vhost: VhostArgument, name: str) 
 
 
 @operation(
-    access=VhostAccess("policymaker"), success_message="federation link {link_id} is restarting"
+    access=VhostAccess("policymaker"),
+    http_equivalent="DELETE /api/federation-links/vhost/{vhost}/{id}/{node}/restart",
+    success_message="federation link {link_id} is restarting",
 )
 async def restart_federation_link(
     context: NodeContext,

@@ -68,7 +68,11 @@ class ProcessorInfo(msgspec.Struct, frozen=True, kw_only=True):
     definition: dict[str, Any]
 
 
-@operation(access=VhostAccess("policymaker"), success_message='processor "{name}" was set')
+@operation(
+    access=VhostAccess("policymaker"),
+    http_equivalent="PUT /api/parameters/{component}/{vhost}/{name}",
+    success_message='processor "{name}" was set',
+)
 async def set_processor(
     context: NodeContext, vhost: VhostArgument, name: str, definition: str
 ) -> ChangeOutcome:
@@ -115,7 +119,11 @@ def _check_web_host(context: NodeContext, encoded_definition: bytes) -> None:
             raise OperationError("refused", str(error), remedy="nothing was changed") from None
 
 
-@operation(access=VhostAccess("policymaker"), success_message='processor "{name}" is deleted')
+@operation(
+    access=VhostAccess("policymaker"),
+    http_equivalent="DELETE /api/parameters/{component}/{vhost}/{name}",
+    success_message='processor "{name}" is deleted',
+)
 async def clear_processor(context: NodeContext, vhost: VhostArgument, name: str) -> ChangeOutcome:
     """Delete the processor NAME.
 

@@ -88,7 +88,9 @@ def _pause_success_message(state: str, result: PauseResult, arguments: Mapping[s
 
 
 @operation(
-    access=QueueAccess(queue="configure"), success_message=partial(_pause_success_message, "paused")
+    access=QueueAccess(queue="configure"),
+    http_equivalent="POST /api/queues/{vhost}/{queue}/actions",
+    success_message=partial(_pause_success_message, "paused"),
 )
 async def pause_queue(context: NodeContext, vhost: VhostArgument, queue: str) -> PauseResult:
     """Stop delivering messages from QUEUE.
@@ -105,6 +107,7 @@ async def pause_queue(context: NodeContext, vhost: VhostArgument, queue: str) ->
 
 @operation(
     access=QueueAccess(queue="configure"),
+    http_equivalent="POST /api/queues/{vhost}/{queue}/actions",
     success_message=partial(_pause_success_message, "running"),
 )
 async def resume_queue(context: NodeContext, vhost: VhostArgument, queue: str) -> PauseResult:
@@ -135,7 +138,10 @@ async def pause_local_queue(context: NodeContext, uid: int, *, is_paused: bool) 
     return PauseResult(is_paused=is_paused, is_changed=is_changed)
 
 
-@operation(access=QueueAccess(queue="read"))
+@operation(
+    access=QueueAccess(queue="read"),
+    http_equivalent="DELETE /api/queues/{vhost}/{queue}/delayed/{sequence}",
+)
 async def cancel_delayed(
     context: NodeContext, vhost: VhostArgument, queue: str, sequence: int | None = None
 ) -> DeletedCount:
@@ -254,7 +260,10 @@ async def list_local_origins(context: NodeContext, uid: int, after: int) -> Dead
     return DeadLetterOrigins(queues=found.origins, last=found.last)
 
 
-@operation(access=QueueAccess(source="read", destination="write"))
+@operation(
+    access=QueueAccess(source="read", destination="write"),
+    http_equivalent="POST /api/queues/{vhost}/{queue}/move",
+)
 async def move_messages(
     context: NodeContext,
     vhost: VhostArgument,

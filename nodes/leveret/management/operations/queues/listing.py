@@ -204,7 +204,7 @@ class PurgeResult(msgspec.Struct, frozen=True, kw_only=True):
     messages: int
 
 
-@operation(access=VHOST_CONTENTS_ACCESS)
+@operation(access=VHOST_CONTENTS_ACCESS, http_equivalent="GET /api/queues/{vhost}")
 async def list_queues(
     context: NodeContext,
     vhost: VhostFilter = None,
@@ -531,7 +531,9 @@ def _purge_command(target: CommandTarget, vhost: str, queue: str) -> None:
     )
 
 
-@operation(access=AmqpQueueAccess("configure"))
+@operation(
+    access=AmqpQueueAccess("configure"), http_equivalent="DELETE /api/queues/{vhost}/{queue}"
+)
 async def delete_queue(
     context: NodeContext,
     vhost: VhostArgument,

@@ -125,7 +125,7 @@ async def _peek(
     )
 
 
-@operation(access=QueueAccess(queue="read"))
+@operation(access=QueueAccess(queue="read"), http_equivalent="GET /api/queues/{vhost}/{queue}/peek")
 async def peek(
     context: NodeContext,
     vhost: VhostArgument,
@@ -160,7 +160,7 @@ async def show_messages(call: ApiCall, vhost: str, queue: str) -> list[MessageIn
     return await call.invoke(peek, vhost=vhost, queue=queue, **numbers)
 
 
-@operation(access=QueueAccess(queue="read"))
+@operation(access=QueueAccess(queue="read"), http_equivalent="GET /api/queues/{vhost}/{queue}/peek")
 async def list_delayed(
     context: NodeContext,
     vhost: VhostArgument,

@@ -133,6 +133,7 @@ class StreamClients(msgspec.Struct, frozen=True, kw_only=True):
 
 @operation(
     access=ConnectionAccess(),
+    http_equivalent="GET /api/stream/publishers/{vhost}",
     columns=("connection_pid", "publisher_id", "stream", "reference", "published", "confirmed"),
 )
 async def list_stream_publishers(
@@ -148,6 +149,7 @@ async def list_stream_publishers(
 
 @operation(
     access=ConnectionAccess(),
+    http_equivalent="GET /api/stream/consumers/{vhost}",
     columns=("connection_pid", "subscription_id", "stream", "offset", "offset_lag", "active"),
 )
 async def list_stream_consumers(
@@ -207,7 +209,11 @@ class TrackingEntry(msgspec.Struct, frozen=True, kw_only=True):
     value: int
 
 
-@operation(access=AmqpQueueAccess("read"), columns=("type", "reference", "value"))
+@operation(
+    access=AmqpQueueAccess("read"),
+    http_equivalent="GET /api/stream/{vhost}/{queue}/tracking",
+    columns=("type", "reference", "value"),
+)
 async def list_stream_tracking(
     context: NodeContext, queue: str, vhost: VhostArgument
 ) -> ClusterListing[TrackingEntry]:

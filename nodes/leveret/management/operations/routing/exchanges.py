@@ -161,7 +161,12 @@ def _sum_by_exchange(traffic: Iterable[ExchangeTraffic]) -> dict[tuple[str, str]
     return sums
 
 
-@operation(access=VHOST_CONTENTS_ACCESS, columns=("name", "type"), selectable_columns=True)
+@operation(
+    access=VHOST_CONTENTS_ACCESS,
+    http_equivalent="GET /api/exchanges/{vhost}",
+    columns=("name", "type"),
+    selectable_columns=True,
+)
 async def list_exchanges(
     context: NodeContext,
     vhost: VhostFilter = None,
@@ -346,6 +351,7 @@ def _exchange_json(exchange: ExchangeInfo) -> JsonObject:
 
 @operation(
     access=VHOST_CONTENTS_ACCESS,
+    http_equivalent="GET /api/bindings/{vhost}",
     columns=BindingInfo.__struct_fields__[:-1],
     selectable_columns=True,
 )

@@ -66,7 +66,9 @@ class RouteExplanation(msgspec.Struct, frozen=True, kw_only=True):
     """A one-sentence summary of the result."""
 
 
-@operation(access=VHOST_CONTENTS_ACCESS)
+@operation(
+    access=VHOST_CONTENTS_ACCESS, http_equivalent="POST /api/exchanges/{vhost}/{exchange}/route"
+)
 async def explain_route(
     context: NodeContext,
     vhost: VhostArgument,

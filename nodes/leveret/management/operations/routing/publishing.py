@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import base64
 import math
+import os
+import sys
 from contextlib import suppress
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
+import click
 import msgspec
 
 from leveret.actors import paced
@@ -16,17 +19,26 @@ from leveret.amqp.delivery import Record
 from leveret.amqp.json_tables import table_to_json
 from leveret.broker.channels.in_process import PublishOutcome
 from leveret.broker.channels.transaction import AckOutcome
+from leveret.broker.outside_users import Subject
 from leveret.broker.queues.protocol import GetOk
 from leveret.management.operations.access_rules import MANAGEMENT
+from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.direct_channel import check_vhost_access, direct_channel
-from leveret.management.operations.http_call import BODY_BYTES_MAX, ApiCall, bad_request
-from leveret.management.operations.operation import operation
+from leveret.management.operations.direct_channel import (
+    check_vhost_access,
+    direct_channel,
+    publish_refused_error,
+)
+from leveret.management.operations.http_call import BODY_BYTES_MAX, ApiCall, HttpError, bad_request
+from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
 from leveret.management.operations.rows import JsonObject
-from leveret.management.operations.table import OperationError
+from leveret.management.operations.table import SUPERUSER, OperationError, current_principal
 
 from .exchanges import exchange_name_from_path
 
+SUBJECT: Final = "Messages"
+COMMAND_BODY_BYTES_MAX: Final = 700_000
+"""As base64, a body of this size fits into one request of `leveret ctl`."""
 GET_MESSAGES_MAX: Final = 1000
 """The maximum number of messages that one request can get."""
 GET_BYTES_MAX: Final = BODY_BYTES_MAX
@@ -101,6 +113,75 @@ async def publish_json(call: ApiCall, vhost: str, exchange: str) -> JsonObject:
     if outcome == "refused":
         raise bad_request("rejected Unable to publish message. Check queue limits.")
     return {"routed": outcome == "routed"}
+
+
+@operation(
+    name="message publish",
+    access=MANAGEMENT,
+    http_equivalent="POST /api/exchanges/{vhost}/{exchange}/publish",
+)
+async def publish_message(
+    context: NodeContext,
+    vhost: VhostArgument,
+    routing_key: str,
+    body: bytes,
+    *,
+    exchange: Annotated[str, Option("Publish to this exchange.", metavar="NAME")] = "",
+    properties: Annotated[str, Option("Properties and headers.", metavar="JSON")] = "{}",
+    as_user: Annotated[
+        str, Option("Whose permissions apply, without --url [default: guest].", metavar="USER")
+    ] = "",
+) -> PublishOutcome:
+    """Publish a persistent message, and wait for its confirm.
+
+    Without --exchange, ROUTING_KEY is the name of a queue. If BODY is - or missing, the command
+    reads the standard input. It fails if no queue takes the message.
+
+    Examples:
+      leveret ctl publish orders '{"id": 7}'
+      leveret ctl publish --exchange amq.topic order.paid < order.json
+      leveret ctl publish orders hello --properties '{"headers": {"tenant": "acme"}}'
+    """
+    user = await _publishing_user(context, vhost, as_user)
+    try:
+        given = msgspec.json.decode(properties, type=dict[str, Any])
+        parsed = _parse_properties({"delivery_mode": 2} | given)
+    except (msgspec.MsgspecError, RecursionError, HttpError) as error:
+        raise OperationError("refused", f"--properties is invalid: {error}") from None
+    if unknown := given.keys() - _PROPERTY_FIELDS.keys():
+        remedy = f"use {', '.join(_PROPERTY_FIELDS)}"
+        raise OperationError("refused", f"there is no property {min(unknown)!r}", remedy=remedy)
+    exchange = exchange_name_from_path(exchange)
+    async with direct_channel(context, vhost, user) as channel:
+        header = parsed.encode(len(body))
+        outcome = await channel.publish_content(exchange, routing_key, header, body, mandatory=True)
+    if outcome == "refused":
+        raise publish_refused_error(exchange, routing_key)
+    return outcome
+
+
+async def _publishing_user(context: NodeContext, vhost: str, as_user: str) -> Subject:
+    """Return the caller. The owner of the data folder is no user, and so may choose one."""
+    if (principal := current_principal.get()) is not SUPERUSER:
+        if as_user:
+            raise OperationError("forbidden", "--as-user cannot be used with --url")
+        return principal.subject
+    user = as_user or "guest"
+    await read_catalog_requiring(context, vhost=vhost)
+    if not context.access.may_open(user, vhost):
+        text = f'user "{user}" has no permissions in virtual host "{vhost}"'
+        raise OperationError("refused", text, remedy="choose another user with --as-user")
+    return user
+
+
+@publish_message.command(click.Argument(["body"], default="-"))
+def _publish(target: CommandTarget, body: str, **message: Any) -> None:  # noqa: ANN401 - click's signature
+    data = sys.stdin.buffer.read(COMMAND_BODY_BYTES_MAX + 1) if body == "-" else os.fsencode(body)
+    if len(data) > COMMAND_BODY_BYTES_MAX:
+        target.fail(f"this command can publish at most {COMMAND_BODY_BYTES_MAX:,} bytes")
+    if target.invoke(publish_message, body=data, **message) != "routed":
+        target.fail("the message reached no queue; to see why, use `leveret ctl explain_route`")
+    target.print_result({"routed": True}, "the message was published")
 
 
 @operation(access=MANAGEMENT, http="POST /api/queues/{vhost}/{queue}/get")

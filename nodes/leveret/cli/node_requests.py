@@ -1,0 +1,48 @@
+"""The limits and errors of requests to a node. It imports little, for `leveret ctl ping`."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from leveret.cli.exits import (
+    CommandError,
+    DataUnusable,
+    InternalFailure,
+    NodeUnreachable,
+    OperationFailed,
+)
+
+REPLY_TIMEOUT_S: Final = 15.0
+"""Timeout for the node's reply. It is longer than the node's own timeout for a request."""
+REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
+
+
+def command_error(kind: str, text: str, remedy: str = "") -> CommandError:
+    """Convert the fields of a node's error reply."""
+    error_class = InternalFailure if kind in {"malformed", "internal"} else OperationFailed
+    return error_class(f"{text}; {remedy}" if remedy else text)
+
+
+@contextlib.contextmanager
+def translate_socket_errors(folder: Path) -> Iterator[None]:
+    """Convert errors of the control socket in `folder` into command errors that say what to do."""
+    try:
+        yield
+    except PermissionError:
+        raise DataUnusable(
+            f"you have no permission to read {folder}; run this command as the user who runs the "
+            "node"
+        ) from None
+    except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
+        raise NodeUnreachable(
+            f"no node is running with the data folder {folder}; to start it: leveret node "
+            f"--data-dir {folder}"
+        ) from None
+    except OSError as error:
+        raise NodeUnreachable(
+            f"the node with the data folder {folder} did not answer "
+            f"({str(error) or 'timed out'}); look at the node's log"
+        ) from None

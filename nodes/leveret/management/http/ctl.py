@@ -1,0 +1,75 @@
+"""The route through which `leveret ctl --url` runs operations.
+
+It gives a user nothing that the other routes don't. An operation's access rule alone doesn't show
+that, because routes add tags, fix arguments and leave out fields. So a request must either match
+one of the operation's generated routes, or the operation must name its `http_equivalent`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache
+from typing import Any, cast
+
+from msgspec.structs import replace
+
+from leveret.actors import paced
+from leveret.management.operations.access_rules import Tag, check_tag, has_tag
+from leveret.management.operations.configuration.virtual_hosts import list_vhosts
+from leveret.management.operations.http_call import ApiCall, HttpReply, bad_request, check_json_size
+from leveret.management.operations.operation import Operation
+from leveret.management.operations.queues.listing import list_queues
+from leveret.management.operations.registry import OPERATIONS
+from leveret.management.operations.table import OperationError
+
+from .routing import OperationRoute, plain_route, routes_of
+
+
+@plain_route("POST /api/ctl/{operation}")
+async def run_operation(call: ApiCall, operation: str) -> HttpReply:
+    """Run a request of `leveret ctl --url`. Your own programs should use the other calls."""
+    found = OPERATIONS.get(operation)
+    if found is None or found.access is None or not found.is_remote:
+        raise OperationError(
+            "not_found",
+            f"this node doesn't offer {operation[:100]!r} over HTTP",
+            remedy="run the command on the node's machine",
+        )
+    found.access.check_tag(call.principal)
+    arguments = await call.read_json()
+    if not isinstance(arguments, dict):
+        raise bad_request("the body must be a JSON object")
+    for value in arguments.values():
+        if isinstance(value, str):  # the operation may decode it as JSON
+            await check_json_size(value.encode())
+    *tags, method, _ = (found.http_equivalent or _matching_endpoint(found, arguments)).split()
+    for tag in tags:
+        check_tag(call.principal, cast("Tag", tag))
+    call.is_change = method != "GET"
+    reply = await call.invoke(found, **arguments)
+    return HttpReply(200, {"ok": await _without_local_fields(call, found, reply)})
+
+
+def _matching_endpoint(operation: Operation[..., Any], arguments: Mapping[str, object]) -> str:
+    for route in _generated_routes(operation):
+        if route.can_express(arguments):
+            return route.tagged_endpoint
+    raise OperationError(
+        "refused",
+        f"the HTTP API doesn't offer {operation.name} with these arguments",
+        remedy="give all names, or run the command on the node's machine",
+    )
+
+
+@cache
+def _generated_routes(operation: Operation[..., Any]) -> list[OperationRoute]:
+    return [one for one in routes_of(operation) if isinstance(one, OperationRoute)]
+
+
+async def _without_local_fields(call: ApiCall, operation: object, reply: Any) -> object:  # noqa: ANN401 - any reply
+    """Blank the fields that the operation's equivalent route doesn't show to this user."""
+    if operation is list_queues:
+        return replace(reply, rows=[replace(row, group=None) async for row in paced(reply.rows)])
+    if operation is list_vhosts and not has_tag(call.principal, "administrator"):
+        return [replace(row, exchanges=None, queues=None) for row in reply]
+    return reply

@@ -1,0 +1,94 @@
+"""`leveret ctl --url`, `publish` and `ping`."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+import trio
+import trustme
+from click.testing import CliRunner, Result
+
+from leveret.cli.main import cli
+from leveret.client import connect
+from leveret.testing import broker
+from tests.cli.canned_node import canned_node, node_status
+
+UNUSED_URL = "http://ada@node.invalid"
+"""The commands that get it end before they connect, at the latest for lack of a password."""
+
+
+def run(line: str, **variables: str) -> Result:
+    env = {f"LEVERET_CTL_{name.upper()}": value for name, value in variables.items()}
+    return CliRunner().invoke(cli, ["ctl", *line.split()], env=env, catch_exceptions=False)
+
+
+async def test_commands_run_as_the_user_over_verified_tls(tmp_path) -> None:
+    authority, pem, ca = trustme.CA(), str(tmp_path / "node.pem"), str(tmp_path / "ca.pem")
+    authority.cert_pem.write_to_path(ca)
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(pem)
+    settings = {
+        "management.listen": "",
+        "management.tls_listen": "127.0.0.1:0",
+        "amqp.tls_certificate": pem,
+        "amqp.tls_key": pem,
+    }
+
+    def operate(url: str) -> None:
+        assert "isn't trusted" in run(f"ping --url {url}").stderr
+        for line in "add_user ada pw", "set_user_tags ada management", "set_permissions ada . . .":
+            assert 0 == run(f"--url {url} {line} --ca-file {ca}").exit_code
+        assert "node-1" in run("cluster status", url=url, ca_file=ca).stdout
+        ada = {"url": url.replace("//", "//ada@"), "password": "pw", "ca_file": ca}
+        assert "Ping succeeded\n" == run("ping", **ada).output
+        assert "Not administrator" in run("list_users", **ada).stderr
+        assert "reached no queue" in run("publish odrers hello", **ada).stderr
+        assert 0 == run("publish orders hello", **ada).exit_code
+        assert "hello" in run("peek orders --json", **ada).stdout
+        assert (
+            '1 message of queue "orders" was deleted\n' == run("purge_queue orders", **ada).stdout
+        )
+        assert (
+            "ada"
+            == json.loads(run("list_audit --json --text purge", url=url, ca_file=ca).stdout)[0][
+                "user"
+            ]
+        )
+        assert 6 == run("await_startup", **ada | {"password": "wrong"}).exit_code
+
+    async with broker(settings=settings) as here:
+        async with connect(here.url) as connection, connection.channel() as channel:
+            await channel.declare_queue("orders")
+        await trio.to_thread.run_sync(operate, *here.management_urls)
+
+
+@pytest.mark.parametrize("line", ["backup x", "repair", "shutdown", "stop_app", "cluster token"])
+def test_a_command_that_needs_the_folder_says_so(line) -> None:
+    result = run(line, url=UNUSED_URL)
+
+    assert (2, True) == (result.exit_code, "needs the node's data folder" in result.stderr)
+
+
+@pytest.mark.parametrize("url", ["", "amqp://a:s3cret@x.invalid", "http://a:s3cret/@x.invalid"])
+def test_a_wrong_url_is_refused_without_showing_its_password(url) -> None:
+    result = run(f"ping --url={url}")
+
+    assert (2, False) == (result.exit_code, "s3cret" in result.output)
+
+
+def test_a_folder_overrides_the_variable_but_not_the_flag(tmp_path) -> None:
+    with canned_node(tmp_path / "node", {"status": node_status()}):
+        assert 0 == run(f"ping --data-dir {tmp_path}/node", url=UNUSED_URL).exit_code
+        assert 2 == run(f"ping --data-dir {tmp_path}/node --url {UNUSED_URL}").exit_code
+
+
+def test_ping_imports_neither_trio_nor_the_broker(tmp_path) -> None:
+    program = (
+        "import sys; from leveret.cli.main import cli; cli(standalone_mode=False);"
+        "print({'trio', 'rich', 'leveret.broker'} & set(sys.modules))"
+    )
+    command = [sys.executable, "-c", program, "ctl", "ping", "--data-dir", tmp_path / "node"]
+    with canned_node(tmp_path / "node", {"status": node_status()}):
+        assert "Ping succeeded\nset()\n" == subprocess.check_output(command, text=True)
