@@ -41,6 +41,9 @@ async def test_commands_run_as_the_user_over_verified_tls(tmp_path) -> None:
         for line in "add_user ada pw", "set_user_tags ada management", "set_permissions ada . . .":
             assert 0 == run(f"--url {url} {line} --ca-file {ca}").exit_code
         assert "node-1" in run("cluster status", url=url, ca_file=ca).stdout
+        typo = run('set_policy p . {"max-lenght":1}', url=url, ca_file=ca).stderr
+        assert '\n"max-lenght" is not a recognised policy setting;' in typo
+        assert 'Did you mean "max-length"?' in typo
         ada = {"url": url.replace("//", "//ada@"), "password": "pw", "ca_file": ca}
         assert "Ping succeeded\n" == run("ping", **ada).output
         assert "Not administrator" in run("list_users", **ada).stderr

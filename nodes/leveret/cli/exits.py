@@ -6,6 +6,7 @@ duplicated, corrupt or reordered message. 2 is also click's code for a usage err
 
 from __future__ import annotations
 
+import re
 import sys
 from typing import IO
 
@@ -19,8 +20,22 @@ class CommandError(click.ClickException):
 
     def show(self, file: IO[str] | None = None) -> None:
         """Print the text to standard error."""
-        text = escape_invisible(self.format_message(), keep="\n")
+        text = escape_invisible(_without_erlang(self.format_message()), keep="\n")
         click.echo(f"leveret: {text}", file=file or sys.stderr)
+
+
+def _without_erlang(text: str) -> str:
+    """Rewrite the Erlang terms in a validation error, which nodes send as RabbitMQ does."""
+    if "Validation failed" not in text:
+        return text
+    if unknown := re.search(r"\[\{<<.*\}\](?= are not recognised policy settings)", text):
+        keys = re.findall(r'(?<!#)\{<<(".*?")(?:/utf8)?>>,', unknown[0])
+        text = text.replace(unknown[0], ", ".join(keys))
+        if len(keys) == 1:
+            text = text.replace(
+                "are not recognised policy settings", "is not a recognised policy setting"
+            )
+    return re.sub(r'<<(".*?")(?:/utf8)?>>', r"\1", text)
 
 
 class VerificationFailed(CommandError):

@@ -83,11 +83,37 @@ class LazyCommandGroup(click.Group):
                 return found
         return super().get_command(ctx, cmd_name)
 
+    def invoke(self, ctx: click.Context) -> object:
+        try:
+            return super().invoke(ctx)
+        except click.NoSuchOption as error:
+            options = " or ".join(map(repr, _suggested_options(error)))
+            hint = f" Did you mean {options}?" if options else ""
+            raise click.NoSuchOption(
+                error.option_name, error.message + hint, ctx=error.ctx
+            ) from None
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for title, group in COMMANDS.items():
             with formatter.section(title):
                 formatter.write_dl([(name, about) for name, (_, about) in group.items()])
         formatter.write(f"\nExamples:\n{EXAMPLES}\n")
+
+
+def _suggested_options(error: click.NoSuchOption) -> list[str]:
+    """Return what to type instead of an unknown option. Click would suggest hidden ones, too."""
+    parameters = error.ctx.command.get_params(error.ctx) if error.ctx else []
+    visible = {
+        flag: one
+        for one in parameters
+        if isinstance(one, click.Option) and not one.hidden
+        for flag in (*one.opts, *one.secondary_opts)
+    }
+    if error.option_name in {"--port", "--host", "--bind", "--address"}:
+        for flag in ("--listen", "--url", "--broker"):
+            if flag in visible:
+                return [f"{flag} {visible[flag].metavar or 'URL'}".removesuffix(",…")]
+    return [flag for flag in error.possibilities or () if flag in visible]
 
 
 def _missing_module_message(command: str, module: str) -> str:

@@ -7,6 +7,7 @@ them. Keys from later versions are accepted too, with texts in the same style.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from difflib import get_close_matches
 from typing import get_args
 
 import msgspec
@@ -18,7 +19,11 @@ from leveret.catalog.model import ApplyTo
 
 
 class PolicyRefused(Exception):
-    """The policy is invalid. The text is RabbitMQ's."""
+    """The policy is invalid. The text is RabbitMQ's, and `advice` is our own."""
+
+    def __init__(self, text: str, advice: str = "") -> None:
+        super().__init__(text)
+        self.advice = advice
 
 
 def parse_definition(text: str) -> dict[str, object]:
@@ -63,7 +68,9 @@ def check_policy(
         or _definition_problem(definition, is_operator=is_operator, allows_unknown=allows_unknown)
     )
     if problem is not None:
-        raise PolicyRefused(f"Validation failed\n\n{problem}\n")
+        is_about_keys = problem.endswith("not recognised policy settings")
+        advice = _advice_on_keys(definition, is_operator=is_operator) if is_about_keys else ""
+        raise PolicyRefused(f"Validation failed\n\n{problem}\n", advice)
 
 
 def _pattern_problem(pattern: str) -> str | None:
@@ -93,6 +100,16 @@ def unknown_settings(definition: Mapping[str, object], *, is_operator: bool) -> 
         for key in definition
         if key not in POLICY_KEYS or (is_operator and POLICY_KEYS[key].allowed_in != "both")
     )
+
+
+def _advice_on_keys(definition: Mapping[str, object], *, is_operator: bool) -> str:
+    """Return a sentence that helps to correct the first unknown key."""
+    unknown = unknown_settings(definition, is_operator=is_operator)
+    if unknown[0] in POLICY_KEYS:
+        return f'Set "{unknown[0]}" in an ordinary policy, not in an operator policy.'
+    if similar := get_close_matches(unknown[0][:100].lower(), POLICY_KEYS, 1):
+        return f'Did you mean "{similar[0]}"?'
+    return f"The known settings are {', '.join(sorted(POLICY_KEYS))}."
 
 
 def _definition_problem(

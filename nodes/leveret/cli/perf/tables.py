@@ -198,10 +198,7 @@ SUMMARY_ROWS: Final[tuple[RowSpec, ...]] = (
     ),
     ("client CPU a message, µs", lambda source: f"{source.client_cpu_us:,.1f}", None),
     _count_row("reconnects", lambda source: source.reconnects),
-    _count_row(
-        "consumers cancelled",
-        lambda source: source.cancelled,
-    ),
+    _count_row("consumers cancelled", lambda source: source.cancelled),
     _count_row("refused (basic.nack)", lambda source: source.refused),
     _count_row("returned (no queue)", lambda source: source.returned),
     *(

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import importlib
 import os
+import re
 import sys
+from contextlib import suppress
+from pathlib import Path
 from types import ModuleType
 from typing import Final
 
@@ -20,7 +23,7 @@ APP_ENV_VARIABLE: Final = "CELERY_APP"
 
 
 def find_app(name: str | None) -> App:
-    """Import and return the app named by `proj`, `proj.celery` or `proj:app`.
+    """Import and return the app named by `proj`, `proj.py`, `proj.celery` or `proj:app`.
 
     For `proj`, this looks for the attribute `app` or `celery`, or else for the module's only app,
     first in `proj` and then in `proj.celery`. The current directory is added to the import path.
@@ -39,6 +42,7 @@ def find_app(name: str | None) -> App:
     if os.getcwd() not in sys.path:  # noqa: PTH109 - a text, as the path has
         sys.path.insert(0, os.getcwd())  # noqa: PTH109 - likewise
     module_name, _, attribute = name.partition(":")
+    module_name = _module_name_of(module_name)
     alias_main_module(module_name)
     try:
         module = importlib.import_module(module_name)
@@ -46,7 +50,7 @@ def find_app(name: str | None) -> App:
         if error.name is None or not module_name.startswith(error.name):
             raise
         parent, _, attribute = module_name.rpartition(".")
-        if not parent:
+        if not parent or error.name != module_name:
             raise ImproperlyConfigured(
                 f"there is no module {module_name!r} in this folder ({os.getcwd()}): change to "  # noqa: PTH109
                 "your project's folder, or give another module name"
@@ -67,6 +71,9 @@ def find_app(name: str | None) -> App:
             "leveret.tasks import Celery`, or pass --as-celery to run it on Leveret without "
             "changes"
         )
+    if found is None and (candidates := _submodules_with_app(module)):
+        options = " or ".join(f"-A {one}" for one in candidates)
+        raise ImproperlyConfigured(f"there is no app in {name!r}. Did you mean {options}?")
     if found is None:
         raise ImproperlyConfigured(
             f"there is no app in {name!r}. Create one with `app = App(…)`, or give your app's "
@@ -92,6 +99,32 @@ def import_path_of(app: App, name: str | None = None) -> str | None:
                 )
                 return f"{importable_name}:{key}" if importable_name else None
     return None
+
+
+def _module_name_of(text: str) -> str:
+    """Convert a path such as `shop/app.py` to a module's name. Leave other texts as they are."""
+    if "/" not in text and not (text.endswith(".py") and Path(text).is_file()):
+        return text
+    path = Path(os.path.relpath(text).removesuffix(".py"))
+    if not Path(text).exists() or not path.name:
+        raise ImproperlyConfigured(f"there is no module {text!r} in this folder ({Path.cwd()})")
+    if "." in str(path.parent) and path.parent != Path():
+        raise ImproperlyConfigured(
+            f"{text} cannot be imported from this folder. Change to {path.parent}, and use "
+            f"-A {path.name}"
+        )
+    return ".".join(path.parts).removesuffix(".__init__")
+
+
+def _submodules_with_app(package: ModuleType) -> list[str]:
+    """Return the modules of a package that seem to create an app, without running them."""
+    found = []
+    for folder in getattr(package, "__path__", ()):
+        for file in sorted(Path(folder).glob("[!_]*.py")):
+            with suppress(OSError):
+                if re.search(rb"(?m)^\w.*= *[\w.]*(App|Celery|_app)\(", file.read_bytes()):
+                    found.append(f"{package.__name__}.{file.stem}")
+    return found
 
 
 def _find_app_in_module(module: ModuleType, attribute: str) -> App | None:

@@ -149,7 +149,7 @@ class NodeHealth(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PingReply(msgspec.Struct, frozen=True):
-    """What every user may know about the node's state."""
+    """The part of a node's status that every user may see."""
 
     phase: NodePhase
 

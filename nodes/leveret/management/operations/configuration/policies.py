@@ -128,9 +128,8 @@ async def _validate_policy(context: NodeContext, command: SetPolicy) -> SetPolic
             is_operator=command.is_operator,
         )
     except PolicyRefused as error:
-        raise OperationError(
-            "refused", str(error).rstrip("\n"), remedy="nothing was changed"
-        ) from None
+        remedy = ". ".join(filter(None, ["nothing was changed", error.advice]))
+        raise OperationError("refused", str(error).rstrip("\n"), remedy=remedy) from None
     await _check_pattern_cost(context.catalog.model, command.vhost, command.pattern)
     return msgspec.structs.replace(command, definition=encode_definition(definition))
 

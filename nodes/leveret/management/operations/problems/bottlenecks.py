@@ -11,6 +11,7 @@ import msgspec
 from leveret.broker.queues.actions.observe import QueueObservation
 from leveret.catalog.model import Queue
 from leveret.management.operations.context import NodeContext
+from leveret.node.plurals import Count
 
 NETWORK_ROUND_TRIP_S: Final = 0.005
 """If consumers acknowledge a message within this time, they are limited by network latency rather
@@ -57,7 +58,9 @@ def consumer_bottlenecks(
     waiting = f"{last.ready:,} message{' is' if last.ready == 1 else 's are'} waiting"
     if not last.ready or median(one.ready for one in observations) == 0:
         if last.delayed and not last.ready and not out_rate:
-            text = f"The queue has {last.delayed:,} delayed messages, and none is due yet."
+            text = (
+                f"The queue has {Count(last.delayed, 'delayed messages'):,}, and none is due yet."
+            )
             yield Bottleneck("delayed", text, "They are delivered when they are due.")
         yield from _held_message_bottlenecks(observations, out_rate, now_ms)
         return
@@ -82,7 +85,7 @@ def consumer_bottlenecks(
     elif not out_rate:
         held_s = max(now_ms - last.oldest_ms, 0) / 1000
         text = (
-            f"{waiting}. The consumers hold {last.held:,} message{'s' * (last.held != 1)}, which "
+            f"{waiting}. The consumers hold {Count(last.held, 'messages'):,}, which "
             "is their prefetch limit, and acknowledged none in the last second. The oldest was "
             f"delivered {held_s:,.0f} s ago."
         )
@@ -129,7 +132,7 @@ def _held_message_bottlenecks(
     elif has_backlog or (held_s >= HELD_TOO_LONG_S and not out_rate):
         pace = f"{out_rate:,.0f} a second" if out_rate else "none in the last second"
         text = (
-            f"The consumers hold {last.held:,} message{'' if last.held == 1 else 's'}, and "
+            f"The consumers hold {Count(last.held, 'messages'):,}, and "
             f"acknowledged {pace}. {oldest}"
         )
         remedy = (

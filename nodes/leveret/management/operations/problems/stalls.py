@@ -13,6 +13,7 @@ from leveret.broker.queues.replicated.balance import DROP_REASONS, Balance
 from leveret.catalog.model import EMPTY_TABLE, Queue
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.problem_state import FlowSample, OldestMessage, Problem, Progress
+from leveret.node.plurals import Count
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.ids import UUID_PATTERN
 from leveret.task_protocol.names import BEAT_QUEUE_PREFIX
@@ -166,7 +167,8 @@ def _symptom(queue: Queue, seen: QueueObservation, progress: Progress, since_ms:
     if seen.requeues >= REQUEUES_MAX or (seen.delayed and failing_ms > STALL_MAX_MS):
         return "delivers the same message again and again"
     if progress.rejected_in_a_row >= REQUEUES_MAX:
-        return f"has had {progress.rejected_in_a_row:,} messages rejected, and none acknowledged"
+        messages = Count(progress.rejected_in_a_row, "messages")
+        return f"has had {messages:,} rejected, and none acknowledged"
     idle_ms = now.at_ms - max(since_ms, progress.active_ms)
     # Pollers and slow consumers have a rhythm of their own.
     patience_ms = max(STALL_MAX_MS, 2 * progress.pause_ms)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 import trio
@@ -21,7 +21,7 @@ from leveret.broker.queues.actions.message_groups import (
 from leveret.broker.queues.group_headers import encode_group_name
 from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
+from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
 from leveret.management.operations.table import OperationError
 from leveret.node.plurals import Count, were
 from leveret.transport import Format
@@ -62,7 +62,10 @@ class GroupInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 @operation(access=QueueAccess(queue="read"), http="GET /api/queues/{vhost}/{queue}/groups")
 async def list_message_groups(
-    context: NodeContext, vhost: VhostArgument, queue: str, count: int = 20
+    context: NodeContext,
+    vhost: VhostArgument,
+    queue: str,
+    count: Annotated[int, Option("How many groups to show.")] = 20,
 ) -> list[GroupInfo]:
     """List the largest message groups of QUEUE, and the paused ones.
 

@@ -74,17 +74,7 @@ async def publish_as_caller(
     call: ApiCall, exchange: str, routing_key: str, properties: Properties, body: bytes
 ) -> PublishOutcome:
     """Publish a message as the request's user, in the virtual host given in the URL path."""
-    try:
-        header = properties.encode(len(body))
-    except (TypeError, ValueError):
-        for name, value in _properties_to_dict(
-            properties
-        ).items():  # find the property that is at fault
-            try:
-                Properties(**{name: value}).encode(0)
-            except (TypeError, ValueError) as error:
-                raise bad_request(f"the property {name} cannot be {value!r}: {error}") from None
-        raise
+    header = _encode_header(properties, body)
     route = {"vhost": call.path_params["vhost"], "exchange": exchange, "routing_key": routing_key}
     return await call.invoke(publish, **route, header=header, body=body)
 
@@ -145,7 +135,7 @@ async def publish_message(
     user = await _publishing_user(context, vhost, as_user)
     try:
         given = msgspec.json.decode(properties, type=dict[str, Any])
-        parsed = _parse_properties({"delivery_mode": 2} | given)
+        header = _encode_header(_parse_properties({"delivery_mode": 2} | given), body)
     except (msgspec.MsgspecError, RecursionError, HttpError) as error:
         raise OperationError("refused", f"--properties is invalid: {error}") from None
     if unknown := given.keys() - _PROPERTY_FIELDS.keys():
@@ -153,7 +143,6 @@ async def publish_message(
         raise OperationError("refused", f"there is no property {min(unknown)!r}", remedy=remedy)
     exchange = exchange_name_from_path(exchange)
     async with direct_channel(context, vhost, user) as channel:
-        header = parsed.encode(len(body))
         outcome = await channel.publish_content(exchange, routing_key, header, body, mandatory=True)
     if outcome == "refused":
         raise publish_refused_error(exchange, routing_key)
@@ -228,6 +217,20 @@ async def check_aliveness(context: NodeContext, vhost: str) -> dict[str, str]:
         await context.catalog.barrier(math.inf)
         await channel.wait_while_blocked(is_publisher=True)
     return {"status": "ok"}
+
+
+def _encode_header(properties: Properties, body: bytes) -> bytes:
+    try:
+        return properties.encode(len(body))
+    except (TypeError, ValueError):
+        for name, value in _properties_to_dict(
+            properties
+        ).items():  # find the property that is at fault
+            try:
+                Properties(**{name: value}).encode(0)
+            except (TypeError, ValueError) as error:
+                raise bad_request(f"the property {name} cannot be {value!r}: {error}") from None
+        raise
 
 
 def _parse_properties(raw_properties: object) -> Properties:
