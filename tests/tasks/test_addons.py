@@ -280,6 +280,42 @@ def test_sentry_gets_one_trace_with_its_errors_and_the_runs_of_periodic_tasks(
     )
 
 
+@pytest.mark.addon("Sentry")
+def test_sentry_gets_the_errors_of_a_step_and_of_a_run(sentry, project):
+    dsn, documents = sentry
+    project.define(
+        "",
+        f"""
+        import sentry_sdk
+        from sentry_sdk.integrations.celery import CeleryIntegration
+        sentry_sdk.init(
+            dsn={dsn!r}, http_proxy="", auto_enabling_integrations=False,
+            integrations=[CeleryIntegration()],
+        )
+        app = Celery("proj")
+
+        def charge():
+            raise ConnectionError
+
+        @app.workflow
+        async def order(flow):
+            try:
+                await flow.call(charge)
+            except ConnectionError:
+                raise KeyError from None
+        """,
+    )
+    project.start("worker", "-c", "1")
+    project.call("order.delay()")
+
+    def errors():
+        found = [one["exception"]["values"][-1] for one in documents if "exception" in one]
+        return [(one["type"], one["stacktrace"]["frames"][-1]["function"]) for one in found]
+
+    project.wait_until(lambda: len(errors()) >= 2)
+    assert [("ConnectionError", "charge"), ("KeyError", "order")] == errors()
+
+
 @pytest.mark.addon("OpenTelemetry")
 def test_opentelemetry_follows_a_trace_and_ends_each_span(project, canvas):
     project.define(

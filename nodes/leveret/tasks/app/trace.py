@@ -73,16 +73,7 @@ def log_outcome(request: Request, task: Any, outcome: TaskOutcome) -> None:
     elif outcome.is_failure and not isinstance(value, tuple(task.throws)):
         if value.__traceback__ is None and outcome.traceback:
             value.add_note(outcome.traceback)  # it was raised in another process
-        details: dict[str, Any] = {"exc": repr(value), "traceback": outcome.traceback}
-        _log_task_event(
-            logger,
-            LOG_FAILURE,
-            request,
-            logging.ERROR,
-            value,
-            description="raised unexpected",
-            **details,
-        )
+        log_failure(request, "raised unexpected", value, outcome.traceback)
     else:
         _log_task_event(
             logger,
@@ -91,6 +82,38 @@ def log_outcome(request: Request, task: Any, outcome: TaskOutcome) -> None:
             description=f"ended in the state {outcome.state}",
             exc=value,
         )
+
+
+def log_failure(
+    request: Request, description: str, error: BaseException, traceback: str | None
+) -> None:
+    """Log that a task, or a step or run of a workflow, has failed for good."""
+    details: dict[str, Any] = {"description": description, "exc": repr(error)}
+    _log_task_event(
+        logger, LOG_FAILURE, request, logging.ERROR, error, traceback=traceback, **details
+    )
+
+
+class _FailedWork(BlockingTask):
+    """Work that has failed outside a tracer, as the tracer sees it."""
+
+    def __init__(self, task: Any, error: BaseException) -> None:
+        super().__init__(task)
+        self._error = error
+
+    def run(self, /, *_: Any, **__: Any) -> Any:
+        raise self._error
+
+
+def has_tracer() -> bool:
+    """Return whether a tool such as Sentry has replaced `build_tracer`."""
+    return build_tracer is not _default_build_tracer
+
+
+def trace_failure(request: Request, task: Any, error: BaseException) -> None:
+    """Show the tracer the error of a step or a run. Sentry sees only what a task's `run` raises."""
+    tracer = build_tracer(task.name, _FailedWork(task, error))
+    tracer(request.id, request.args, request.kwargs, request)
 
 
 def task_has_custom(task: Any, attr: str) -> bool:
@@ -105,6 +128,11 @@ def build_tracer(name: str, task: Any, *_: Any, **__: Any) -> Tracer:
 
     def trace_task(uuid: str, args: Any, kwargs: Any, request: Any) -> TaskOutcome:
         del uuid, args, kwargs  # the request has them
+        if isinstance(task, _FailedWork):
+            try:
+                task.run()
+            except (Exception, SystemExit) as error:  # noqa: BLE001 - already logged
+                return TaskOutcome(states.FAILURE, error)
         if isinstance(task, BlockingTask):
             return run_untraced(task.task, request, task)
         return run_untraced(task, request)

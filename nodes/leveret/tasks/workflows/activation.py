@@ -37,6 +37,7 @@ from . import messages
 from .attempt import ThreadRunner
 from .delivered import DeliveredRecord
 from .errors import CANCELLED_MESSAGE, Cancelled, Mismatch, TimedOut, UnknownRun, pause_reason
+from .failures import report_failed_run
 from .reader import RECORDS_PER_CHECKPOINT, HistoryReader
 from .replay import Replay
 from .steps import StepExecutor
@@ -182,6 +183,7 @@ class WorkflowActivation:
 
     def _note_retry(self, count: int, error: BaseException) -> None:
         summary = outcomes.error_summary(error)
+        log.info("the workflow run %s retries a step after %s", self._history_queue, summary)
         self._retries.append(outcomes.Attempt(count, self._workflow.name, summary))
 
     async def _release(self) -> None:
@@ -628,8 +630,8 @@ class WorkflowActivation:
             await self._stop_abandoned_work(forced)
         is_cancelled = isinstance(outcome, Error) and isinstance(outcome.error, Cancelled)
         if is_cancelled and forced is not None and forced.step == records.TIMEOUT:
-            meta, is_cancelled = to_task_meta(TimedOut("the run has reached its time-out")), False
-        elif isinstance(outcome, Error):
+            outcome, is_cancelled = Error(TimedOut("the run has reached its time-out")), False
+        if isinstance(outcome, Error):
             meta = to_task_meta(outcome.error)
         else:
             meta = TaskMeta("", states.SUCCESS, outcome.unwrap())
@@ -639,8 +641,11 @@ class WorkflowActivation:
         except UNSTORABLE_ERRORS as error:
             assert history.start is not None
             reply_to = history.start.reply_to if meta.status == states.SUCCESS else None
-            meta = to_task_meta(unstorable_result_error(error, reply_to))
-            await self._write_end(meta)
+            unstorable = unstorable_result_error(error, reply_to)
+            outcome = outcome if isinstance(outcome, Error) else Error(unstorable)
+            await self._write_end(meta := to_task_meta(unstorable))
+        if isinstance(outcome, Error) and not is_cancelled:
+            await report_failed_run(self._writer, outcome.error)
         await self._report_end(meta)
         await self._answer_queries()
         return handled_wakeups

@@ -162,7 +162,7 @@ class Attempt:
         options, context, call = self._step.options, self._context, self._call
         if options.timeout_s is not None or options.heartbeat_timeout_s is not None:
             self._call_on_trio(self._start_timeouts)
-        task = _task_for_step(self._app, self._step.name)
+        task = task_for_step(self._app, self._step.name)
         request = Request(task.name, context.key, call.args, call.keywords)
         request.retries = self._step.failed_attempts
         request.headers = tenants.to_headers(self._tenant)
@@ -214,8 +214,8 @@ def _after(seconds: float | None) -> float:
 
 
 @lru_cache(maxsize=1024)
-def _task_for_step(app: Any, name: str) -> Task[..., Any, Any]:
-    """Return the unregistered task that signal handlers and log formats see for a function step."""
+def task_for_step(app: Any, name: str) -> Task[..., Any, Any]:
+    """Return the unregistered task that signal handlers and log formats see for a step or a run."""
     base = app.Task if tenants.is_used() else Task  # its handlers call methods of that class
     options = {"base": base, "name": name, "ignore_result": True, "is_workflow_step": True}
     task: Any = task_from_function(lambda: None, options)

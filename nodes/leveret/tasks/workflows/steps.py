@@ -32,6 +32,7 @@ from leveret.tasks.signature import Signature
 from . import calls, messages
 from .attempt import Attempt, ThreadRunner
 from .errors import CANCELLED_MESSAGE, Cancelled, TimedOut, original_error
+from .failures import report_failed_step
 from .reader import HistoryReader
 from .replay import Replay
 from .scheduler import Step
@@ -525,3 +526,5 @@ class StepExecutor:
         except UNSTORABLE_ERRORS:
             brief = TaskMeta("", states.FAILURE, brief_error_to_dict(error))
             await self.record_outcome(step, brief, retry_at_ms)
+        if not retry_at_ms and not isinstance(error, Cancelled):
+            await report_failed_step(self._writer, step, self._key(step), error)
