@@ -185,8 +185,10 @@ class EnqueueBatcher:
 
         The latter is like a requeued message. If it were refused, its ordered group would wait
         for it, and so the queue might never have room again. The same holds if it returns through
-        another queue, as in a retry loop.
+        another queue, as in a retry loop. A move within this queue needs no room either.
         """
+        if batch.is_queue_move and batch.source_uid == self._uid:
+            return True
         if self.features.traits.always_admits_tombstones:
             return not any(Record(one).body_size for one in batch.records)
         return isinstance(batch, DeadLetterCopy) and (

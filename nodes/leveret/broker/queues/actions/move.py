@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.actors import tell
 from leveret.amqp.delivery import Record
-from leveret.amqp.editing import HeaderEditor
+from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import Properties
-from leveret.broker.queues.group_headers import turns_groups_on
+from leveret.broker.queues.group_headers import FIRST_HEADER, turns_groups_on
 from leveret.broker.queues.messages import QueueGone
 from leveret.broker.queues.move_batch import MoveBatch
 from leveret.broker.queues.replicated import machine
@@ -184,10 +184,11 @@ class _MoveTask:
     def start(self, random_bytes: Callable[[int], bytes]) -> None:
         leader, destination = self._leader, self._destination
         self._delayed = withdraw_messages(leader, self._sequences)
-        has_retries = any(sequence in leader.state.retries for sequence in self._sequences)
-        if destination.is_in_same_log and not (
-            has_retries or _restores_routes(leader, destination)
-        ):
+        changes_messages = _restores_routes(leader, destination) or any(
+            sequence in leader.state.retries or _cancels_eta(leader, destination, sequence)
+            for sequence in self._sequences
+        )
+        if destination.is_in_same_log and not changes_messages:
             acquire_fencing_token(leader, self._move_within_shard, self._fail)
         else:
             bounds = [bound for pair in to_ranges(self._sequences) for bound in pair]
@@ -326,6 +327,17 @@ def _restores_routes(leader: QueueLeader, destination: MoveDestination) -> bool:
     return leader.messages.features.traits.keeps_failures_of == destination.features.name
 
 
+def _cancels_eta(leader: QueueLeader, destination: MoveDestination, sequence: int) -> bool:
+    """Return whether a delayed task is delivered now. With its ETA, the worker would still wait."""
+    if destination.uid != leader.uid or not leader.state.attribute("due", sequence):
+        return False
+    with suppress(AmqpError):
+        if location := leader.state.locate(sequence):
+            headers = HeaderEditor(Record(leader.read_record(location)).header)
+            return "task" in headers and (sequence in leader.state.retries or "eta" in headers)
+    return False
+
+
 def _scan_dead_letter_sources(leader: QueueLeader, after: int) -> Iterator[tuple[int, str | None]]:
     """Yield messages in arrival order, each with its `x-first-death-queue`.
 
@@ -407,7 +419,10 @@ def _publish_and_settle(
         if (location := leader.state.locate(sequence)) is not None
     ]
     for group in _consecutive_groups(located):
-        records = [_read_for_move(leader, sequence, location) for _, sequence, location in group]
+        records = [
+            _read_for_move(leader, destination, sequence, location)
+            for _, sequence, location in group
+        ]
         if _restores_routes(leader, destination):
             header = leader.messages.features.traits.route_header
             records = [with_original_route(record, header) for record in records]
@@ -420,15 +435,27 @@ def _publish_and_settle(
             batch.on_queue_deleted()
 
 
-def _read_for_move(leader: QueueLeader, sequence: int, location: Location) -> bytes:
+def _read_for_move(
+    leader: QueueLeader, destination: MoveDestination, sequence: int, location: Location
+) -> bytes:
     """Return a message as its new queue stores it. A retry keeps its attempts, and can't expire."""
     stored: bytes | memoryview = leader.read_record(location)
-    if sequence in leader.state.retries:
-        record = Record(leader.settler.annotations.merge_into(leader.state, sequence, stored))
+    is_retry = sequence in leader.state.retries
+    cancels_eta = _cancels_eta(leader, destination, sequence)
+    if is_retry:
+        stored = leader.settler.annotations.merge_into(leader.state, sequence, stored)
+    if is_retry or cancels_eta:
         with suppress(AmqpError):
-            editor = HeaderEditor(record.header)
-            editor.discard_property("expiration")
-            stored = record.with_other(editor.encode())
+            editor = HeaderEditor((record := Record(stored)).header)
+            if cancels_eta:
+                editor["eta"] = None
+            if is_retry:
+                editor.discard_property("expiration")
+                has_groups = leader.state.paused_groups is not None or destination.features.groups
+                if has_groups and destination.uid == leader.uid:
+                    editor[FIRST_HEADER] = True  # the rest of its group must not overtake it
+            if len(header := editor.encode()) <= max(HEADER_BYTES_MAX, len(record.header)):
+                stored = record.with_other(header)
     return mark_delay_elapsed(stored)
 
 
