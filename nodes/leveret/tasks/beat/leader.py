@@ -12,7 +12,7 @@ through `app.timetable` reach the active scheduler at once.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -28,6 +28,7 @@ from leveret.client import ClientError, lowlevel
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import BEAT_QUEUE_PREFIX, RESULT_STREAM
+from leveret.task_protocol.periodic import PeriodicStatus
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import signals, states
 from leveret.tasks.calls import unique
@@ -66,6 +67,7 @@ from .scheduler import (
     check_due,
     evaluate_lazy_arguments,
 )
+from .status import StatusReporter
 
 if TYPE_CHECKING:
     from leveret.client import Channel, Deliveries, Message
@@ -171,6 +173,7 @@ class Beat:
         unacknowledged, and so stays in the queue, until a newer one replaces it."""
         self._last_runs: dict[str, datetime] = {}
         """The exact time of the last run, for schedules without fixed times."""
+        self._status = StatusReporter(app)
         self._started_at = clock.now()
         self._id = new_id()
         self._marker_message: Message | None = None
@@ -251,6 +254,7 @@ class Beat:
         """Load the dynamic entries, become active, and apply further changes."""
         self._entries, self._entry_messages = dict(self._configured_entries), {}
         self._last_sent, self._last_sent_messages = {}, {}
+        self._status.begin_term()
         self._marker_message, marker = None, f"{self._id}.{new_id()}"
 
         async def publish_marker() -> None:
@@ -261,6 +265,7 @@ class Beat:
         await publish_marker()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._warn_unless_active_soon)
+            nursery.start_soon(self._status.run, transport, self._active, self._statuses)
             deliveries = await _consume_alone(channel, schedule_queue(self.app))
             nursery.start_soon(self._repeat_until_active, publish_marker)
             async for message in deliveries:
@@ -273,6 +278,9 @@ class Beat:
                         await self._answer_query(transport, payload)
                     if "name" in payload:
                         await self._apply_change(payload, message)
+                        continue
+                    if "status" in payload:
+                        await self._status.hold(message)
                         continue
                     if "sent" in payload:
                         await self._load_last_sent(str(payload["sent"]), payload["at"], message)
@@ -421,6 +429,17 @@ class Beat:
         )
         await transport.send(batch)
 
+    def _statuses(self) -> Iterator[PeriodicStatus]:
+        for entry in self.entries:
+            due = self._next_due(entry, clock.now()) if has_fixed_times(entry.schedule) else NEVER
+            yield PeriodicStatus(
+                str(entry.name),
+                str(entry.task),
+                repr(entry.schedule).strip("<>"),
+                self._status.last_runs_ms.get(entry.name),
+                None if due == NEVER else int(due.timestamp() * 1000),
+            )
+
     def _next_due(self, entry: PeriodicEntry, now: datetime) -> datetime:
         """Return an entry's next due time, computing it from `now` if it isn't cached."""
         cached_entry, due = self._next_ticks.get(entry.name, (None, now))
@@ -460,6 +479,7 @@ class Beat:
                     await self._send_due_ticks(transport, entry)
                 else:
                     await self._poll_schedule(transport, entry)
+            self._status.notify()
             soonest = min((at for _, at in due.values()), default=NEVER)
             left_s = (soonest - clock.now()).total_seconds()
             with trio.move_on_after(min(max(left_s, 0), SLEEP_MAX_S)):
@@ -642,6 +662,7 @@ class Beat:
                 await transport.send(key.sent_marker_batch(), channel)
         await transport.send(events)
         notify_published()
+        self._status.last_runs_ms[entry.name] = int(clock.now().timestamp() * 1000)
         log.info("sent the periodic task %s (%s)", entry.name, entry.task)
 
 

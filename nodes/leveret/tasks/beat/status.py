@@ -1,0 +1,87 @@
+"""Stores each periodic task's last and next run, for the management page.
+
+Like an entry, a status is a message that the scheduler holds until a newer one replaces it. No
+tick waits for it, or depends on it.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import trio
+
+from leveret.task_protocol.periodic import STATUS_HEADER, PeriodicStatus
+from leveret.tasks.calls.dynamic_schedule import schedule_batch
+from leveret.tasks.endpoint.batch import OutgoingBatch
+
+if TYPE_CHECKING:
+    from leveret.client import Message
+    from leveret.tasks.app import App
+    from leveret.tasks.endpoint.async_transport import AsyncTransport
+
+log = logging.getLogger("leveret.tasks.beat")
+
+INTERVAL_S: Final = 5.0
+"""The least time between two reports, so that frequent ticks don't each cost a write."""
+
+
+class StatusReporter:
+    """Keeps one status for each entry in the schedule's queue."""
+
+    def __init__(self, app: App) -> None:
+        self._app = app
+        self.last_runs_ms: dict[str, int] = {}
+        self._stored: dict[str, tuple[PeriodicStatus, Message]] = {}
+        self._changed = trio.Event()
+
+    def begin_term(self) -> None:
+        """Forget the held messages, which the broker delivers again."""
+        self._stored = {}
+
+    def notify(self) -> None:
+        """Report soon, because an entry or its times may have changed."""
+        self._changed.set()
+
+    async def hold(self, message: Message) -> None:
+        """Keep a delivered status in place of the entry's previous one."""
+        status = msgspec.json.decode(str(message.headers[STATUS_HEADER]), type=PeriodicStatus)
+        previous, self._stored[status.name] = self._stored.get(status.name), (status, message)
+        if status.last_run_ms and status.last_run_ms > self.last_runs_ms.get(status.name, 0):
+            self.last_runs_ms[status.name] = status.last_run_ms
+        if previous is not None:
+            await previous[1].ack()
+
+    async def run(
+        self,
+        transport: AsyncTransport,
+        loaded: trio.Event,
+        statuses: Callable[[], Iterable[PeriodicStatus]],
+    ) -> None:
+        """Store the statuses that change, until the scheduler's term ends."""
+        await loaded.wait()
+        while transport.connection.capabilities.is_leveret:
+            await self._changed.wait()
+            self._changed = trio.Event()
+            try:
+                await self._store(transport, {one.name: one for one in statuses()})
+            except Exception as error:  # noqa: BLE001 - a schedule's `repr` must not stop the ticks
+                log.debug("could not store the status of the periodic tasks: %r", error)
+            await trio.sleep(INTERVAL_S)
+
+    async def _store(self, transport: AsyncTransport, current: dict[str, PeriodicStatus]) -> None:
+        for name in self._stored.keys() - current.keys():
+            self.last_runs_ms.pop(name, None)
+            await self._stored.pop(name)[1].ack()
+        batch = OutgoingBatch()
+        for name, status in current.items():
+            if name not in self._stored or self._stored[name][0] != status:
+                [message] = schedule_batch(self._app, {"status": name}).messages
+                message.properties.headers = {
+                    STATUS_HEADER: json.dumps(msgspec.to_builtins(status))
+                }
+                batch.messages.append(message)
+        await transport.send(batch)
