@@ -10,18 +10,9 @@ from leveret.protocols.amqp091.handshake import CAPABILITIES
 from leveret.tasks import App, chord
 from leveret.tasks.exceptions import NotRegistered
 from leveret.testing.tasks import worker
-from tests.support.http_api import Api, managed
-from tests.support.management.failed_calls import CALLS, KEPT, Mailer, add_user
+from tests.support.http_api import managed
+from tests.support.management.failed_calls import CALLS, KEPT, Mailer, add_user, change_all
 from tests.support.management.workflows import shop_on
-
-
-async def change_all(api: Api, path: str, **fields: object) -> int:
-    changed, cursor = 0, fields.pop("cursor", "")
-    while cursor is not None:
-        batch = (await api.call("POST", path, {**fields, "cursor": cursor})).fields
-        changed, cursor = changed + batch["changed"], batch["next"]
-    await trio.sleep(3)
-    return changed
 
 
 @pytest.mark.parametrize(

@@ -27,6 +27,7 @@ class Selection:
         self.calls: list[dict[str, Any]] = []
         self.skipped: list[str] = []
         """The reasons for which `apply` has left items as they are."""
+        self.warning = ""
         self._starts: dict[Request, str] = {}
         groups: dict[tuple[str, ...], dict[str, Any]] = {}
         for request in requests:
@@ -56,7 +57,8 @@ class Selection:
             began_s = time.monotonic()
             for reply in _replies(request, start, action=action, limit=limit):
                 done += reply["changed"]
-                if reply.get("skipped"):
+                self.warning = reply.get("warning") or self.warning
+                if reply.get("skipped") and reply["skipped"] not in self.skipped:
                     self.skipped.append(reply["skipped"])
                 on_batch(reply["changed"])
                 if done < self.count:

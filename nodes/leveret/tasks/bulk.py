@@ -60,10 +60,7 @@ class FailedCalls:
         `progress` is called with the size of each batch. After an error, call this method again:
         no call is sent twice.
         """
-        count = self._selection.apply("rerun", rate, progress)
-        for reason in self._selection.skipped:
-            logging.getLogger("leveret.tasks").warning(reason)
-        return count
+        return _apply(self._selection, "rerun", rate, progress)
 
     def discard(
         self, *, rate: int = DEFAULT_RATE, progress: Callable[[int], object] = lambda _: None
@@ -90,17 +87,30 @@ class WorkflowRuns:
         self.count = self._selection.count
         """The number of runs."""
 
+    def retry(
+        self, *, rate: int = DEFAULT_RATE, progress: Callable[[int], object] = lambda _: None
+    ) -> int:
+        """Repeat the steps in which runs have failed, and return the number of these runs."""
+        return _apply(self._selection, "retry", rate, progress)
+
     def resume(
         self, *, rate: int = DEFAULT_RATE, progress: Callable[[int], object] = lambda _: None
     ) -> int:
         """Continue the runs without repeating a completed step, and return their number."""
-        return self._selection.apply("resume", rate, progress)
+        return _apply(self._selection, "resume", rate, progress)
 
     def cancel(
         self, *, rate: int = DEFAULT_RATE, progress: Callable[[int], object] = lambda _: None
     ) -> int:
         """Ask the runs to cancel themselves, and return their number."""
         return self._selection.apply("cancel", rate, progress)
+
+
+def _apply(selection: Selection, action: str, rate: int, progress: Callable[[int], object]) -> int:
+    count = selection.apply(action, rate, progress)
+    for text in filter(None, [*selection.skipped, selection.warning]):
+        logging.getLogger("leveret.tasks").warning(text)
+    return count
 
 
 class _HttpApi:

@@ -77,6 +77,47 @@ async def test_runs_are_cancelled_from_python_and_on_the_page(driver) -> None:
         await here.does(steps)
 
 
+async def test_failed_steps_are_retried_and_waiting_tasks_are_named(driver) -> None:
+    def steps(visitor: Visitor) -> None:
+        url = visitor.url.replace("//", "//guest:guest@")
+        visitor.until(lambda: WorkflowRuns(url, "failure").count == 2, "two failed runs")
+        shop.is_closed = False
+        assert 0 == WorkflowRuns(url, "failure").retry()  # they were refunded
+        visitor.log_in()
+        visitor.see("Needs attention")
+        visitor.go("/workflows")
+        visitor.click("Retry failed steps")
+        visitor.fill(error="KeyError")
+        visitor.see("0 runs will be retried")
+        visitor.find("//input[@name='after_clean_up']").click()
+        visitor.fill(newer_than="1h", error="parcels")
+        visitor.see("2 runs will be retried")
+        visitor.click("Start")
+        visitor.until(lambda: [name for name, _ in shop.done].count("ship") == 4, "two parcels")
+        visitor.go("/delayed")
+        visitor.see("ship", "//tbody")
+        visitor.find("//button[contains(., 'Deliver the retries of')]").click()
+        visitor.see("1 message will be delivered")
+        visitor.click("Start")
+        visitor.until(lambda: [name for name, _ in shop.done].count("ship") == 5, "the retry")
+        visitor.go("/tasks")
+        visitor.see("inventory")
+        visitor.go("/queues")
+        visitor.see("Oldest")
+        visitor.go("/queues/%2F/idle")
+        visitor.see("Age of the oldest ready message")
+
+    shop = Shop()
+    shop.is_closed = True
+    shop.app.conf.beat_schedule = {"inventory": {"task": "ship", "schedule": 10**9}}
+    async with visited(driver) as here, worker(shop.app, here.broker.url, beat=True):
+        for options in {"countdown": 3600, "retries": 1}, {"queue": "idle"}:
+            await shop.app.call_async(shop.app.signature("ship").set(**options))
+        for name in "ab":
+            await (await shop.order.start_async(name, 7)).signal_async("approved")
+        await here.does(steps)
+
+
 async def test_every_view_says_that_the_majority_is_lost(driver) -> None:
     async with cluster(3, settings={"management.listen": "127.0.0.1:0"}) as here:
         visitor = Visitor(driver, here.management_urls[0])

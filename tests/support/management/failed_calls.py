@@ -37,3 +37,12 @@ async def add_user(api: Api, name: str, configure: str, write: str, read: str) -
     rights = {"configure": configure, "write": write, "read": read}
     await api.call("PUT", f"/api/permissions/%2F/{name}", rights)
     return api.as_user(name)
+
+
+async def change_all(api: Api, path: str, **fields: object) -> int:
+    changed, cursor = 0, fields.pop("cursor", "")
+    while cursor is not None:
+        batch = (await api.call("POST", path, {**fields, "cursor": cursor})).fields
+        changed, cursor = changed + batch["changed"], batch["next"]
+    await trio.sleep(3)
+    return changed

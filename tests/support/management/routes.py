@@ -219,7 +219,11 @@ viewers         200 GET    /api/failed-calls/{vhost}
 members         200 GET    /api/failed-calls/{vhost}/{queue}
 members         200 POST   /api/failed-calls/{vhost}/{queue}/rerun
 members         200 POST   /api/failed-calls/{vhost}/{queue}/discard
+members         200 GET    /api/queues/{vhost}/{queue}/retries
+members         200 POST   /api/queues/{vhost}/{queue}/retries/deliver
+viewers         200 GET    /api/periodic-tasks/{vhost}
 viewers         200 GET    /api/workflow-batches/{vhost}
+viewers         200 POST   /api/workflow-batches/{vhost}/retry
 viewers         200 POST   /api/workflow-batches/{vhost}/resume
 viewers         200 POST   /api/workflow-batches/{vhost}/cancel
 viewers         200 GET    /api/workflows/{vhost}
@@ -305,6 +309,7 @@ BODIES: dict[str, Any] = {
     "POST /api/definitions": DEFINITIONS,
     "POST /api/definitions/{vhost}": DEFINITIONS,
     "POST /api/all-configuration": DEFINITIONS,
+    "POST /api/workflow-batches/{vhost}/retry": {"state": "failure"},
     "POST /api/workflow-batches/{vhost}/resume": {"state": "paused"},
     "POST /api/workflow-batches/{vhost}/cancel": {"state": "paused"},
     "POST /api/tasks/{vhost}": {"task": "t", "queue": "x"},

@@ -44,6 +44,8 @@ class BatchResult(msgspec.Struct, kw_only=True):
     next: str | None = None
     skipped: str = ""
     """Why the items of this request were left as they are, if they were."""
+    warning: str = ""
+    """Why the change may not have the intended effect."""
 
 
 class Cursor(NamedTuple):
@@ -95,6 +97,8 @@ def confirm_and_apply(
     with bar:
         done = selection.apply(action, rate, bar.update)
     text = f"{done} of {Count(selection.count, noun)} {were(done)} {verb}"
+    if selection.warning:
+        target.warn(f"warning: {selection.warning}")
     if selection.skipped:
         target.fail(" ".join([f"{text}.", *selection.skipped]))
     if not done:

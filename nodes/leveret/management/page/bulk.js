@@ -8,10 +8,10 @@ import { formatNumber, pluralize } from "./format.js";
 const BATCH_MAX = 1000;
 
 /** Count what matches at each API path. The cursors in `starts` select the same items again. */
-export async function select(apiPaths, filters) {
+export async function select(apiPaths, filters, job = {}) {
   const selection = { count: 0, starts: new Map(), batches: [], filters };
   for (const apiPath of apiPaths) {
-    for (let cursor = ""; cursor !== null; ) {
+    for (let cursor = ""; cursor !== null && !job.isStopped; ) {
       const batch = await get(`${apiPath}?${new URLSearchParams({ ...filters, cursor })}`);
       selection.count += batch.matched;
       selection.batches.push(batch);
@@ -27,7 +27,7 @@ function Progress({ job, apiPaths, filters, noun, verb }) {
   const [state, setState] = useState({});
   useEffect(() => {
     const own = (job.current = { done: 0, show: () => setState({ ...own }) });
-    select(apiPaths, filters).then((selection) => (own.selection = selection), (error) => (own.error = error)).then(own.show);
+    select(apiPaths, filters, own).then((selection) => (own.selection = selection), (error) => (own.error = error)).then(own.show);
     return () => (own.isStopped = true);
   }, []);
   const { selection, error, done, isStarted } = state;
@@ -37,7 +37,8 @@ function Progress({ job, apiPaths, filters, noun, verb }) {
     : html`<strong>${pluralize(selection.count, noun)} will be ${verb}.</strong>`}</p>`;
 }
 
-export function BulkButton({ action, apiPaths, filters, noun, verb, onChange, ...dialog }) {
+/** `filterFields` are further filters in the dialog. Changing one counts again. */
+export function BulkButton({ action, apiPaths, filters, filterFields = [], noun, verb, onChange, ...dialog }) {
   const job = useRef(null);
   const run = async (values) => {
     const own = job.current;
@@ -45,7 +46,7 @@ export function BulkButton({ action, apiPaths, filters, noun, verb, onChange, ..
     if (!own?.selection) throw new Error("Please wait for the count.");
     if (!Number.isInteger(rate) || rate < 1) throw new Error("The rate must be a whole number, and at least 1.");
     const { count, starts } = own.selection;
-    const skipped = [];
+    const notes = new Set();
     own.isStarted = true;
     for (let [apiPath, cursor] of starts) {
       while (cursor !== null && !own.isStopped) {
@@ -53,16 +54,20 @@ export function BulkButton({ action, apiPaths, filters, noun, verb, onChange, ..
         const batch = await request("POST", `${apiPath}/${action}`, { ...own.selection.filters, cursor, limit: Math.min(rate, BATCH_MAX) });
         starts.set(apiPath, (cursor = batch.next));
         own.done += batch.changed;
-        if (batch.skipped) skipped.push(batch.skipped);
+        for (const note of [batch.skipped, batch.warning]) if (note) notes.add(note);
         own.show();
         if (own.done < count) await new Promise((resolve) => setTimeout(resolve, beganMs + (1000 * batch.changed) / rate - Date.now()));
       }
     }
-    if (!own.done) throw new Error(skipped.join(" ") || `No ${noun} matches, so nothing was ${verb}.`);
+    if (!own.done) throw new Error([...notes].join(" ") || `No ${noun} matches, so nothing was ${verb}.`);
     onChange?.();
-    return `${pluralize(own.done, `${noun} was`, `${noun}s were`)} ${verb}. ${skipped.join(" ")}`.trim();
+    return `${pluralize(own.done, `${noun} was`, `${noun}s were`)} ${verb}. ${[...notes].join(" ")}`.trim();
+  };
+  const preview = (values) => {
+    const chosen = Object.fromEntries(filterFields.filter(({ name }) => values[name]).map(({ name, type }) => [name, type === "checkbox" || values[name]]));
+    return html`<${Progress} key=${JSON.stringify(chosen)} job=${job} apiPaths=${apiPaths} filters=${{ ...filters, ...chosen }} noun=${noun} verb=${verb} />`;
   };
   return html`<${DialogButton} ...${dialog} submitLabel="Start" action=${run}
-    fields=${[{ name: "rate", label: "At most this many per second", type: "number", value: BATCH_MAX, isRequired: true }]}
-    preview=${() => html`<${Progress} job=${job} apiPaths=${apiPaths} filters=${filters} noun=${noun} verb=${verb} />`} />`;
+    fields=${[...filterFields, { name: "rate", label: "At most this many per second", type: "number", value: BATCH_MAX, isRequired: true }]}
+    preview=${preview} />`;
 }

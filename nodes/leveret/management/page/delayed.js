@@ -2,18 +2,24 @@
 
 import { html } from "./html.js";
 import { encodePath, request } from "./api.js";
+import { BulkButton } from "./bulk.js";
 import { useLive } from "./live.js";
-import { DialogButton, Empty, Link, Loaded, pageUrl, Table, withNames } from "./components.js";
+import { Badge, DialogButton, Empty, Link, Loaded, Name, pageUrl, Table, withNames } from "./components.js";
 import { useVhosts, VHOST_COLUMN, vhostFilter, visibleColumns } from "./queues.js";
 import { formatDateTime, formatDuration, formatNumber, formatSize, pluralize } from "./format.js";
+import { toText } from "./values.js";
+
+const DelayedTask = ({ headers: { task, shadow, retries } }) =>
+  task && html`<${Name} value=${toText(shadow || task)} />${retries > 0 && html` <${Badge} kind="warning">retry ${toText(retries)}</${Badge}>`}`;
 
 const COLUMNS = [
   { name: "Due in", render: (message) => html`<span title=${formatDateTime(message.due_at_ms)}>${formatDuration(Number(message.due_at_ms) - Date.now())}</span>` },
   { name: "Due at", isWideOnly: true, render: (message) => formatDateTime(message.due_at_ms) },
   { name: "Queue", render: (message) => html`<${Link} to=${["queues", message.vhost, message.queue]} name=${message.queue} />` },
   VHOST_COLUMN,
+  { name: "Task", render: (message) => html`<${DelayedTask} headers=${message.headers} />` },
   { name: "Routing key", isWideOnly: true, render: (message) => message.routing_key },
-  { name: "Body", isWideOnly: true, render: (message) => (message.payload_encoding === "string" ? message.payload : "binary") },
+  { name: "Body", isWideOnly: true, render: (message) => (message.headers.argsrepr ? [message.headers.argsrepr, message.headers.kwargsrepr ?? "{}"].filter((text) => text !== "{}").map(toText).join(" ") : message.payload_encoding === "string" ? message.payload : "binary") },
   { name: "Size", isNumber: true, isWideOnly: true, render: (message) => formatSize(message.payload_bytes) },
   { name: "Actions", render: (message) => html`<div class="buttons"><${DeliverNow} message=${message} /><${CancelMessage} message=${message} /></div>` },
 ];
@@ -26,6 +32,15 @@ function DeliverNow({ message }) {
   };
   return html`<${DialogButton} label="Deliver now" ariaLabel=${`Deliver now: message ${message.sequence} of ${message.queue}`} title="Deliver this message now?" submitLabel="Deliver it now" action=${run}
     text=${withNames`The consumers of ${message.queue} will get it now instead of ${formatDateTime(message.due_at_ms)}.`} />`;
+}
+
+/** One button for each queue that has a retry among these messages. */
+function DeliverRetries({ messages }) {
+  const retries = messages.filter(({ headers }) => headers.retries > 0 || headers["x-leveret-attempts"] > 0);
+  const queues = new Map(retries.map(({ vhost, queue }) => [`/queues${encodePath(vhost, queue)}/retries`, queue]));
+  return queues.size > 0 && html`<div class="bar">${[...queues].map(([apiPath, queue]) => html`<${BulkButton} key=${apiPath} apiPaths=${[apiPath]} filters=${{}}
+    label=${withNames`Deliver the retries of ${queue} now`} action="deliver" noun="message" verb="delivered"
+    text="Fix the cause first, because this uses up an attempt. Other delayed messages keep their times." />`)}</div>`;
 }
 
 function CancelMessage({ message }) {
@@ -49,6 +64,7 @@ export function Delayed({ query: { vhost = "" } }) {
     <${Loaded} response=${delayed}>${(data) => html`${data.silent.length > 0 && html`<p class="quiet">Some messages are missing here, because ${data.silent.join(", ")} did not answer.</p>`}${
       data.messages
         ? html`<p role="status">${pluralize(data.messages, "message is", "messages are")} waiting in ${pluralize(data.queues, "queue")}.${data.messages > data.items.length && ` The table shows the next ${formatNumber(data.items.length)}.`}</p>
+            <${DeliverRetries} messages=${data.items} />
             <${Table} label="Delayed messages" columns=${visibleColumns(COLUMNS, vhosts)} rows=${data.items} keyOf=${(message) => encodePath(message.vhost, message.queue, message.sequence)} />`
         : html`<${Empty}><p>No message is delayed.</p></${Empty}>`
     }`}</${Loaded}>`;

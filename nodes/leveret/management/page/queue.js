@@ -10,7 +10,7 @@ import { recordSample, seedHistory, useLive } from "./live.js";
 import { Messages, moveAll } from "./messages.js";
 import { DetailList, DialogButton, Empty, Form, Link, Loaded, Name, pageUrl, showToast, Table, withNames } from "./components.js";
 import { publish, publishFields, TemplateSelect } from "./publish.js";
-import { DeadLetterTarget, FeatureBadges, isEmpty, StateBadge, systemWarning } from "./queues.js";
+import { DeadLetterTarget, FeatureBadges, isEmpty, StateBadge, oldestAge, systemWarning } from "./queues.js";
 import { ClientsOfStream } from "./streams.js";
 import { clientLabel, formatNumber, formatRate, formatSize, pluralize } from "./format.js";
 import { AuditLink } from "./audit.js";
@@ -80,7 +80,7 @@ function QueueActions({ queue, apiPath, bindingCount }) {
       ]}
       action=${(values) => moveAll(vhost, name, values.destination, Number(values.count))} />`}
     <${DialogButton} label="Purge" title=${withNames`Purge ${name}?`} submitLabel=${`Delete ${purgeText}`} isDangerous action=${purge}
-      text=${[systemWarning(queue), `${purgeText} will be deleted permanently.${unacked ? ` Consumers keep the ${formatNumber(unacked)} that they have not acknowledged yet.` : ""}`]} />
+      text=${[systemWarning(queue), `${purgeText} will be deleted permanently.${unacked ? ` Consumers keep the ${formatNumber(unacked)} that they have not acknowledged yet.` : ""}${queue.balance?.present_by_state?.delayed ? " Delayed messages and waiting retries stay." : ""}`]} />
     <${DialogButton} label="Delete" title=${withNames`Delete queue ${name}?`} submitLabel="Delete the queue" isDangerous action=${remove}
       text=${[systemWarning(queue), `${isEmpty(queue) ? "The queue is empty. It will be deleted permanently" : `The queue will be deleted permanently, with ${messagesText}`}${bindingCount ? `, and with ${pluralize(bindingCount, "binding")}` : ""}.${queue.consumers ? ` ${pluralize(queue.consumers, "consumer")} will be cancelled.` : ""}`]} />
   </div>`;
@@ -115,6 +115,7 @@ function QueueStats({ queue, apiPath }) {
       ["Replicas on", queue.members && nodeList(queue.members)],
       ["Nodes that do not answer", offline?.length > 0 && nodeList(offline)],
       ["Size of all messages", formatSize(queue.message_bytes)],
+      ["Age of the oldest ready message", oldestAge(queue)],
       ["Policy", queue.policy],
       ["If rejected or expired", queue.type !== "stream" && html`<${DeadLetterTarget} queue=${queue} />`],
       ...Object.entries({ ...queue.effective_policy_definition, ...queue.arguments }).map(([name, value]) => [name, toText(value)]),

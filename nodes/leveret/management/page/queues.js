@@ -5,7 +5,7 @@ import { encodePath, get, request } from "./api.js";
 import { Sparkline } from "./charts.js";
 import { recordSample, useLive } from "./live.js";
 import { Badge, DialogButton, Empty, Filter, Link, Loaded, pageUrl, Pagination, Table, withNames } from "./components.js";
-import { formatNumber, formatRate, formatSize, pluralize } from "./format.js";
+import { formatDuration, formatNumber, formatRate, formatSize, pluralize } from "./format.js";
 import { toText } from "./values.js";
 
 /** Return a function that looks up a queue's setting in its arguments, then in its policy. */
@@ -60,6 +60,9 @@ const isAllDelayed = (queue) => queue.messages === 0 && !isEmpty(queue) && !queu
 export const StateBadge = ({ state }) =>
   state === "running" ? null : html` <${Badge} kind=${state === "paused" ? "warning" : "bad"}>${state}</${Badge}>`;
 
+/** How long the oldest ready message has waited. */
+export const oldestAge = (queue) => queue.ready_since_ms && formatDuration(Date.now() - queue.ready_since_ms);
+
 /** Lists hide this column if there is only one virtual host. */
 export const VHOST_COLUMN = { name: "Virtual host", sort: "vhost", isWideOnly: true, render: (row) => row.vhost };
 
@@ -69,6 +72,7 @@ const COLUMNS = [
   { name: "Features", isWideOnly: true, render: (queue) => html`<${FeatureBadges} queue=${queue} />` },
   { name: "Ready", sort: "messages_ready", isNumber: true, render: (queue) => formatNumber(queue.messages_ready) },
   { name: "Unacked", sort: "messages_unacknowledged", isNumber: true, render: (queue) => formatNumber(queue.messages_unacknowledged) },
+  { name: "Oldest", isNumber: true, isWideOnly: true, render: (queue) => oldestAge(queue) ?? "–" },
   { name: "Size", sort: "message_bytes", isNumber: true, isWideOnly: true, render: (queue) => formatSize(queue.message_bytes) },
   { name: "Trend", isWideOnly: true, render: (queue) => html`<${Sparkline} values=${recordSample(`queue ${encodePath(queue.vhost, queue.name)}`, [queue.messages ?? null])[1]} />` },
   { name: "In", sort: "message_stats.publish_details.rate", isNumber: true, isWideOnly: true, render: (queue) => formatRate(queue.message_stats?.publish_details.rate) },

@@ -5,6 +5,7 @@ import { encodePath, request } from "./api.js";
 import { useLive } from "./live.js";
 import { Badge, DetailList, DialogButton, Empty, Filter, Loaded, Name, pageUrl, showToast, Table, withNames } from "./components.js";
 import { FailedCalls } from "./failed-calls.js";
+import { PeriodicTasks } from "./periodic-tasks.js";
 import { useVhosts } from "./queues.js";
 import { TraceLink } from "./trace.js";
 import { formatAgo, formatDuration, formatNumber } from "./format.js";
@@ -48,6 +49,7 @@ export function Tasks({ query: { vhost = "", state = "", text = "" } }) {
         ${vhosts.map((name) => html`<option key=${name} value=${name} selected=${name === selectedVhost}>${name}</option>`)}
       </select></label></div>`}
     ${selectedVhost && html`<${FailedCalls} key=${`failed ${selectedVhost}`} vhost=${selectedVhost} />`}
+    ${selectedVhost && html`<${PeriodicTasks} key=${`periodic ${selectedVhost}`} vhost=${selectedVhost} />`}
     ${selectedVhost && html`<${TaskOverview} key=${selectedVhost} vhost=${selectedVhost} state=${state} text=${text} navigate=${navigate} />`}`;
 }
 

@@ -30,6 +30,12 @@ const RUN_COLUMNS = [
   { name: "Reason", isLong: true, isWideOnly: true, render: (run) => run.reason },
 ];
 
+const RETRY_FIELDS = [
+  { name: "error", label: "Only if the error contains", hint: "For example ConnectionError. Leave empty for any error" },
+  { name: "newer_than", label: "Only if it failed within the last", hint: "For example 30min or 2h. Leave empty for any time" },
+  { name: "after_clean_up", label: "Also after clean-up: include runs that did further steps after the failure, such as a refund", type: "checkbox" },
+];
+
 export function Workflows({ query: { vhost = "", workflow = "", state = "", text = "" } }) {
   const vhosts = useVhosts();
   const selectedVhost = vhost || vhosts[0];
@@ -71,7 +77,9 @@ function Runs({ vhost, query }) {
             ${Object.entries(STATES).map(([key, [label]]) => html`<option key=${key} value=${key.toLowerCase()} selected=${key.toLowerCase() === state}>${label}</option>`)}
           </select></label>
           <${Filter} label="Filter by ID" value=${text} onChange=${(input) => navigate({ text: input })} />
-          ${["failure", "paused"].includes(state) && html`<${BulkButton} ...${bulk} label="Resume all" action="resume" verb="resumed" text="The runs continue on the current code, without repeating a completed step." />`}
+          ${["", "failure"].includes(state) && html`<${BulkButton} ...${bulk} filters=${{ workflow, text, state: "failure", failed_in_step: true }} filterFields=${RETRY_FIELDS}
+            label="Retry failed steps" action="retry" verb="retried" text="Each run that failed in a step does this step again, with a new idempotency key, and continues. Fix the cause first." />`}
+          ${["failure", "paused"].includes(state) && html`<${BulkButton} ...${bulk} label="Resume all" action="resume" verb="resumed" text="The runs continue on the current code, without repeating a completed step. A step that has failed isn't repeated either." />`}
           ${["running", "paused"].includes(state) && html`<${BulkButton} ...${bulk} label="Cancel all" action="cancel" verb="asked to cancel" isDangerous text="Each run gets the exception Cancelled, and can undo its steps." />`}
         </div>
         <${Loaded} response=${runs}>${(rows) => rows.length
@@ -191,8 +199,8 @@ function RetryRun({ apiPath, step }) {
 
 function ResumeRun({ apiPath, hasFailed }) {
   const run = async () => {
-    await request("POST", `${apiPath}/resume`);
-    return "A worker will try the run again.";
+    const { warning = "" } = await request("POST", `${apiPath}/resume`);
+    return `A worker will try the run again. ${warning}`.trim();
   };
   return html`<${DialogButton} label="Resume" title="Resume this run?" action=${run}
     text=${hasFailed

@@ -4,25 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import chain, islice
 from typing import Final
 
 from leveret.actors import paced
-from leveret.amqp.delivery import Record
 from leveret.broker.policies.system_queues import SCHEDULER_PREFIXES
 from leveret.broker.queues.actions.observe import QueueObservation, observe
-from leveret.broker.queues.dead_letters import count_rejections
 from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.replicated.balance import Balance
 from leveret.broker.queues.replicated.state import QueueState
-from leveret.broker.routing.delays import DELAY_HEADER
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.model import Queue
-from leveret.consensus.entries import payload_timestamp
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.problem_state import OldestMessage, Problem
-from leveret.management.operations.queues.contents import sample_contents
+from leveret.management.operations.queues.contents import (
+    oldest_message,
+    read_message,
+    sample_contents,
+)
 from leveret.management.operations.queues.counts import select_queues
 from leveret.storage import StorageError
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
@@ -31,8 +29,6 @@ from .drops import note_queue_drops
 from .failure_records import header_text
 from .stalls import ABSENCE_MAX_MS, AGE_MAX_MS, scheduler_problems, stall_problems, track_progress
 
-SKIPPED_MAX: Final = 1_000
-"""How many delayed or delivered messages the search for the oldest ready one looks at."""
 LIMIT_WARNING_SHARE: Final = 0.9
 COUNTED_PER_SEARCH_MAX: Final = 20_000
 TASK_NAMES_MAX: Final = 1_000
@@ -71,7 +67,7 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
             if state is unused and not kind and not services.directory.running_leader(uid):
                 continue
             with suppress(StorageError):  # damaged data is a problem of its own
-                if head := _oldest_message(context, queue, state):
+                if head := oldest_message(context, queue, state):
                     oldest[uid] = head
                 seen = _observe(context, queue, state)
                 progress[uid] = track_progress(
@@ -90,54 +86,6 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
     memory.balances = balances
     memory.contents = {uid: one for uid, one in memory.contents.items() if uid in progress}
     return found
-
-
-def _read(context: NodeContext, queue: Queue, sequence: int) -> tuple[Record, int] | None:
-    """Return a message and its arrival time. In a transient queue, that is unknown, and so now."""
-    state = context.services.queue_state(queue.uid)
-    if state is None or (location := state.locate(sequence)) is None:
-        return None
-    log = context.services.logs.log_for(queue)
-    entry = log.read(location.entry)
-    arrived_ms = (
-        log.dates.date_of(payload_timestamp(entry)) if queue.shard else context.services.now_ms()
-    )
-    return Record(entry[location.offset : location.offset + location.size]), arrived_ms
-
-
-def _oldest_message(context: NodeContext, queue: Queue, state: QueueState) -> OldestMessage | None:
-    if not state.live_count or is_stream(queue):
-        return None
-    known, leader = (
-        context.problems.oldest.get(queue.uid),
-        context.directory.running_leader(queue.uid),
-    )
-    if (
-        known is not None
-        and known.sequence == state.first_sequence
-        and (not isinstance(leader, QueueLeader) or _is_due(leader, known.sequence))
-    ):
-        return known
-    sequences: Iterator[int] = (one for one, _ in islice(state.live_from(1), SKIPPED_MAX))
-    if isinstance(leader, QueueLeader):
-        messages = leader.messages
-        if not messages.ready_count:
-            return None
-        ready = (s for s in sequences if _is_due(leader, s))
-        sequences = chain(ready, messages.ready.in_order())
-    sequence = next(sequences, None)
-    if known is not None and known.sequence == sequence:
-        return known
-    if sequence is None or (stored := _read(context, queue, sequence)) is None:
-        return None
-    record, since_ms = stored
-    if queue.shard and is_whole_number(delay := header_text(record.header, DELAY_HEADER)):
-        since_ms += int(delay)
-    return OldestMessage(sequence, since_ms, record.is_dead_letter, count_rejections(record))
-
-
-def _is_due(leader: QueueLeader, sequence: int) -> bool:
-    return not leader.messages.is_delayed(sequence) and leader.messages.is_ready(sequence)
 
 
 def _state_problems(context: NodeContext, queue: Queue, state: QueueState) -> Iterator[Problem]:
@@ -182,7 +130,7 @@ def _observe(context: NodeContext, queue: Queue, state: QueueState) -> QueueObse
     holders = [one for one in leader.dispatcher.consumers.values() if one.held_messages]
     # A consumer without a timeout, such as an aggregate, keeps messages on purpose.
     is_intended = all(one.timeout_ms == 0 for one in holders)
-    stored = _read(context, queue, min(next(iter(one.held_messages)) for one in holders))
+    stored = read_message(context, queue, min(next(iter(one.held_messages)) for one in holders))
     if stored and header_text(stored[0].header, "task"):
         # Tasks may run for a while, and Celery's workers hold a task until its ETA.
         has_eta = header_text(stored[0].header, "eta") not in {"", "None"}
@@ -226,7 +174,7 @@ async def _count_failures(context: NodeContext, queue: Queue, state: QueueState)
     end = min(end, after + COUNTED_PER_SEARCH_MAX)
     with suppress(StorageError):
         async for sequence in paced(range(after + 1, end + 1)):
-            if (stored := _read(context, queue, sequence)) is not None:
+            if (stored := read_message(context, queue, sequence)) is not None:
                 key = queue.vhost, header_text(stored[0].header, "task")[:200]
                 has_room = key in memory.failures or len(memory.failures) < TASK_NAMES_MAX
                 memory.failures[key if has_room and key[1].isprintable() else (key[0], "")] += 1

@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from leveret.actors import paced
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import TIMESTAMP, Properties, body_size, flags
+from leveret.broker.queues.dead_letters import count_rejections
 from leveret.broker.queues.leader.header_reader import RecordHeads
+from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.model import Queue
+from leveret.consensus.entries import payload_timestamp
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.problem_state import ContentSample
+from leveret.management.operations.problem_state import ContentSample, OldestMessage
 from leveret.storage import StorageError
 
 DELAYED_SKIPPED_MAX: Final = 100
+SKIPPED_MAX: Final = 1_000
+"""How many delayed or delivered messages the search for the oldest ready one looks at."""
 
 
 async def sample_contents(context: NodeContext, queue: Queue, state: QueueState, size: int) -> None:
@@ -52,3 +58,52 @@ async def sample_contents(context: NodeContext, queue: Queue, state: QueueState,
                     timestamp = Properties.decode(header).timestamp
     if overheads:
         samples[queue.uid] = ContentSample(version, timestamp, sum(overheads) / len(overheads))
+
+
+def read_message(context: NodeContext, queue: Queue, sequence: int) -> tuple[Record, int] | None:
+    """Return a message and its arrival time. In a transient queue, that is unknown, and so now."""
+    state = context.services.queue_state(queue.uid)
+    if state is None or (location := state.locate(sequence)) is None:
+        return None
+    log = context.services.logs.log_for(queue)
+    entry = log.read(location.entry)
+    arrived_ms = (
+        log.dates.date_of(payload_timestamp(entry)) if queue.shard else context.services.now_ms()
+    )
+    return Record(entry[location.offset : location.offset + location.size]), arrived_ms
+
+
+def oldest_message(context: NodeContext, queue: Queue, state: QueueState) -> OldestMessage | None:
+    """Return the oldest ready message, which is read only if it isn't the known one."""
+    if not state.live_count or is_stream(queue):
+        return None
+    known, leader = (
+        context.problems.oldest.get(queue.uid),
+        context.directory.running_leader(queue.uid),
+    )
+    if (
+        known is not None
+        and known.sequence == state.first_sequence
+        and (not isinstance(leader, QueueLeader) or _is_due(leader, known.sequence))
+    ):
+        return known
+    sequences: Iterator[int] = (one for one, _ in islice(state.live_from(1), SKIPPED_MAX))
+    if isinstance(leader, QueueLeader):
+        messages = leader.messages
+        if not messages.ready_count:
+            return None
+        ready = (s for s in sequences if _is_due(leader, s))
+        sequences = chain(ready, messages.ready.in_order())
+    sequence = next(sequences, None)
+    if known is not None and known.sequence == sequence:
+        return known
+    if sequence is None or (stored := read_message(context, queue, sequence)) is None:
+        return None
+    record, since_ms = stored
+    if queue.shard and (due_ms := state.attribute("due", sequence)):
+        since_ms = max(since_ms, context.services.logs.log_for(queue).dates.date_of(due_ms))
+    return OldestMessage(sequence, since_ms, record.is_dead_letter, count_rejections(record))
+
+
+def _is_due(leader: QueueLeader, sequence: int) -> bool:
+    return not leader.messages.is_delayed(sequence) and leader.messages.is_ready(sequence)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Final, Literal, TypeVar
 
 import msgspec
@@ -18,8 +19,9 @@ from leveret.management.operations.access_rules import MONITORING
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
 from leveret.management.operations.problem_state import ContentSample
-from leveret.management.operations.queues.contents import sample_contents
+from leveret.management.operations.queues.contents import oldest_message, sample_contents
 from leveret.management.operations.rows import map_cooperatively
+from leveret.storage import StorageError
 
 E = TypeVar("E")
 
@@ -56,6 +58,7 @@ class QueueCountsReport(msgspec.Struct, frozen=True, array_like=True):
     duplicates_dropped: int = 0
     balance: Balance | None = None
     head_timestamp: int | None = None
+    ready_since_ms: int | None = None
 
     @property
     def messages(self) -> int:
@@ -110,9 +113,13 @@ async def count_local_queues(
     async for _, count in paced(requests):
         count.is_withdrawn = True
     if reads_headers and not is_rough and len(counted) <= HEADERS_READ_MAX:
-        for uid in counted:
+        for uid, counts in counted.items():
             found, state = context.catalog.model.queue_by_uid(uid), services.queue_state(uid)
             if found is not None and state is not None:
+                with suppress(StorageError):  # damaged data is a problem of its own
+                    is_work = counts.ready and services.system_queues.get(uid) in {None, "failed"}
+                    if is_work and (oldest := oldest_message(context, found, state)):
+                        context.problems.oldest[uid] = oldest
                 await sample_contents(context, found, state, HEADERS_READ_MAX // len(counted))
     return await map_cooperatively(counted.items(), lambda one: _build_report(context, *one))
 
@@ -157,6 +164,7 @@ def _build_report(context: NodeContext, uid: int, counts: QueueCounts) -> QueueC
     queue = context.catalog.model.queue_by_uid(uid)
     rates = (0.0, 0.0, 0.0) if queue is None else context.queue_history.rates(queue)[1]
     sample = context.problems.contents.get(uid, NO_SAMPLE) if state.live_count else NO_SAMPLE
+    oldest = context.problems.oldest.get(uid) if counts.ready else None
     return QueueCountsReport(
         uid,
         counts.ready,
@@ -172,6 +180,7 @@ def _build_report(context: NodeContext, uid: int, counts: QueueCounts) -> QueueC
         state.duplicate_count,
         services.queue_balance(uid),
         sample.head_timestamp,
+        oldest.ready_since_ms if oldest else None,
     )
 
 

@@ -95,7 +95,7 @@ COUNT_COLUMNS: Final = frozenset(
     {
         *("messages", "messages_ready", "messages_unacknowledged", "consumers", "message_bytes"),
         *("dead_letter_cycles", "duplicates_dropped", "state", "arrived", "arriving", "leaving"),
-        *("balance", "head_message_timestamp"),
+        *("balance", "head_message_timestamp", "ready_since_ms"),
     }
 )
 """The columns whose values come from the queues' leaders."""
@@ -172,6 +172,8 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
     balance: Balance | None = None
     head_message_timestamp: int | None = None
     delivery_limit: int | Literal["unlimited"] | None = None
+    ready_since_ms: int | None = None
+    """Since when the oldest ready message has waited, in milliseconds since 1970."""
 
 
 class QueueKey(NamedTuple):
@@ -217,7 +219,7 @@ async def list_queues(
     Columns: name type messages messages_ready messages_unacknowledged consumers message_bytes
     state leader members online group durable auto_delete exclusive arguments policy
     operator_policy effective_policy_definition vhost arrived arriving leaving system
-    duplicates_dropped balance head_message_timestamp delivery_limit
+    duplicates_dropped balance head_message_timestamp delivery_limit ready_since_ms
 
     The state is running, paused, crashed or down. Counts are empty while the queue has no leader.
     The members are the nodes with a replica of the queue. The column arrived counts the messages
@@ -367,6 +369,7 @@ def with_counts(info: QueueInfo, queue_counts: QueueCountsReport | None) -> Queu
         info,
         balance=queue_counts.balance,
         head_message_timestamp=queue_counts.head_timestamp,
+        ready_since_ms=queue_counts.ready_since_ms,
         messages=queue_counts.messages,
         messages_ready=queue_counts.ready,
         messages_unacknowledged=queue_counts.unacknowledged,
@@ -501,7 +504,7 @@ async def purge_queue(context: NodeContext, vhost: VhostArgument, queue: str) ->
     """Delete all ready messages of QUEUE.
 
     Waiting dead letters are deleted too. Consumers keep the messages that they have not
-    acknowledged yet.
+    acknowledged yet. Delayed messages and waiting retries stay: see cancel_delayed.
 
     Examples:
       leveret ctl purge_queue -p shop orders
@@ -753,6 +756,7 @@ def _counts_json(queue: QueueInfo, traffic: QueueTraffic | None) -> JsonObject:
         "balance": msgspec.to_builtins(queue.balance),
         "consumers": queue.consumers,
         "head_message_timestamp": queue.head_message_timestamp,
+        "ready_since_ms": queue.ready_since_ms,
         "duplicates_dropped": queue.duplicates_dropped or 0,
         "consumer_capacity": capacity,
         "consumer_utilisation": capacity,

@@ -1,14 +1,17 @@
-"""Resumes or cancels many workflow runs."""
+"""Retries, resumes or cancels many workflow runs."""
 
 from __future__ import annotations
 
+from collections.abc import Generator
+from contextlib import contextmanager
 from functools import partial
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import click
 import trio
 
 from leveret.actors import paced
+from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import VhostAccess, may_use_queue
 from leveret.management.operations.bulk import (
     BATCH_TIME_LIMIT_S,
@@ -30,14 +33,29 @@ from leveret.management.operations.operation import (
     operation,
 )
 from leveret.management.operations.table import OperationError
+from leveret.management.operations.tracing.search import parse_quantity
+from leveret.node.configuration.units import SECONDS
 from leveret.task_protocol.bulk import BATCH_MAX, Selection
 from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.timeline import failure_reason
 
-from .control import cancel_run, resume_run
+from .control import cancel_run, resume_run, send_to_run
+from .history import load_history
 from .runs import history_queues, listed_run_state
+from .step_failure import find_step_failure, plan_retries
 
 SUBJECT: Final = "Workflows"
 ENDPOINT: Final = "/api/workflow-batches/{vhost}"
+HAS_CLEANED_UP: Final = (
+    "Runs that did further steps after their failure were skipped, because those may have undone "
+    "earlier steps, as a refund does. If that is no concern, include them with --after-clean-up."
+)
+LACKS_CHILD: Final = (
+    "Runs were skipped because their failed child run has expired, or you may not change it. "
+    "`retry_run` starts a new child."
+)
 
 
 @operation(access=VhostAccess(), http=f"GET {ENDPOINT}")
@@ -48,16 +66,48 @@ async def run_batch(
     workflow: Annotated[str | None, OptionalArgument()] = None,
     *,
     text: Annotated[str, Option("Only runs whose ID contains this text.")] = "",
-    action: Literal["count", "resume", "cancel"] = "count",
+    error: Annotated[str, Option("Only runs whose error contains this text.")] = "",
+    newer_than: Annotated[str, Option("For example 2h.", metavar="AGE")] = "",
+    older_than: Annotated[str, Option("For example 10min.", metavar="AGE")] = "",
+    failed_in_step: bool = False,
+    after_clean_up: bool = False,
+    action: Literal["count", "retry", "resume", "cancel"] = "count",
     cursor: str = "",
     limit: BatchLimit = BATCH_MAX,
 ) -> BatchResult:
     """Count a [batch](../guides/failed-tasks.md#over-http) of the runs that you may change."""
+    failed_in_step |= action == "retry"
+    wanted = _RunFilter(
+        error.strip().lower(),
+        parse_quantity("newer_than", newer_than, SECONDS.parse),
+        parse_quantity("older_than", older_than, SECONDS.parse),
+        failed_in_step,
+        skips_children=failed_in_step and not workflow,  # they are retried with their parents
+    )
     model = await read_catalog_requiring(context, vhost=vhost)
-    position = Cursor.parse(cursor) if cursor else Cursor(0, model.next_queue_uid - 1, 0)
+    start = Cursor(0, model.next_queue_uid - 1, context.services.now_ms())
+    position = Cursor.parse(cursor) if cursor else start
     queues = await history_queues(context, vhost, workflow or "")
     remaining = {one.uid: one for one in queues if position.after < one.uid <= position.until}
     result, last = BatchResult(), position.until
+
+    async def visit(queue: Queue, name: str, run: str) -> None:
+        history = None if wanted == _RunFilter() else await _load(context, queue)
+        if history is not None and not wanted.matches(history, position.now_ms):
+            return
+        result.matched += 1
+        if action == "retry":
+            assert history is not None
+            if reason := await _retry(context, queue, history, after_clean_up=after_clean_up):
+                result.skipped = reason
+                return
+        elif action == "resume":
+            reply, _ = await repeat_through_failover(partial(resume_run, context, vhost, name, run))
+            result.warning = result.warning or reply.warning
+        elif action == "cancel":
+            await repeat_through_failover(partial(cancel_run, context, vhost, name, run))
+        result.changed += action != "count"
+
     deadline_s = trio.current_time() + BATCH_TIME_LIMIT_S
     async for uid in paced(sorted(remaining)):
         queue = remaining[uid]
@@ -66,11 +116,10 @@ async def run_batch(
             text.lower() in run.lower()
             and listed_run_state(model, queue) == state.upper()
             and await may_use_queue(context, vhost, queue.name, "write")
+            and (not error or await may_use_queue(context, vhost, queue.name, "read"))
         ):
-            result.matched += 1
-            if action != "count":
-                change = partial(_change_run, context, action, vhost, name, run)
-                result.changed += (await repeat_through_failover(change))[0]
+            with _unless_run_has_changed():
+                await visit(queue, name, run)
         if result.changed >= limit or trio.current_time() >= deadline_s:
             last = uid
             break
@@ -84,20 +133,87 @@ run_batch.variant(
 run_batch.variant(
     "cancel_runs", text="Cancel a batch of runs.", http=f"POST {ENDPOINT}/cancel", action="cancel"
 )
+run_batch.variant(
+    "retry_runs",
+    text="Retry a batch of runs from their failed steps.",
+    http=f"POST {ENDPOINT}/retry",
+    action="retry",
+)
 
 
-async def _change_run(context: NodeContext, action: str, vhost: str, name: str, run: str) -> bool:
-    """Return False if the run has ended or expired meanwhile."""
+class _RunFilter(NamedTuple):
+    """The conditions for which a run's history must be read."""
+
+    error: str = ""
+    newer_than_s: float | None = None
+    older_than_s: float | None = None
+    failed_in_step: bool = False
+    skips_children: bool = False
+
+    def matches(self, history: History, now_ms: int) -> bool:
+        stop = history.end_record or history.pause_record
+        if (last := stop or history.start) is None:
+            return False
+        failure, age_s = find_step_failure(history), (now_ms - last.at_ms) / 1000
+        errors = failure_reason(stop) if stop else "", failure.cause.error if failure else ""
+        is_child = history.start and records.is_history_queue(history.start.reply_to or "")
+        return (
+            any(self.error in error.lower() for error in errors)
+            and (self.newer_than_s is None or age_s <= self.newer_than_s)
+            and (self.older_than_s is None or age_s >= self.older_than_s)
+            and (failure is not None or not self.failed_in_step)
+            and not (is_child and self.skips_children)
+        )
+
+
+@contextmanager
+def _unless_run_has_changed() -> Generator[None]:
+    """Leave the block if the run has ended or expired meanwhile."""
     try:
-        if action == "resume":
-            await resume_run(context, vhost, name, run)
-        else:
-            await cancel_run(context, vhost, name, run)
+        yield
     except OperationError as error:
         if error.kind not in {"refused", "not_found"}:
             raise
-        return False
-    return True
+
+
+async def _load(context: NodeContext, queue: Queue) -> History:
+    return (await repeat_through_failover(partial(load_history, context, queue)))[0]
+
+
+async def _retry(
+    context: NodeContext, queue: Queue, history: History, *, after_clean_up: bool
+) -> str:
+    """Repeat a run's failed steps, also within its children. Return why not, or else ""."""
+    planned: list[tuple[Queue, list[Record]]] = []
+    runs, seen = [(queue, history)], {queue.uid}
+    while runs:
+        queue, history = runs.pop()
+        if (failure := find_step_failure(history)) is None:
+            continue  # a child that needs only to be resumed, which its parent does
+        if failure.has_cleaned_up and not after_clean_up:
+            return HAS_CLEANED_UP
+        sent = []
+        if not failure.has_cleaned_up:  # a new child would repeat the completed steps
+            sent.append(Record(records.REOPEN, epoch=history.epoch))
+            history.add(sent[0])
+        planned.append((queue, sent + await plan_retries(history, failure.steps)))
+        for step in failure.steps:
+            if step.step in history.reopened_children:
+                name = records.history_queue_name(step.name, step.child)
+                child = context.catalog.model.queue(queue.vhost, name)
+                if child is None or not await may_use_queue(context, queue.vhost, name, "write"):
+                    return LACKS_CHILD
+                if child.uid not in seen:
+                    seen.add(child.uid)
+                    runs.append((child, await _load(context, child)))
+    for run, sent in reversed(planned):  # a parent must not get its child's old error again
+        await repeat_through_failover(partial(send_to_run, context, run, *sent))
+    return ""
+
+
+def _select(target: CommandTarget, **filters: object) -> Selection:
+    given = {name: value for name, value in filters.items() if value}  # older nodes know fewer
+    return Selection([batch_request(target, run_batch, **given)])
 
 
 def _state_option(*states: str) -> click.Option:
@@ -106,14 +222,40 @@ def _state_option(*states: str) -> click.Option:
     )
 
 
+@run_batch.command(
+    click.Option(["--state"], type=click.Choice(["failure"]), default="failure", hidden=True),
+    click.Option(
+        ["--after-clean-up"],
+        is_flag=True,
+        help="Also retry runs that did further steps after the failure, such as a refund.",
+    ),
+    *BULK_OPTIONS,
+)
+def retry_runs(target: CommandTarget, rate: int, **filters: Any) -> None:  # noqa: ANN401
+    """Retry all runs that failed in a step, for example after an outage.
+
+    The failed steps run again, with new idempotency keys. The steps before them don't.
+
+    Examples:
+      leveret ctl retry_runs
+      leveret ctl retry_runs shop.order --error ConnectionError --newer-than 2h --rate 20
+    """
+    selection = _select(target, failed_in_step=True, **filters)
+    if not selection.count:
+        target.warn("if runs failed in the workflow's own code, use `resume_runs --state failure`")
+    confirm_and_apply(target, selection, "retry", rate, "runs", "retried")
+
+
 @run_batch.command(_state_option("failure", "paused"), *BULK_OPTIONS)
 def resume_runs(target: CommandTarget, rate: int, **filters: Any) -> None:  # noqa: ANN401 - click's
     """Continue all failed or all paused runs, without repeating a completed step.
 
+    Use this after you have corrected the workflow's code. If a step has failed, use retry_runs.
+
     Examples:
       leveret ctl resume_runs shop.order --state failure --rate 20
     """
-    selection = Selection([batch_request(target, run_batch, **filters)])
+    selection = _select(target, **filters)
     confirm_and_apply(target, selection, "resume", rate, "runs", "resumed")
 
 
@@ -124,5 +266,5 @@ def cancel_runs(target: CommandTarget, rate: int, **filters: Any) -> None:  # no
     Examples:
       leveret ctl cancel_runs shop.order --state running --text test-
     """
-    selection = Selection([batch_request(target, run_batch, **filters)])
+    selection = _select(target, **filters)
     confirm_and_apply(target, selection, "cancel", rate, "runs", "asked to cancel")

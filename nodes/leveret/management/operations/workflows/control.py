@@ -16,6 +16,7 @@ from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import WorkflowRunAccess
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import (
+    CommandTarget,
     JsonText,
     Option,
     OptionalArgument,
@@ -30,6 +31,7 @@ from leveret.task_protocol.histories.timeline import failure_reason
 from .history import PREVIEW_BYTES, find_run, load_history, read_history_messages
 from .publishing import publish_records
 from .runs import listed_run_state
+from .step_failure import find_step_failure, plan_retries
 
 SUBJECT: Final = "Workflows"
 RUN_ENDPOINT: Final = "POST /api/workflow-runs/{vhost}/{workflow}/{run}"
@@ -37,6 +39,10 @@ WRITE_ACCESS: Final = WorkflowRunAccess(run="write")
 NAME_LENGTH_MAX: Final = 255
 REPLY_TIMEOUT_S: Final = 8.0
 POLL_INTERVAL_S: Final = 0.05
+FAILS_AGAIN: Final = (
+    "A run that failed in a step will fail again, unless corrected code avoids the error. To "
+    "execute the step again, retry the run on the page, or with `retry_run` or `retry_runs`."
+)
 
 
 class SendResult(msgspec.Struct, frozen=True):
@@ -53,6 +59,12 @@ class RetryResult(SendResult, frozen=True):
     """Confirms a retry, and names the step from which the run continues."""
 
     step: str
+
+
+class ResumeResult(SendResult, frozen=True, omit_defaults=True):
+    """Confirms a resume. `warning` says why it is unlikely to help."""
+
+    warning: str = ""
 
 
 class RunReply(msgspec.Struct, frozen=True):
@@ -85,9 +97,7 @@ async def signal_run(
       leveret ctl signal_run shop.order order-7 approved '{"by": "ada"}'
     """
     queue = await _find_open_run(context, vhost, workflow, run)
-    await _publish_record(
-        context, queue, _make_request_record(records.SIGNAL, name, payload or "true")
-    )
+    await send_to_run(context, queue, _make_request_record(records.SIGNAL, name, payload or "true"))
     return SendResult(workflow, run)
 
 
@@ -154,7 +164,7 @@ async def cancel_run(
 ) -> SendResult:
     """Cancel a run. The workflow's code gets the exception Cancelled, and can undo its steps."""
     queue = await _find_open_run(context, vhost, workflow, run)
-    await _publish_record(
+    await send_to_run(
         context, queue, Record(records.CANCEL, name=records.FORCED_CANCEL if force else "")
     )
     return SendResult(workflow, run)
@@ -174,8 +184,8 @@ async def retry_run(
 ) -> RetryResult:
     """Retry a failed or paused run, starting at the step that you choose.
 
-    The default is the last step that failed. The run does this step and all later ones again,
-    with new idempotency keys.
+    The default is the last step that failed, with the parallel steps that ended with it. The run
+    does these and all later ones again, with new idempotency keys.
 
     Examples:
       leveret ctl retry_run shop.order order-7
@@ -188,6 +198,9 @@ async def retry_run(
             "refused",
             f'the workflow run "{run}" cannot be retried, because it is neither failed nor paused',
         )
+    if not (step or "").strip() and (failure := find_step_failure(history)):
+        await send_to_run(context, queue, *await plan_retries(history, failure.steps))
+        return RetryResult(workflow, run, failure.cause.step)
     failed = [
         step_id for step_id, one in history.outcomes.items() if one.kind == records.STEP_FAILED
     ]
@@ -204,28 +217,33 @@ async def retry_run(
             f'the workflow run "{run}" cannot be retried, because {problem}',
             remedy=remedy,
         )
-    await _publish_record(context, queue, Record(records.RETRY, place=step_id, epoch=history.epoch))
+    await send_to_run(context, queue, Record(records.RETRY, place=step_id, epoch=history.epoch))
     return RetryResult(workflow, run, step_id)
 
 
-@operation(
-    access=WRITE_ACCESS,
-    http=f"{RUN_ENDPOINT}/resume",
-    success_message="a worker will try run {run} again",
-)
+@operation(access=WRITE_ACCESS, http=f"{RUN_ENDPOINT}/resume")
 async def resume_run(
     context: NodeContext, vhost: VhostArgument, workflow: str, run: str
-) -> SendResult:
+) -> ResumeResult:
     """Continue a paused or failed run on the current code, without repeating a completed step."""
     queue = await find_run(context, vhost, workflow, run)
     history = await load_history(context, queue)
     if history.state == records.FAILURE:
-        await _publish_record(context, queue, Record(records.REOPEN, epoch=history.epoch))
+        await send_to_run(context, queue, Record(records.REOPEN, epoch=history.epoch))
     elif history.end_record is None:
-        await _publish_record(context, queue, Record(records.RESUME))
+        await send_to_run(context, queue, Record(records.RESUME))
     else:
         raise OperationError("refused", f'the workflow run "{run}" has already ended')
-    return SendResult(workflow, run)
+    failure = find_step_failure(history)
+    keeps_error = failure and history.outcomes[failure.cause.step].reason != records.NOT_CALLED
+    return ResumeResult(workflow, run, FAILS_AGAIN if keeps_error else "")
+
+
+@resume_run.command()
+def _print_resumed(target: CommandTarget, reply: ResumeResult) -> None:
+    target.print_result(reply, f"a worker will try run {reply.run} again")
+    if reply.warning:
+        target.warn(f"warning: {reply.warning}")
 
 
 async def _find_open_run(context: NodeContext, vhost: str, workflow: str, run: str) -> Queue:
@@ -260,7 +278,7 @@ async def _publish_and_wait(context: NodeContext, queue: Queue, request: Record)
     first = latest[-1].sequence + 1 if latest else 1
     request.reply_to = queue.name
     with trio.move_on_after(REPLY_TIMEOUT_S):
-        await _publish_record(context, queue, request)
+        await send_to_run(context, queue, request)
         while True:
             for stored in await read_history_messages(context, queue, first):
                 record, first = stored.to_record(), stored.sequence + 1
@@ -287,8 +305,9 @@ def _decode_reply(record: Record) -> RunReply:
         ) from None
 
 
-async def _publish_record(context: NodeContext, queue: Queue, record: Record) -> None:
-    """Append a record to a workflow run's history, and wake the run."""
-    record.id, record.run = context.random_bytes(16).hex(), queue.name
+async def send_to_run(context: NodeContext, queue: Queue, *sent: Record) -> None:
+    """Append records to a workflow run's history, and wake the run."""
+    for record in sent:
+        record.id, record.run = context.random_bytes(16).hex(), queue.name
     wakeups = records.wakeup_queue_name(records.split_history_queue_name(queue.name)[0])
-    await publish_records(context, queue.vhost, [record], queue.name, wakeups)
+    await publish_records(context, queue.vhost, sent, queue.name, wakeups)

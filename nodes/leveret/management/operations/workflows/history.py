@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 import msgspec
-import trio
 
+from leveret.actors import paced
 from leveret.amqp import Properties
 from leveret.amqp.delivery import Record as Message
 from leveret.amqp.errors import AmqpError
@@ -158,8 +158,6 @@ async def read_history_messages(
 async def load_history(context: NodeContext, queue: Queue) -> History:
     """Return the history of a run."""
     history = History()
-    for count, stored in enumerate(await read_history_messages(context, queue)):
+    async for stored in paced(await read_history_messages(context, queue)):
         history.add(stored.to_record())
-        if not count % PAGE_MESSAGES_MAX:
-            await trio.lowlevel.checkpoint()
     return history

@@ -1,0 +1,65 @@
+"""Finds the steps in which a run has failed, and the records that make it repeat them."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from leveret.actors import paced
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.timeline import Event, timeline
+
+RETRIED_STEPS_MAX: Final = 250
+"""How many parallel steps one retry repeats. Each costs every reader a pass over the history."""
+
+
+class StepFailure(NamedTuple):
+    """How a run has failed in a step."""
+
+    cause: Event
+    """The last step that failed."""
+    steps: list[Event]
+    """That step, and the parallel ones that failed with it or were cancelled because of it."""
+    has_cleaned_up: bool
+    """Whether the run began further steps, which may have undone earlier ones."""
+
+
+def find_step_failure(history: History) -> StepFailure | None:
+    """Return how a run has failed, or None if it hasn't, or not because of a step."""
+    if history.state != records.FAILURE or history.start is None or history.forced_cancel:
+        return None
+    *events, end = timeline(history)
+    by_id = {event.step: event for event in events}
+    ended = [one for one in history.outcomes.values() if one.kind == records.STEP_FAILED]
+    cancelled = {
+        one.place
+        for one in ended
+        if one.reason == records.CANCEL or by_id[one.place].state == "cancelled"
+    }
+    last = next((one for one in reversed(ended) if one.place not in cancelled), None)
+    if last is None:
+        return None
+    cause, began_after = by_id[last.place], history.steps[last.place].after
+    if any(one.kind == records.CANCEL and one.position > began_after for one in history.events):
+        return None  # a retry would take the cancel back
+    starts = [one.after for step_id, one in history.steps.items() if step_id not in cancelled]
+    has_cleaned_up = max(starts) >= last.position
+    if has_cleaned_up and cause.error.partition(":")[0] not in end.error + end.stack:
+        return None  # the run has handled that error, and failed on another
+    handled_until = max((start for start in starts if start < last.position), default=0)
+    steps = [by_id[one.place] for one in ended if one.position > handled_until]
+    return StepFailure(cause, steps, has_cleaned_up)
+
+
+async def plan_retries(history: History, steps: list[Event]) -> list[Record]:
+    """Return the records that repeat these steps, and apply them to `history`.
+
+    Each is valid only after the one before, so a repeated request changes nothing.
+    """
+    planned: list[Record] = []
+    async for event in paced(steps):
+        if event.step in history.outcomes and len(planned) < RETRIED_STEPS_MAX:
+            planned.append(Record(records.RETRY, place=event.step, epoch=history.epoch))
+            history.add(planned[-1])
+    return planned
