@@ -56,7 +56,9 @@ async def test_a_cancelled_run_logs_no_error(app, leveret_worker, autojump_clock
     assert [] == logged_errors(caplog)
 
 
-async def test_task_failure_is_sent_for_the_step_and_for_the_run(app, leveret_worker):
+async def test_task_failure_is_sent_for_the_step_and_for_the_run(
+    app, leveret_worker, autojump_clock
+):
     seen = []
 
     def on_failure(sender, task_id, exception, **_):

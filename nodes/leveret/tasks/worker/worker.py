@@ -71,6 +71,7 @@ from .timer import Timer, TimerEntry
 from .unique_keys import UniqueKeyManager
 from .unknown_tasks import UnknownTasks
 from .worker_state import WorkerState
+from .workflow_failures import report_failure
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -392,6 +393,7 @@ class Worker(WorkerState):
                 self.app.workflows.values(),
                 transport,
                 in_thread=threads.run,
+                report_failure=partial(report_failure, self.app),
                 stop=self._stop_requested,
             )
             threads.close()

@@ -31,13 +31,13 @@ from leveret.tasks import states
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.exceptions import WorkerLostError
 from leveret.tasks.execution.runner import unstorable_result_error
+from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime.validation import convert_arguments
 
 from . import messages
-from .attempt import ThreadRunner
+from .attempt import FailureReporter, ThreadRunner
 from .delivered import DeliveredRecord
 from .errors import CANCELLED_MESSAGE, Cancelled, Mismatch, TimedOut, UnknownRun, pause_reason
-from .failures import report_failed_run
 from .reader import RECORDS_PER_CHECKPOINT, HistoryReader
 from .replay import Replay
 from .steps import StepExecutor
@@ -83,6 +83,7 @@ class WorkflowWorkerContext:
 
     transport: AsyncTransport
     in_thread: ThreadRunner
+    report_failure: FailureReporter
     stop: trio.Event
     """An event that is set when the worker stops. No new step begins after that."""
     has_waiting_runs: Callable[[], bool]
@@ -344,6 +345,7 @@ class WorkflowActivation:
             self._worker.in_thread,
             write_result=self._write_result,
             on_retry=self._note_retry,
+            report_failure=self._worker.report_failure,
         )
         try:
             handled_wakeups = await self._step_loop(steps)
@@ -645,7 +647,8 @@ class WorkflowActivation:
             outcome = outcome if isinstance(outcome, Error) else Error(unstorable)
             await self._write_end(meta := to_task_meta(unstorable))
         if isinstance(outcome, Error) and not is_cancelled:
-            await report_failed_run(self._writer, outcome.error)
+            request = Request(*records.split_history_queue_name(self._history_queue), (), {})
+            await self._worker.report_failure(request, "a workflow run", outcome.error)
         await self._report_end(meta)
         await self._answer_queries()
         return handled_wakeups

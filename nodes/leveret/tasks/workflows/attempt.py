@@ -34,6 +34,8 @@ from .scheduler import Step
 from .writer import RunWriter
 
 ThreadRunner = Callable[[Callable[[], Any]], Awaitable[Any]]
+FailureReporter = Callable[[Request, str, BaseException], Awaitable[None]]
+"""Reports a failed step or run like a failed task. The text says which step or run it is."""
 
 
 class Attempt:

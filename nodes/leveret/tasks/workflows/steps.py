@@ -30,9 +30,8 @@ from leveret.tasks.runtime import tenants
 from leveret.tasks.signature import Signature
 
 from . import calls, messages
-from .attempt import Attempt, ThreadRunner
+from .attempt import Attempt, FailureReporter, ThreadRunner
 from .errors import CANCELLED_MESSAGE, Cancelled, TimedOut, original_error
-from .failures import report_failed_step
 from .reader import HistoryReader
 from .replay import Replay
 from .scheduler import Step
@@ -65,9 +64,11 @@ class StepExecutor:
         *,
         write_result: Callable[[Record], Awaitable[None]],
         on_retry: Callable[[int, BaseException], None],
+        report_failure: FailureReporter,
     ) -> None:
         self._write_result = write_result
         self._on_retry = on_retry
+        self._report_failure = report_failure
         self._history = replay.history
         self._scheduler = replay.scheduler
         self.reader = reader
@@ -527,4 +528,8 @@ class StepExecutor:
             brief = TaskMeta("", states.FAILURE, brief_error_to_dict(error))
             await self.record_outcome(step, brief, retry_at_ms)
         if not retry_at_ms and not isinstance(error, Cancelled):
-            await report_failed_step(self._writer, step, self._key(step), error)
+            args, kwargs = (step.call.args, step.call.keywords) if step.call else ((), {})
+            request = message.Request(step.name, self._key(step), args, kwargs)
+            request.retries = step.failed_attempts
+            name, run_id = records.split_history_queue_name(self._writer.run)
+            await self._report_failure(request, f"step {step.step_id} of {name}[{run_id}]", error)

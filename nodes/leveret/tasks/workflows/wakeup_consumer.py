@@ -20,7 +20,7 @@ from leveret.tasks.routing import Queue
 
 from . import messages
 from .activation import WorkflowActivation, WorkflowWorkerContext
-from .attempt import ThreadRunner
+from .attempt import FailureReporter, ThreadRunner
 from .delivered import DeliveredRecord
 from .errors import UnknownRun
 from .lock import NO_TIMEOUT_CONSUMER_ARGUMENTS
@@ -64,6 +64,7 @@ async def serve_workflows(
     transport: AsyncTransport,
     *,
     in_thread: ThreadRunner,
+    report_failure: FailureReporter,
     stop: trio.Event,
 ) -> None:
     """Continue runs until `stop` is set, and return when their last steps have ended.
@@ -78,7 +79,7 @@ async def serve_workflows(
         )
     async with trio.open_nursery() as nursery:
         for workflow in workflow_list:
-            consumer = WakeupConsumer(workflow, transport, in_thread, stop)
+            consumer = WakeupConsumer(workflow, transport, in_thread, report_failure, stop)
             nursery.start_soon(_keep_consuming, transport, stop, consumer.queue, consumer.consume)
             for source in workflow.sources:
                 consume = partial(
@@ -114,6 +115,7 @@ class WakeupConsumer:
         workflow: Workflow[..., Any],
         transport: AsyncTransport,
         in_thread: ThreadRunner,
+        report_failure: FailureReporter,
         stop: trio.Event,
     ) -> None:
         self.queue = messages.wakeup_queue(workflow.name)
@@ -123,6 +125,7 @@ class WakeupConsumer:
         self._worker = WorkflowWorkerContext(
             transport,
             in_thread,
+            report_failure,
             stop,
             self._has_backlog,
             self._leave_batch,

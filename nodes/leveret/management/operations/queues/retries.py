@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, Literal
 
 from leveret.amqp.delivery import Record
+from leveret.amqp.editing import HeaderEditor
+from leveret.amqp.errors import AmqpError
 from leveret.broker.queues.actions.action import LeaderAction
 from leveret.broker.queues.actions.move import MOVE_BYTES_MAX, MOVE_MESSAGES_MAX
 from leveret.management.operations.access_rules import QueueAccess
@@ -20,7 +23,6 @@ from leveret.management.operations.bulk import (
 )
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
-from leveret.management.operations.problems.failure_records import header_text
 from leveret.management.operations.table import Principal
 from leveret.task_protocol.bulk import BATCH_MAX, Selection
 
@@ -69,7 +71,10 @@ class _FindRetries(LeaderAction[tuple[list[int], Cursor]]):
 
 
 def _has_attempts(record: Record) -> bool:
-    return any(header_text(record.header, name).lstrip("0").isdigit() for name in ATTEMPT_HEADERS)
+    with suppress(AmqpError):
+        counts = map(HeaderEditor(record.header).get, ATTEMPT_HEADERS)
+        return any(isinstance(count, int) and count > 0 for count in counts)
+    return False
 
 
 @operation(access=_ReadWriteAccess(queue="read"), http=f"GET {ENDPOINT}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 from typing import Annotated, Any, Final
 
 import click
@@ -15,6 +14,7 @@ from leveret.broker.queues.actions.peek import PEEK_BYTES_MAX, PEEK_MESSAGES_MAX
 from leveret.broker.queues.actions.search import SearchStep
 from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.number_validation import parse_quantity
 from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
 from leveret.management.operations.queues.actions import discard_local_messages, move_local_messages
 from leveret.management.operations.queues.leaders import (
@@ -208,16 +208,6 @@ def _search_queues(
 
 def _refused_error(text: str) -> OperationError:
     return OperationError("refused", text)
-
-
-def parse_quantity(name: str, value: str | float, parse: Callable[[object], float]) -> float | None:
-    """Return the value of an age or a size, or None if it is empty."""
-    if not str(value).strip():
-        return None
-    try:
-        return min(parse(value), 1e15)
-    except (ValueError, OverflowError) as error:
-        raise _refused_error(f"{name}: {error}") from None
 
 
 @operation(name="node search_messages")

@@ -25,6 +25,7 @@ from leveret.management.operations.bulk import (
 )
 from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.number_validation import parse_quantity
 from leveret.management.operations.operation import (
     CommandTarget,
     Option,
@@ -33,7 +34,6 @@ from leveret.management.operations.operation import (
     operation,
 )
 from leveret.management.operations.table import OperationError
-from leveret.management.operations.tracing.search import parse_quantity
 from leveret.node.configuration.units import SECONDS
 from leveret.task_protocol.bulk import BATCH_MAX, Selection
 from leveret.task_protocol.histories import records

@@ -6,45 +6,29 @@ import logging
 from traceback import format_exception
 from typing import Any
 
-import trio
-
-from leveret.task_protocol.histories.records import split_history_queue_name
 from leveret.tasks import signals
 from leveret.tasks.app import trace
 from leveret.tasks.execution.runner import ExceptionInfo
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime import hook_thread
 from leveret.tasks.runtime.current import current_call
+from leveret.tasks.workflows.attempt import task_for_step
 
-from .attempt import task_for_step
-from .scheduler import Step
-from .writer import RunWriter
+from .pools import thread_pool
 
 log = logging.getLogger("leveret.tasks.workflows")
 
 
-async def report_failed_run(writer: RunWriter, error: BaseException) -> None:
-    """Report the error that has ended a run."""
-    request = Request(*split_history_queue_name(writer.run), (), {})
-    await _report(writer.app, request, "(a workflow run)", error)
-
-
-async def report_failed_step(writer: RunWriter, step: Step, key: str, error: BaseException) -> None:
-    """Report the error of a step's last attempt."""
-    args, kwargs = (step.call.args, step.call.keywords) if step.call else ((), {})
-    request = Request(step.name, key, args, kwargs)
-    request.retries = step.failed_attempts
-    workflow, run_id = split_history_queue_name(writer.run)
-    await _report(writer.app, request, f"(step {step.step_id} of {workflow}[{run_id}])", error)
-
-
-async def _report(app: Any, request: Request, what: str, error: BaseException) -> None:
+async def report_failure(app: Any, request: Request, what: str, error: BaseException) -> None:
+    """Report an error. `what` tells the log's reader which step or run `request` stands for."""
     try:
         info = ExceptionInfo(error, "".join(format_exception(error)))
-        trace.log_failure(request, f"{what} raised unexpected", error, info.traceback)
+        trace.log_failure(request, f"({what}) raised unexpected", error, info.traceback)
         if signals.task_failure.receivers or trace.has_tracer():  # these may block
             task = task_for_step(app, request.task)
-            await trio.to_thread.run_sync(_notify, task, request, info, abandon_on_cancel=True)
+            await thread_pool.run_sync_in_thread(
+                _notify, task, request, info, abandon_on_cancel=True
+            )
     except (Exception, SystemExit):  # a handler or the error's `repr` must not stop the run
         log.exception("could not report the failure of %s[%s]", request.task, request.id)
 
