@@ -44,6 +44,8 @@ class QueueTraits:
 
     def admits(self, batch: PublishBatch) -> bool:
         """Return whether a batch may enter a built-in queue."""
+        if batch.stays_in_queue:
+            return True
         if self.is_filled_by_exchange:
             return bool(batch.exchange)  # Routers lead there from no other exchange.
         if batch.exchange or batch.is_from_queue:

@@ -113,8 +113,8 @@ class PublishBatch:
 
     Messages that exceed the destination's limit stay in the source queue, whatever the overflow
     mode."""
-    source_uid = 0
-    """The queue that the messages are moved from."""
+    stays_in_queue = False
+    """Whether the messages are being moved to the end of their own queue."""
 
     def __init__(
         self,

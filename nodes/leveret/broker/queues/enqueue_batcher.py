@@ -187,7 +187,7 @@ class EnqueueBatcher:
         for it, and so the queue might never have room again. The same holds if it returns through
         another queue, as in a retry loop. A move within this queue needs no room either.
         """
-        if batch.is_queue_move and batch.source_uid == self._uid:
+        if batch.stays_in_queue:
             return True
         if self.features.traits.always_admits_tombstones:
             return not any(Record(one).body_size for one in batch.records)

@@ -38,7 +38,6 @@ class MoveBatch(PublishBatch):
             # The space avoids clashes: a client's publisher ID can't contain one.
             publisher_sequence=PublisherSequence(f"move {source} {label}".rstrip(), first - 1),
         )
-        self.source_uid = source
         self.records = records
         self.size_bytes = sum(map(len, records))
         self.has_attributes = any(may_have_attributes(Record(record).header) for record in records)

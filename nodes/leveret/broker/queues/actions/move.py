@@ -427,6 +427,7 @@ def _publish_and_settle(
             header = leader.messages.features.traits.route_header
             records = [with_original_route(record, header) for record in records]
         batch = MoveBatch(leader.uid, label, group[0][0], records, on_complete)
+        batch.stays_in_queue = destination.uid == leader.uid
         batches[batch] = [sequence for _, sequence, _ in group]
     if not batches:
         leader.submit(machine.release_fence(leader.uid, fencing_token), lambda _: on_done(0))
