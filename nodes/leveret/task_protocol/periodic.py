@@ -1,4 +1,4 @@
-"""What the active scheduler stores about each periodic task, for nodes to show."""
+"""The status of a periodic task, which the active scheduler stores and nodes show."""
 
 from __future__ import annotations
 
