@@ -11,7 +11,7 @@ def test_purge_empties_only_the_workers_own_queues(celery_project, leveret_drops
     celery_project.call("for one in 'abc': job.apply_async([one], queue=one)")
     celery_project.start("worker", "-P", "solo", "-Q", "a,b", "-X", "b", "--purge")
     log = celery_project.folder / "0.log"
-    celery_project.wait_until(lambda: "messages deleted" in log.read_text())
+    celery_project.wait_until(lambda: "message deleted" in log.read_text())
 
     assert ["0", "1", "1"] == celery_project.call("""
         with app.link.channel() as channel:
