@@ -110,3 +110,25 @@ async def test_dropped_calls_are_counted_even_if_none_is_left(autojump_clock) ->
         metrics = (await here.api.call("GET", "/metrics")).body.decode()
         assert 'leveret_failed_calls_dropped_total{queue="celery",vhost="/"} 5' in metrics
         assert [5] == [one["messages"] for one in await here.api.get("/api/audit", text="drop")]
+
+
+async def test_problems_are_ranked_and_follow_their_cause(autojump_clock) -> None:
+    async with managed(3) as here, connect(here.cluster.urls[0]) as c, c.channel() as channel:
+        await here.cluster.kill(3)
+        await trio.sleep(5)
+        await channel.declare_queue("idle")
+        await channel.declare_queue("short", arguments={"x-max-length": 2})
+        await channel.declare_queue("late", arguments={"x-message-ttl": 1})
+        for name in ["idle", "short", "late"] * 3:
+            await channel.publish(b"", name)
+        await trio.sleep(20)
+        listed = await here.api.get("/api/problems")
+
+    assert [(one["level"], one["group"], one["kind"], one["subject"]) for one in listed] == [
+        ("high", "node_down", "node_down", "node-3"),
+        ("medium", "expired", "dropped", "late"),
+        ("low", "no_consumer", "backlog", "idle"),
+        ("low", "no_consumer", "backlog", "short"),
+        ("medium", "no_consumer", "dropped", "short"),
+    ]
+    assert {"warning"} == {one["severity"] for one in listed}

@@ -341,3 +341,36 @@ async def test_a_disk_that_keeps_filling_is_listed(autojump_clock, monkeypatch) 
             MemoryDisk, "free_bytes", lambda _: int((full_s - trio.current_time()) * 10**7)
         )
         assert [("disk_filling", "node-1")] == list(await site.problems(120))
+
+
+async def test_a_consumer_that_comes_regularly_is_missed_only_once_it_stops(autojump_clock) -> None:
+    async with running() as site:
+        await site.queue("q", every_s=7)
+        for _ in range(4):
+            async with site.connection.channel() as channel:
+                with trio.move_on_after(1):
+                    async for message in channel.consume("q"):
+                        await message.ack()
+            assert {} == await site.problems(40)
+
+        assert [("backlog", "q")] == list(await site.problems(60))
+
+
+async def test_a_declared_ring_buffer_is_not_listed(autojump_clock) -> None:
+    async with running() as site:
+        await site.queue("ring", {"x-max-length": 5, "x-overflow": "drop-head"}, every_s=4)
+        await site.queue("q", {"x-max-length": 5}, every_s=4)
+        assert {("backlog", "q"), ("dropped", "q")} == set(await site.problems(30))
+
+        policy = {"pattern": "q", "definition": {"overflow": "drop-head"}}
+        await site.here.api.call("PUT", "/api/policies/%2F/p", policy)
+        assert {} == await site.problems(20)
+
+
+async def test_a_stream_reader_is_listed_if_it_stops_but_not_if_it_lags(autojump_clock) -> None:
+    async with running() as site:
+        for name, work_s in ("stops", 3_600), ("lags", 20):
+            await site.queue(name, {"x-queue-type": "stream"}, every_s=5)
+            site.consume(name, work_s)
+
+        assert [("stalled_reader", "stops")] == list(await site.problems(90))

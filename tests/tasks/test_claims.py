@@ -144,7 +144,7 @@ async def test_an_end_is_told_that_came_while_claims_began_anew(
     )
     attempt.claim.started_at = 0.0
     registry.add(attempt)
-    answer = leases._hold_lease_queue
+    answer = leases.hold_lease_queue
 
     async def elected_first(channel, task_status):
         await trio.sleep(3)
@@ -155,7 +155,7 @@ async def test_an_end_is_told_that_came_while_claims_began_anew(
         async with link.connection.channel() as channel:
             with trio.move_on_after(12):
                 await ours.run(channel)
-        monkeypatch.setattr(leases, "_hold_lease_queue", elected_first)
+        monkeypatch.setattr(leases, "hold_lease_queue", elected_first)
         async with link.connection.channel() as channel:
             nursery.start_soon(ours.run, channel)
             await trio.sleep(1)

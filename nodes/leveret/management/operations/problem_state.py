@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
@@ -12,6 +13,7 @@ import trio
 
 from leveret.broker.exchange import RoutingState
 from leveret.broker.queues.replicated.balance import Balance
+from leveret.task_protocol.work_reports import WorkReport
 
 
 class Problem(msgspec.Struct):
@@ -24,6 +26,10 @@ class Problem(msgspec.Struct):
     vhost: str = ""
     severity: Literal["critical", "warning"] = "warning"
     since_ms: int = 0
+    level: str = ""
+    """How urgent it is, in finer steps than `severity`. By default, the kind decides."""
+    group: str = ""
+    """The same for problems that have one cause. By default, it is the kind."""
 
     @property
     def key(self) -> tuple[str, str, str]:
@@ -38,6 +44,7 @@ class OldestMessage(NamedTuple):
     ready_since_ms: int
     is_dead_letter: bool
     rejections: int
+    is_task: bool
 
 
 class ContentSample(NamedTuple):
@@ -69,6 +76,7 @@ class Progress:
     """A few earlier samples, the oldest first."""
     arrived_ms: int = 0
     finished_ms: int = 0
+    pending_since_ms: int = 0
     rejected: int = 0
     """How many rejected messages the queue had dead-lettered at the latest search."""
     rejected_in_a_row: int = 0
@@ -76,10 +84,14 @@ class Progress:
     """Since when the queue has always had a message that was requeued several times."""
     consumed_ms: int = 0
     """When the queue last had a consumer."""
+    consumed_since_ms: int = 0
+    """Since when every search had found a consumer, up to `consumed_ms`."""
     active_ms: int = 0
     """When a message was last finished, or a client polled."""
     pause_ms: int = 0
     """The longest recent time for which messages waited between two such events."""
+    blocked_readers: Mapping[tuple[object, int], int] | None = None
+    """Since when each reader of a stream has had no credit, by its key and position."""
 
 
 class DropSeries(NamedTuple):
@@ -105,6 +117,12 @@ class ProblemState:
         self.unroutable: dict[RoutingState, int] = {}
         self.drops: dict[tuple[str, str, str], DropSeries] = {}
         """The recent drops, by the key of their problem."""
+        self.reports: dict[tuple[str, WorkReport], int] = {}
+        """When each current report of a worker was first seen, by vhost and report."""
+        self.working_queues: set[tuple[str, str]] = set()
+        """The vhost and name of each queue whose long tasks or steps make progress."""
+        self.lost_tasks: dict[int, Problem] = {}
+        """The problems of locks and chords, by the uid of their queue."""
         self.free_disk: deque[tuple[float, int]] = deque()
         """Recent pairs of trio's time and the free bytes."""
         self.counted_until: dict[int, int] = {}

@@ -1,4 +1,4 @@
-"""An index of the waiting tasks that workflow runs have sent, in the queues that a node leads.
+"""An index of the waiting tasks that runs, locks and chords depend on, in a node's queues.
 
 It is built on demand, and reads each message only once.
 """
@@ -18,6 +18,7 @@ from leveret.amqp.editing import HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.stream_arguments import is_stream
+from leveret.management.operations.problems.failure_records import header_text
 from leveret.task_protocol.histories.records import QUEUE_PREFIX
 from leveret.task_protocol.ids import UUID_PATTERN
 
@@ -30,6 +31,8 @@ FRESH_S: Final = 2.0
 KEEP_S: Final = 120.0
 """How long an unused index stays in memory."""
 READ_BYTES_MAX: Final = 1 << 20
+ANY_GROUP: Final = "*"
+"""Stands for the IDs in a compressed task, which may belong to any chord."""
 _TASK: Final = re.compile(rb'\x04taskS|"task"')
 _UUID: Final = re.compile(UUID_PATTERN.pattern.encode())
 
@@ -60,7 +63,7 @@ class StepTaskIndex:
 
     def has_task(self, id_: str) -> bool:
         """Return whether a message with this task ID is still in its queue."""
-        for uid, sequence in self._places.get(id_, ()):
+        for uid, sequence in reversed(self._places.get(id_, ())):
             state = self._services.queue_state(uid)
             if state is not None and state.is_live(sequence):
                 return True
@@ -97,10 +100,24 @@ class StepTaskIndex:
         record = Record(read_record(self._services.logs.log_for(queue), location))
         self._next_sequences[queue.uid] = sequence + 1
         octets = bytes(record.octets[:READ_BYTES_MAX])
-        if QUEUE_PREFIX.encode() in octets and not _is_parked(record, queue):
-            # The step's ID may be in the body, for example if the step is the end of a chain.
-            for id_ in set(_UUID.findall(octets)):
-                self._places.setdefault(id_.decode(), []).append((queue.uid, sequence))
+        if (ids := _awaited_ids(record.header, octets)) and not _is_parked(record, queue):
+            for id_ in ids:
+                self._places.setdefault(id_, []).append((queue.uid, sequence))
+
+
+def _awaited_ids(header: bytes, octets: bytes) -> set[str]:
+    """Return the IDs in a task's message that a run, a chord or a lock may wait for."""
+    ids = set()
+    if QUEUE_PREFIX.encode() in octets or b"chord_size" in octets:
+        # The ID may be in the body, for example if the step is the end of a chain.
+        ids = {id_.decode() for id_ in _UUID.findall(octets)}
+    if b"\x05groupS" in header:
+        ids.add(header_text(header, "group"))
+    if b"\x08x-unique" in header:
+        ids.add(header_text(header, "id"))
+    if b"\x0bcompressionS" in header:
+        ids.add(ANY_GROUP)
+    return ids
 
 
 def _is_parked(record: Record, queue: Queue) -> bool:

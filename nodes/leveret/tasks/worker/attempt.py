@@ -57,7 +57,9 @@ class Attempt:
         self.cancel_scope = trio.CancelScope()
         self.withdrawn_from: Resource | None = None
         self.is_due = True
-        self.has_stopped = False
+        self.has_stopped = self.has_succeeded = False
+        self.progress_count = 0
+        """How many states and events the task has reported."""
         self.pid: int | None = None
         """The process that runs it, unless it runs in the shared thread pool."""
         self.terminate_signal: int | None = None

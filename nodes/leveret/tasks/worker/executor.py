@@ -109,7 +109,7 @@ class TaskExecutor:
             RequeueMessage: the message must go back to the broker.
         """
         task, request, claim = attempt.task, attempt.request, attempt.claim
-        progress = ProgressReporter(task, request, self._finalizer, self._events, self._nursery)
+        progress = ProgressReporter(attempt, self._finalizer, self._events, self._nursery)
         outcome, runs = None, attempt.facts.unfinished_runs
         try:
             trace.log_received(request)
@@ -143,6 +143,7 @@ class TaskExecutor:
             self._stop(attempt)
         await progress.flush(close=True)
         if outcome is not None:
+            attempt.has_succeeded = outcome.state == states.SUCCESS
             return outcome
         if attempt.withdrawn_from is not None:
             await self._move_to_end_if_needed(attempt)

@@ -104,7 +104,7 @@ class Leases:
                     _FINISHED_PREFIX + key for key in self._finished_until
                 }
                 if wanted and not self._lease_queue:
-                    self._lease_queue = await nursery.start(_hold_lease_queue, channel)
+                    self._lease_queue = await nursery.start(hold_lease_queue, channel)
                 for key in wanted - bound:
                     await channel.bind_queue(self._lease_queue, LEASE_EXCHANGE, key)
                 for key in bound - wanted:
@@ -220,7 +220,7 @@ class Leases:
         return {key: prefix for (prefix, key), error in found if error is None}
 
 
-async def _hold_lease_queue(channel: Channel, task_status: trio.TaskStatus[str]) -> None:
+async def hold_lease_queue(channel: Channel, task_status: trio.TaskStatus[str]) -> None:
     """Declare this worker's lease queue, and consume it so that it doesn't expire.
 
     Other workers' probe messages are discarded. A probe only tests whether it can be routed.

@@ -12,14 +12,14 @@ import trio
 from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import states
 from leveret.tasks.execution.runner import exception_to_dict
-from leveret.tasks.protocol.message import CustomEvent, Request
+from leveret.tasks.protocol.message import CustomEvent
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from leveret.tasks.endpoint.batch import OutgoingMessage
-    from leveret.tasks.task import Task
 
+    from .attempt import Attempt
     from .events import EventSender
     from .finalizer import TaskFinalizer
 
@@ -34,13 +34,12 @@ class ProgressReporter:
 
     def __init__(
         self,
-        task: Task[..., Any, Any],
-        request: Request,
+        attempt: Attempt,
         finalizer: TaskFinalizer,
         events: EventSender,
         nursery: trio.Nursery,
     ) -> None:
-        self._task, self._request = task, request
+        self._attempt, self._task, self._request = attempt, attempt.task, attempt.request
         self._finalizer = finalizer
         self._events = events
         self._nursery = nursery
@@ -57,6 +56,7 @@ class ProgressReporter:
             TypeError, ValueError: `meta` can't be serialized.
         """
         request = self._request
+        self._attempt.progress_count += 1
         if isinstance(meta, CustomEvent):
             self._call_in_loop(self._events.add_event, meta.type, request, meta.fields)
             return

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import trio
 
+from leveret.task_protocol.work_reports import HANGING_TASK, RunningWork, WorkReport
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.signature import as_list
 from leveret.tasks.stamps import are_revoked
@@ -74,6 +75,12 @@ class RequestTracker:
     def active(self) -> list[Attempt]:
         """The attempts that are running."""
         return [one for one in self if one.phase is Phase.ACTIVE]
+
+    def running_work(self) -> Iterator[RunningWork]:
+        """Describe the running attempts."""
+        for one in self.active:
+            report = WorkReport(HANGING_TASK, one.queue, one.task.name, one.request.id)
+            yield RunningWork(one, report, one.progress_count, str(one.request.group or ""))
 
     def find(self, id_: str) -> Attempt | None:
         """Return the oldest attempt with this task ID that waits or runs."""

@@ -60,6 +60,7 @@ from .finalizer import TaskFinalizer
 from .garbage import GarbageCollectorTuner
 from .held_messages import HeldMessages
 from .leases import Leases
+from .long_work import LongWorkReporter
 from .mailbox import Delivered, DeliveriesLost, WorkerMailbox
 from .ownership import TaskOwnership
 from .poison_tasks import publish_crash_report
@@ -271,6 +272,9 @@ class Worker(WorkerState):
                 direct_replies.run,
             ):
                 background.start_soon(_run_with_restarts, transport.connection, work)
+            long_work = LongWorkReporter(self.hostname)
+            long_work.sources.append(self.registry.running_work)
+            background.start_soon(long_work.run, transport.connection)
             if self._beat is not None:
                 if self._beat.service is None:  # handlers may block
                     await thread_pool.run_sync_in_thread(self._beat.send_init_signals)
@@ -299,7 +303,7 @@ class Worker(WorkerState):
                     task_nursery.start_soon(
                         pipeline.reporter.report_lost_task, task, self._crash_report.exit_reason
                     )
-                task_nursery.start_soon(self._serve_workflows, transport)
+                task_nursery.start_soon(self._serve_workflows, transport, long_work)
                 await self._consume_queues(
                     transport, task_channel, mailbox, pipeline.reporter.unknown_tasks, task_status
                 )
@@ -381,7 +385,9 @@ class Worker(WorkerState):
             else:
                 return
 
-    async def _serve_workflows(self, transport: AsyncTransport) -> None:
+    async def _serve_workflows(
+        self, transport: AsyncTransport, long_work: LongWorkReporter
+    ) -> None:
         """Execute workflow runs until the worker stops. Their steps have their own threads."""
         async with trio.open_nursery() as nursery:
             slots, limit = (
@@ -394,6 +400,7 @@ class Worker(WorkerState):
                 transport,
                 in_thread=threads.run,
                 report_failure=partial(report_failure, self.app),
+                watch_steps=long_work.sources.append,
                 stop=self._stop_requested,
             )
             threads.close()

@@ -117,6 +117,7 @@ class WorkflowActivation:
         self._writer = RunWriter(workflow.app, worker.transport, run, workflow.known_versions)
         self._lock = self._writer.lock
         self.reader = HistoryReader(self._lock, worker.stop)
+        self.steps: StepExecutor | None = None
         self._history = self.reader.history
         self._workflow = workflow
         self._history_queue = run
@@ -338,7 +339,7 @@ class WorkflowActivation:
         Return None if the run has ended or must be paused.
         """
         reader = self.reader
-        steps = StepExecutor(
+        self.steps = steps = StepExecutor(
             self._replay,
             reader,
             self._writer,
@@ -358,6 +359,7 @@ class WorkflowActivation:
             if reader.must_release_run:
                 steps.withdraw_waiting_functions()
             if not steps.running_action_count:  # their outcomes still count
+                self.steps = None
                 return handled_wakeups
             while steps.running_function_count and reader.unread_messages:
                 reader.read_next()  # a forced cancel must end a function that hangs

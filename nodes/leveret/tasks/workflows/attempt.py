@@ -14,6 +14,7 @@ from typing import Any
 import trio
 
 from leveret.task_protocol.histories import records
+from leveret.task_protocol.work_reports import HANGING_STEP, RunningWork, WorkReport
 from leveret.tasks import signals, states
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime import hook_thread, tenants
@@ -57,10 +58,11 @@ class Attempt:
         tenant: str,
     ) -> None:
         assert step.call is not None
-        self.is_abandoned = False
+        self.is_abandoned = self.has_succeeded = False
         self.is_withdrawn = False
         """Whether the function was kept from beginning, so that the attempt doesn't count."""
         self._has_begun = False
+        self._heartbeat_count = 0
         self._begin_lock = threading.Lock()
         self._may_begin = may_begin
         self._step = step
@@ -83,6 +85,12 @@ class Attempt:
             lambda: self._should_stop,
             partial(self._call_on_trio, self._expect_heartbeat),
         )
+
+    def running_work(self) -> RunningWork | None:
+        """Describe the attempt, unless it still waits for a thread."""
+        queue = records.wakeup_queue_name(self._context.workflow)
+        report = WorkReport(HANGING_STEP, queue, self._step.name, self._context.run_id)
+        return RunningWork(self, report, self._heartbeat_count) if self._has_begun else None
 
     def cancel(self) -> None:
         """Let the function find out that it should stop."""
@@ -117,11 +125,13 @@ class Attempt:
         with self._scope:
             await trio.lowlevel.checkpoint_if_cancelled()
             try:
-                return await self._call_function()
+                value = await self._call_function()
             except BaseException as error:
                 if isinstance(error, Exception | SystemExit) or _is_trio_cancellation(error):
                     raise
                 raise as_exception(error) from error  # it must not stop the worker
+            self.has_succeeded = True
+            return value
         self._should_stop = True
         raise TimedOut(f"the step {self._step.name} has timed out")
 
@@ -202,6 +212,7 @@ class Attempt:
         self._expect_heartbeat()
 
     def _expect_heartbeat(self) -> None:
+        self._heartbeat_count += 1
         self._scope.deadline = min(self._deadline, _after(self._step.options.heartbeat_timeout_s))
 
 

@@ -20,6 +20,7 @@ from leveret.client.typed_values import ValidationError
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.results import TaskMeta
+from leveret.task_protocol.work_reports import RunningWork
 from leveret.tasks import states
 from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.exceptions import UnusableValue
@@ -103,6 +104,10 @@ class StepExecutor:
             and step.retry_at_ms <= messages.now_ms()
             and step.step_id not in self._history.stopped_steps
         )
+
+    def running_work(self) -> list[RunningWork]:
+        """Describe the step functions that have begun."""
+        return [work for one in self._attempts.values() if (work := one.running_work())]
 
     @property
     def running_function_count(self) -> int:

@@ -14,6 +14,7 @@ from leveret.client import AccessRefused, ClientError, Message, NotFound
 from leveret.client.errors import is_transient
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.work_reports import RunningWork
 from leveret.tasks.endpoint.async_transport import AsyncTransport, is_closed
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.routing import Queue
@@ -65,11 +66,13 @@ async def serve_workflows(
     *,
     in_thread: ThreadRunner,
     report_failure: FailureReporter,
+    watch_steps: Callable[[Callable[[], Iterable[RunningWork]]], None],
     stop: trio.Event,
 ) -> None:
     """Continue runs until `stop` is set, and return when their last steps have ended.
 
     in_thread: runs a function in a thread.
+    watch_steps: gets a function for each workflow, which lists its running steps.
     """
     workflow_list = list(workflows)
     if workflow_list and not transport.connection.capabilities.is_leveret:
@@ -80,6 +83,7 @@ async def serve_workflows(
     async with trio.open_nursery() as nursery:
         for workflow in workflow_list:
             consumer = WakeupConsumer(workflow, transport, in_thread, report_failure, stop)
+            watch_steps(consumer.running_work)
             nursery.start_soon(_keep_consuming, transport, stop, consumer.queue, consumer.consume)
             for source in workflow.sources:
                 consume = partial(
@@ -141,6 +145,12 @@ class WakeupConsumer:
         """The runs of the most recently started batch that the next batch waits for."""
         self._batch_scope = trio.CancelScope()
         self._is_batching = False
+
+    def running_work(self) -> Iterable[RunningWork]:
+        """Describe the step functions that are running."""
+        for activation in self._activations.values():
+            if activation.steps is not None:
+                yield from activation.steps.running_work()
 
     async def consume(self) -> None:
         """Continue runs until the worker stops."""

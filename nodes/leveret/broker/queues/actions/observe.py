@@ -40,6 +40,7 @@ class QueueObservation(NamedTuple):
     dead_letters: int = 0
     """The dead letters that wait, because no queue has accepted them."""
     endless_retries: tuple[RetryStreak, ...] = ()
+    has_lost_consumer: bool = False
 
 
 def observe(leader: QueueLeader) -> QueueObservation:
@@ -69,6 +70,7 @@ def observe(leader: QueueLeader) -> QueueObservation:
         polled_ms=leader.date_of(leader.polled_ms),
         dead_letters=leader.dead_letterer.waiting_count,
         endless_retries=() if leader.outcomes is None else leader.outcomes.endless_retries(),
+        has_lost_consumer=leader.auto_deleter.has_lost_consumer,
     )
 
 

@@ -48,6 +48,7 @@ class AutoDeleter:
         self._context = context
         self.last_used_ms = log.now_ms()
         """When a client last used the queue."""
+        self.has_lost_consumer = False
         self._grace_started_ms: int | None = None
         """The start of the period after which the queue is deleted if it has no consumer."""
         self._is_auto_delete_deferred = self._is_needed = False
@@ -83,6 +84,7 @@ class AutoDeleter:
         self, subscribed_before: int, on_done: Callable[[object], None] | None = None
     ) -> None:
         """Delete an auto-delete queue if its last consumer has just left, then call `on_done`."""
+        self.has_lost_consumer |= subscribed_before > self._dispatcher.subscribed_count
         self.on_consumers_changed()
         if (
             self._features.auto_delete

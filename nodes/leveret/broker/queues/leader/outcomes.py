@@ -55,6 +55,7 @@ class OutcomeHandler:
         context: QueueContext,
         ref: Ref[LeaderEvent],
     ) -> None:
+        self.has_expired_any = False
         self._messages = messages
         self._settler = settler
         self._log = log
@@ -81,6 +82,7 @@ class OutcomeHandler:
             if isinstance(outcome, protocol.Expire):
                 if (expired := self._context.drops.expired_by_consumers) is not None:
                     expired.update((messages.state.uid, sequence) for sequence in taken)
+                self.has_expired_any = True
                 self._settler.drop_expired(taken)
             else:
                 self.streaks.record(messages.state, outcome, self._context.now_ms())

@@ -138,6 +138,15 @@ class StreamLeader(Leader):
         """The stream's replicated state."""
         return self._log.queue_state(self.uid) or QueueState(self.uid)
 
+    def blocked_readers(self) -> list[tuple[ConsumerKey, int]]:
+        """Return the key and position of each reader that has no credit for its next message."""
+        end = self.state.next_sequence
+        return [
+            (key, one.position)
+            for key, one in self._active_readers.items()
+            if one.position < end and not one.key_search and not one.available_credit()
+        ]
+
     def records_from(self, start: int, cursor: ChunkCursor) -> Iterator[tuple[int, memoryview]]:
         """Yield (sequence number, stored message) from sequence number `start` on.
 

@@ -7,6 +7,7 @@ from typing import Final
 from leveret.actors import paced
 from leveret.broker.announcements.audit import Origin
 from leveret.broker.arguments import decode_arguments
+from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.replicated.balance import Balance
 from leveret.broker.routing.exchange_types import DELAYED_TYPE_ARGUMENT, FEDERATION_UPSTREAM
 from leveret.catalog.delay_queues import delaying_exchange
@@ -16,6 +17,8 @@ from leveret.management.operations.problem_state import DropSeries, Problem
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX, LEASE_EXCHANGE
 
+from .bottlenecks import is_ring_buffer
+from .levels import NODE_DOWN
 from .stalls import SUBSCRIPTION_PREFIXES, is_inbox
 
 SHOWN_MS: Final = 600_000
@@ -25,6 +28,7 @@ UNROUTABLE_MIN: Final = 5
 """Fewer unroutable messages are normal, such as replies to a client that has left."""
 _BROADCAST_TYPES: Final = ("topic", "fanout", "headers", FEDERATION_UPSTREAM)
 _KEEP_THEM: Final = "To keep such messages, set a dead-letter exchange."
+_DECLARE_RING: Final = "If it is meant as a ring buffer, set `overflow: drop-head` in its policy."
 _CAUSES: Final = {
     "unroutable": (
         "its dead-letter exchange is missing, or routes them to no queue",
@@ -33,7 +37,14 @@ _CAUSES: Final = {
     "cycle": ("their dead letters went in a circle", "Correct the dead-letter exchanges."),
     "refused": ("it and its dead-letter queue were both full", "Add consumers, or raise a limit."),
     "expired": ("they expired", f"Add consumers, or raise the time to live. {_KEEP_THEM}"),
-    "maxlen": ("it was over its length limit", f"Add consumers, or raise the limit. {_KEEP_THEM}"),
+    "expired_at_worker": (
+        "they had expired when a worker was about to run them",
+        "Add workers, or give the calls a later `expires`, or none.",
+    ),
+    "maxlen": (
+        "it was over its length limit",
+        f"Add consumers, or raise the limit. {_KEEP_THEM} {_DECLARE_RING}",
+    ),
     "rejected": ("consumers rejected them", f"Fix the consumers. {_KEEP_THEM}"),
     "delivery_limit": ("they reached the delivery limit", f"Fix the consumers. {_KEEP_THEM}"),
     "abandoned": (
@@ -75,12 +86,17 @@ def note_queue_drops(context: NodeContext, queue: Queue, before: Balance, now: B
         if counts["unroutable"] > 0 and not _is_broadcast(context, queue.vhost, exchange):
             _note(context, ("dropped", queue.vhost, queue.name), counts["unroutable"], "due")
         return
-    if not any(counts[cause] for cause in now.lost_dead_letters) and (
-        is_inbox(queue) or context.services.queue_features(queue).max_length == 1
-    ):
-        counts["expired"] = counts["maxlen"] = 0  # only the latest values are wanted
+    if not any(counts[cause] for cause in now.lost_dead_letters):
+        if is_inbox(queue) or context.services.queue_features(queue).max_length == 1:
+            counts["expired"] = counts["maxlen"] = 0  # only the latest values are wanted
+        elif is_ring_buffer(context, queue):
+            counts["maxlen"] = 0
     if (count := sum(counts.get(reason, 0) for reason in now.dropped)) > 0:
         cause = next(cause for cause in counts if counts[cause] > 0)
+        leader = context.directory.running_leader(queue.uid)
+        outcomes = leader.outcomes if isinstance(leader, QueueLeader) else None
+        if cause == "expired" and outcomes is not None and outcomes.has_expired_any:
+            cause = "expired_at_worker"
         _note(context, ("dropped", queue.vhost, queue.name), count, cause)
 
 
@@ -109,6 +125,9 @@ async def drop_problems(context: NodeContext) -> list[Problem]:
         if services.now_ms() - series.last_ms > shown_ms or not context.catalog.model.vhost(vhost):
             del drops[kind, vhost, name]
             continue
+        limited = context.catalog.model.queue(vhost, name) if series.cause == "maxlen" else None
+        if limited and is_ring_buffer(context, limited):
+            continue  # The operator has declared that since.
         messages = f"{series.messages:,} message{'s' * (series.messages > 1)}"
         if kind == "dropped":
             cause, remedy = _CAUSES[series.cause]
@@ -123,7 +142,8 @@ async def drop_problems(context: NodeContext) -> list[Problem]:
         else:
             continue
         remedy += f" This entry disappears {shown_ms // 60_000} minutes after the last drop."
-        found.append(Problem(kind, name, text, remedy, vhost))
+        group = NODE_DOWN if series.cause == "lost" else series.cause
+        found.append(Problem(kind, name, text, remedy, vhost, group=group))
     return found
 
 

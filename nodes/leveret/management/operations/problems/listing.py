@@ -19,6 +19,9 @@ from leveret.management.operations.rows import format_utc_time
 from leveret.management.operations.table import Principal
 
 from .drops import drop_problems
+from .levels import rank_and_group
+from .long_work import long_work_problems
+from .lost_tasks import LostTaskFinder
 from .nodes import (
     certificate_problems,
     cluster_problems,
@@ -80,9 +83,7 @@ async def list_problems(context: NodeContext) -> list[Problem]:
         for name in silent
         if ("node_down", "", name) not in merged and ("slow_link", "", name) not in merged
     ]
-    return sorted(
-        [*merged.values(), *incomplete], key=lambda one: (one.severity, one.vhost, one.key)
-    )
+    return rank_and_group([*merged.values(), *incomplete])
 
 
 @list_problems.command()
@@ -90,7 +91,7 @@ def _print_problems(target: CommandTarget, reply: list[Problem]) -> None:
     lines: list[str] = []
     for one in reply:
         where = f', in virtual host "{one.vhost}"' if one.vhost else ""
-        heading = f"{one.severity} since {format_utc_time(one.since_ms)}{where}:"
+        heading = f"{one.severity} since {format_utc_time(one.since_ms)}{where} ({one.level}):"
         lines += heading, f"  {one.text}", f"  {one.remedy}"
     target.print_lines(reply, lines or ["Nothing needs your attention."] * target.is_table_output)
 
@@ -130,7 +131,9 @@ async def local_problems(context: NodeContext) -> list[Problem]:
 
 async def _vhost_problems(context: NodeContext) -> list[Problem]:
     """Return the oldest few problems of each kind in each virtual host."""
-    found: list[Problem] = []
+    found = await long_work_problems(context)
+    exists = context.catalog.model.queue_by_uid
+    found += (one for uid, one in context.problems.lost_tasks.items() if exists(uid))
     for check in (
         queue_problems,
         link_problems,
@@ -156,9 +159,11 @@ async def _vhost_problems(context: NodeContext) -> list[Problem]:
 
 async def watch_problems(context: NodeContext) -> None:
     """Search regularly, so that a problem's start is known even if nobody is looking."""
+    lost_tasks = LostTaskFinder(context)
     while True:
         try:
             await local_problems(context)
+            context.problems.lost_tasks = await lost_tasks.search()
         except Exception:  # a failed search must not stop the node
             log.exception(
                 "an error in Leveret interrupted the search for problems; please report it"

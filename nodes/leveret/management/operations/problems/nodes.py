@@ -22,6 +22,8 @@ from leveret.management.operations.problem_state import Problem
 from leveret.node.members.force_new_cluster import ForceNewCluster
 from leveret.transport.listener import is_loopback
 
+from .levels import NODE_DOWN
+
 CRITICAL_EXPIRY_MS: Final = 7 * DAY_MS
 DISK_WARNING_S: Final = 3_600
 DISK_SAMPLE_INTERVAL_S: Final = 14.0
@@ -59,6 +61,7 @@ def cluster_problems(context: NodeContext) -> Iterator[Problem]:
             f"{effect}.",
             f"Restart {me.name} to finish `cluster survive`." if is_surviving else remedy,
             severity="critical",
+            group=NODE_DOWN,
         )
     for node in context.catalog.model.nodes():
         if node.id in up:
@@ -85,6 +88,9 @@ def cluster_problems(context: NodeContext) -> Iterator[Problem]:
             "cluster",
             f"Replicas of queues should move to other nodes, but {reason}.",
             "See `leveret ctl cluster status`.",
+            group=NODE_DOWN
+            if any(one.id not in up for one in context.catalog.model.nodes())
+            else "",
         )
     if (held := context.catalog.model.format) < me.newest_format and is_format_held(
         context.catalog.model

@@ -27,7 +27,14 @@ from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 
 from .drops import note_queue_drops
 from .failure_records import header_text
-from .stalls import ABSENCE_MAX_MS, AGE_MAX_MS, scheduler_problems, stall_problems, track_progress
+from .stalls import (
+    ABSENCE_MAX_MS,
+    AGE_MAX_MS,
+    reader_problems,
+    scheduler_problems,
+    stall_problems,
+    track_progress,
+)
 
 LIMIT_WARNING_SHARE: Final = 0.9
 COUNTED_PER_SEARCH_MAX: Final = 20_000
@@ -77,7 +84,9 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
                     found += scheduler_problems(queue, progress[uid])
                 elif kind == "failed":
                     found += _failure_problems(context, queue, state, head) if head else ()
-                elif (state.live_count or balance.forwarded) and not is_stream(queue):
+                elif is_stream(queue):
+                    found += reader_problems(context, queue, progress[uid])
+                elif state.live_count or balance.forwarded:
                     found += stall_problems(context, queue, seen, progress[uid], head)
             await sample_contents(context, queue, state, 1)
         if kind == "failed":
@@ -134,7 +143,8 @@ def _observe(context: NodeContext, queue: Queue, state: QueueState) -> QueueObse
     if stored and header_text(stored[0].header, "task"):
         # Tasks may run for a while, and Celery's workers hold a task until its ETA.
         has_eta = header_text(stored[0].header, "eta") not in {"", "None"}
-        is_intended = has_eta or held_ms < AGE_MAX_MS
+        is_working = (queue.vhost, queue.name) in context.problems.working_queues
+        is_intended = has_eta or is_working or held_ms < AGE_MAX_MS
     return seen._replace(held=0, most_held=0, oldest_ms=0) if is_intended else seen
 
 

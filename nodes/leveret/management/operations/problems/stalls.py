@@ -8,6 +8,7 @@ from typing import Final
 
 from leveret.broker.queues.actions.observe import QueueObservation
 from leveret.broker.queues.leader.retry_streaks import RetryStreak
+from leveret.broker.queues.leader.stream_leader import StreamLeader
 from leveret.broker.queues.parking import PARKING_QUEUE
 from leveret.broker.queues.replicated.balance import DROP_REASONS, Balance
 from leveret.catalog.model import EMPTY_TABLE, Queue
@@ -17,16 +18,21 @@ from leveret.node.plurals import Count
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.ids import UUID_PATTERN
 from leveret.task_protocol.names import BEAT_QUEUE_PREFIX
+from leveret.task_protocol.work_reports import HANGING_AFTER_S
 
 from .bottlenecks import (
     REQUEUE_LOOP_MIN,
     consumer_bottlenecks,
     is_delay_queue,
+    is_ring_buffer,
     length_limit_bottlenecks,
 )
+from .levels import NO_CONSUMER
 
 ABSENCE_MAX_MS: Final = 10_000
 """How long a consumer, worker or scheduler may be away, for example to restart."""
+VISIT_MAX_MS: Final = 30_000
+"""A consumer that leaves within this time may be one that comes regularly."""
 STALL_MAX_MS: Final = 60_000
 AGE_MAX_MS: Final = 600_000
 SAMPLE_INTERVAL_MS: Final = 14_000
@@ -58,6 +64,8 @@ def track_progress(
     now = FlowSample(now_ms, seen.arrived, finished, seen.ready + seen.held)
     if known is None or now_ms < known.latest.at_ms:
         known = Progress(now_ms, FlowSample(now_ms, 0, 0, 0), (now,), rejected=rejected)
+    if not known.latest.pending:
+        known.pending_since_ms = now_ms
     if now.arrived != known.latest.arrived:
         known.arrived_ms = now_ms
     if now.finished != known.latest.finished:
@@ -69,12 +77,16 @@ def track_progress(
     is_retrying = seen.requeues >= REQUEUE_LOOP_MIN
     known.retrying_since_ms = (known.retrying_since_ms or now_ms) if is_retrying else 0
     if seen.consumers:
+        if known.consumed_ms != known.latest.at_ms:
+            known.consumed_since_ms = now_ms
         known.consumed_ms = now_ms
     # A poll that keeps or returns its messages does no work.
     active_ms = max(known.finished_ms, 0 if seen.held or seen.requeues else seen.polled_ms)
     if active_ms > known.active_ms:
         if known.active_ms and known.latest.pending:
             known.pause_ms = max(active_ms - known.active_ms, known.pause_ms * 9 // 10)
+        elif known.latest.pending and known.consumed_ms == now_ms:  # its first message
+            known.pause_ms = now_ms - max(known.consumed_since_ms, known.pending_since_ms)
         known.active_ms = active_ms
     if now_ms - known.samples[-1].at_ms >= SAMPLE_INTERVAL_MS:
         known.samples = (*known.samples, now)[-SAMPLES_MAX:]
@@ -121,17 +133,18 @@ def stall_problems(
             yield Problem("dead_letters", name, text, remedy, vhost)
         return
     since_ms = min(head.ready_since_ms if head else now.at_ms, seen.oldest_ms or now.at_ms)
-    if not (symptom := _symptom(queue, seen, progress, since_ms)):
+    patience_ms = _patience_ms(context, queue, seen, progress, head)
+    if not (symptom := _symptom(seen, progress, since_ms, patience_ms)):
         return
-    if has_rules and not (progress.consumed_ms or seen.held):
-        features = context.services.queue_features(queue)
-        if features.max_length == 1 and features.drops_head:
-            return  # It keeps the latest value for whoever asks.
+    is_work = progress.consumed_ms or seen.held or (head and head.is_task)
+    if has_rules and not is_work and is_ring_buffer(context, queue):
+        return  # It keeps the latest values for whoever asks.
+    group = f"backlog {vhost} {name}" if seen.consumers or seen.held else NO_CONSUMER
     if context.services.system_queues.get(queue.uid) == "timers":
         name = records.split_history_queue_name(name)[0]
         text = f'Workflow "{name}" {symptom if seen.consumers else "has no worker"}, so runs wait.'
         remedy = "Start a worker whose app defines this workflow."
-        yield Problem("waiting_runs", name, text, remedy, vhost, since_ms=since_ms)
+        yield Problem("waiting_runs", name, text, remedy, vhost, since_ms=since_ms, group=group)
         return
     span_s = max(now.at_ms - first.at_ms, 1000) / 1000
     rates = (now.arrived - first.arrived) / span_s, (now.finished - first.finished) / span_s
@@ -141,9 +154,9 @@ def stall_problems(
     )
     if cause := next(consumer_bottlenecks([seen], *rates, now.at_ms), None):
         why, remedy = cause.text, cause.remedy
-    yield Problem(
-        "backlog", name, f'Queue "{name}" {symptom}. {why}', remedy, vhost, since_ms=since_ms
-    )
+    text = f'Queue "{name}" {symptom}. {why}'
+    level = "" if is_work or seen.has_lost_consumer or progress.active_ms else "low"
+    yield Problem("backlog", name, text, remedy, vhost, since_ms=since_ms, level=level, group=group)
 
 
 def _retry_problem(queue: Queue, streaks: tuple[RetryStreak, ...]) -> Problem:
@@ -159,7 +172,34 @@ def _retry_problem(queue: Queue, streaks: tuple[RetryStreak, ...]) -> Problem:
     return Problem("endless_retries", queue.name, text, remedy, queue.vhost, since_ms=since_ms)
 
 
-def _symptom(queue: Queue, seen: QueueObservation, progress: Progress, since_ms: int) -> str:
+def _patience_ms(
+    context: NodeContext,
+    queue: Queue,
+    seen: QueueObservation,
+    progress: Progress,
+    head: OldestMessage | None,
+) -> int:
+    """Return for how long a queue may finish nothing."""
+    is_for_workers = (head and head.is_task) or queue.uid in context.services.system_queues
+    # Pollers and slow consumers have a rhythm of their own.
+    usual_ms = max(STALL_MAX_MS, 2 * progress.pause_ms)
+    if seen.consumers or seen.held:
+        if (queue.vhost, queue.name) in context.problems.working_queues:
+            return AGE_MAX_MS
+        if is_for_workers:
+            usual_ms = max(usual_ms, 1000 * HANGING_AFTER_S)
+        return min(usual_ms, AGE_MAX_MS)
+    if is_inbox(queue):
+        return AGE_MAX_MS
+    if seen.polled_ms > progress.consumed_ms and progress.active_ms:
+        return usual_ms if progress.pause_ms else AGE_MAX_MS
+    has_stayed = progress.consumed_ms - progress.consumed_since_ms > VISIT_MAX_MS
+    is_absent = progress.latest.at_ms - progress.consumed_ms > ABSENCE_MAX_MS
+    may_return = seen.has_lost_consumer and not (has_stayed or is_for_workers)
+    return ABSENCE_MAX_MS if is_absent and not may_return else usual_ms
+
+
+def _symptom(seen: QueueObservation, progress: Progress, since_ms: int, patience_ms: int) -> str:
     """Say how a queue fails to finish the work that has waited since `since_ms`, or return ""."""
     samples, now = progress.samples, progress.latest
     # A message that waits for a delayed retry is neither ready nor held, and so has no age.
@@ -170,16 +210,6 @@ def _symptom(queue: Queue, seen: QueueObservation, progress: Progress, since_ms:
         messages = Count(progress.rejected_in_a_row, "messages")
         return f"has had {messages:,} rejected, and none acknowledged"
     idle_ms = now.at_ms - max(since_ms, progress.active_ms)
-    # Pollers and slow consumers have a rhythm of their own.
-    patience_ms = max(STALL_MAX_MS, 2 * progress.pause_ms)
-    if seen.consumers or seen.held:
-        patience_ms = min(patience_ms, AGE_MAX_MS)
-    elif is_inbox(queue):
-        patience_ms = AGE_MAX_MS
-    elif seen.polled_ms > progress.consumed_ms and progress.active_ms:
-        patience_ms = patience_ms if progress.pause_ms else AGE_MAX_MS
-    elif now.at_ms - progress.consumed_ms > ABSENCE_MAX_MS:
-        patience_ms = ABSENCE_MAX_MS
     if idle_ms > patience_ms:
         return f"has finished no message for {_duration(idle_ms)}"
     steps = list(pairwise(samples))
@@ -196,6 +226,22 @@ def _symptom(queue: Queue, seen: QueueObservation, progress: Progress, since_ms:
     if growth >= 0 and age_ms > (patience_ms if is_overtaken else AGE_MAX_MS):
         return f"has a message that has waited for {_duration(age_ms)}"
     return ""
+
+
+def reader_problems(context: NodeContext, queue: Queue, progress: Progress) -> Iterator[Problem]:
+    """Yield a problem if a stream's reader is behind, and has stopped taking messages."""
+    leader, now_ms = context.directory.running_leader(queue.uid), progress.latest.at_ms
+    blocked = leader.blocked_readers() if isinstance(leader, StreamLeader) else []
+    known = progress.blocked_readers or {}
+    progress.blocked_readers = {one: known.get(one, now_ms) for one in blocked}
+    since_ms = min(progress.blocked_readers.values(), default=now_ms)
+    if now_ms - since_ms > STALL_MAX_MS:
+        text = (
+            f'A reader of stream "{queue.name}" is behind, and has taken no message for '
+            f"{_duration(now_ms - since_ms)}."
+        )
+        remedy = "Check that your readers acknowledge their messages, and don't hang."
+        yield Problem("stalled_reader", queue.name, text, remedy, queue.vhost, since_ms=since_ms)
 
 
 def scheduler_problems(queue: Queue, progress: Progress) -> Iterator[Problem]:

@@ -102,7 +102,10 @@ def oldest_message(context: NodeContext, queue: Queue, state: QueueState) -> Old
     record, since_ms = stored
     if queue.shard and (due_ms := state.attribute("due", sequence)):
         since_ms = max(since_ms, context.services.logs.log_for(queue).dates.date_of(due_ms))
-    return OldestMessage(sequence, since_ms, record.is_dead_letter, count_rejections(record))
+    is_task = b"\x04taskS" in record.header
+    return OldestMessage(
+        sequence, since_ms, record.is_dead_letter, count_rejections(record), is_task
+    )
 
 
 def _is_due(leader: QueueLeader, sequence: int) -> bool:

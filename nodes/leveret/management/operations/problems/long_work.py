@@ -1,0 +1,67 @@
+"""Reads what workers report about their long tasks and steps."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Final
+
+from leveret.actors import paced
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.problem_state import Problem
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.names import LEASE_EXCHANGE
+from leveret.task_protocol.work_reports import (
+    HANGING_AFTER_S,
+    HANGING_STEP,
+    HANGING_TASK,
+    PROGRESS,
+    RENEWAL_S,
+    WorkReport,
+)
+
+EXAMPLES_MAX: Final = 3
+
+
+async def long_work_problems(context: NodeContext) -> list[Problem]:
+    """Return the hanging tasks and steps, and note the queues whose long work makes progress."""
+    model, memory, now_ms = context.catalog.model, context.problems, context.services.now_ms()
+    reports = {}
+    for vhost in [one.name for one in model.vhosts()]:
+        async for binding in paced(list(model.bindings_from(vhost, LEASE_EXCHANGE))):
+            if report := WorkReport.from_key(binding.routing_key):
+                reports[vhost, report] = memory.reports.get((vhost, report), now_ms)
+    memory.reports = reports
+    memory.working_queues = {
+        (vhost, report.queue)
+        for (vhost, report), seen_ms in reports.items()
+        if report.kind == PROGRESS and now_ms - seen_ms < 2_000 * RENEWAL_S
+    }
+    return list(_hanging_problems(context))
+
+
+def _hanging_problems(context: NodeContext) -> Iterator[Problem]:
+    by_queue = defaultdict[tuple[str, str, str], list[WorkReport]](list)
+    for vhost, report in context.problems.reports:
+        by_queue[report.kind, vhost, report.queue].append(report)
+    silence = f"no progress for over {HANGING_AFTER_S // 60} minutes"
+    for (kind, vhost, queue), reports in by_queue.items():
+        label = "run" if kind == HANGING_STEP else "ID"
+        examples = ", ".join(
+            f'"{one.name}" ({label} {one.id} on {one.worker})' for one in reports[:EXAMPLES_MAX]
+        )
+        if kind == HANGING_TASK:
+            text = f'Tasks of queue "{queue}" may hang. They have shown {silence}: {examples}.'
+            remedy = (
+                "Terminate the task or restart its worker, and give it a `time_limit`. If it only "
+                "takes long, let it call `update_state`."
+            )
+            yield Problem(kind, queue, text, remedy, vhost)
+        elif kind == HANGING_STEP:
+            name = records.split_history_queue_name(queue)[0]
+            text = f'Steps of workflow "{name}" may hang. They have shown {silence}: {examples}.'
+            remedy = (
+                "Restart the worker to repeat the step, and give the step a `timeout`. If it only "
+                "takes long, let it call `heartbeat`."
+            )
+            yield Problem(kind, name, text, remedy, vhost)

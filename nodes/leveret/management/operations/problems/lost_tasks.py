@@ -1,0 +1,139 @@
+"""Finds the unique locks and the chords that wait for a task that no longer exists.
+
+This reads all waiting tasks, so it only begins after some queue has dropped messages.
+"""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from leveret.actors import paced
+from leveret.amqp.delivery import Record
+from leveret.amqp.properties import raw_correlation_id
+from leveret.broker.queues.interfaces import read_record
+from leveret.catalog.model import Queue
+from leveret.management.operations.cluster_wide import call_all_nodes
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.operation import operation
+from leveret.management.operations.problem_state import Problem
+from leveret.management.operations.task_index import ANY_GROUP
+from leveret.management.operations.workflows.step_tasks import RPC_TIMEOUT_S, missing_tasks
+from leveret.storage import StorageError
+from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, KEY_QUEUE_PREFIX
+from leveret.task_protocol.work_reports import RUNNING_GROUP
+
+DROP_MARGIN_MS: Final = 60_000
+"""How long a lock or a chord may have existed before a search first saw it."""
+LOCK_GRACE_MS: Final = 14_000
+"""How long a lock's task must be missing. A running task gets its lease within 10 s."""
+CHORD_GRACE_MS: Final = 74_000
+"""Workers report the group of a running task only after a minute."""
+
+
+class _Wait(NamedTuple):
+    """A lock or a chord, the ID of its task or group, and how many messages it has received."""
+
+    queue: Queue
+    id: str
+    received: int
+
+    @property
+    def is_chord(self) -> bool:
+        return self.queue.name.startswith(CHORD_QUEUE_PREFIX)
+
+
+@operation(name="node latest_drops")
+async def latest_local_drops(context: NodeContext, vhosts: list[str]) -> dict[str, int]:
+    """Return when a queue of each virtual host last dropped messages on this node, or 0."""
+    examples = context.services.drops.examples
+    return {
+        vhost: max((one.at_ms for one in examples(vhost) if one.queue), default=0)
+        async for vhost in paced(vhosts)
+    }
+
+
+class LostTaskFinder:
+    """Watches the locks and chords that this node leads."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._first_seen_ms: dict[int, int] = {}
+        self._missing_since_ms: dict[_Wait, int] = {}
+
+    async def search(self) -> dict[int, Problem]:
+        """Return the problems by the uid of their queue. This asks the other nodes."""
+        context, now_ms = self._context, self._context.services.now_ms()
+        waits = await self._suspects(await self._lasting_queues(now_ms))
+        ids = [wait.id for wait in waits]
+        missing = await missing_tasks(context, [*ids, ANY_GROUP]) if ids else set()
+        missing -= {one.id for _, one in context.problems.reports if one.kind == RUNNING_GROUP}
+        self._missing_since_ms = {
+            wait: self._missing_since_ms.get(wait, now_ms)
+            async for wait in paced(waits)
+            if wait.id in missing and (ANY_GROUP in missing or not wait.is_chord)
+        }
+        return {
+            wait.queue.uid: _describe(wait, since_ms)
+            async for wait, since_ms in paced(self._missing_since_ms.items())
+            if now_ms - since_ms > (CHORD_GRACE_MS if wait.is_chord else LOCK_GRACE_MS)
+        }
+
+    async def _lasting_queues(self, now_ms: int) -> list[Queue]:
+        """Return the locks and chords that the previous search has seen too."""
+        services, known = self._context.services, self._first_seen_ms
+        queues = [
+            queue
+            async for uid in paced(list(services.system_queues))
+            if (queue := self._context.catalog.model.queue_by_uid(uid))
+            and queue.name.startswith((KEY_QUEUE_PREFIX, CHORD_QUEUE_PREFIX))
+        ]
+        self._first_seen_ms = {one.uid: known.get(one.uid, now_ms) for one in queues}
+        return [one for one in queues if one.uid in known and services.logs.is_leader_of(one)]
+
+    async def _suspects(self, queues: list[Queue]) -> list[_Wait]:
+        if not queues:
+            return []
+        vhosts, waits = sorted({one.vhost for one in queues}), []
+        replies, silent = await call_all_nodes(
+            self._context, latest_local_drops, timeout_s=RPC_TIMEOUT_S, vhosts=vhosts
+        )
+        if silent:
+            return []  # It may run an older version, whose index lacks these tasks.
+        async for queue in paced(queues):
+            since_ms = self._first_seen_ms[queue.uid] - DROP_MARGIN_MS
+            if any(reply[queue.vhost] >= since_ms for reply in replies.values()):
+                with suppress(StorageError):
+                    if wait := self._wait_of(queue):
+                        waits.append(wait)
+        return waits
+
+    def _wait_of(self, queue: Queue) -> _Wait | None:
+        services = self._context.services
+        state = services.queue_state(queue.uid)
+        if queue.name.startswith(CHORD_QUEUE_PREFIX):
+            if services.queue_features(queue).max_length is None:
+                return None  # Celery has started it, and its workers don't report their tasks.
+            group_id = queue.name.removeprefix(CHORD_QUEUE_PREFIX)
+            return _Wait(queue, group_id, 0 if state is None else state.received_count)
+        if state is None or not state.live_count:
+            return None  # The next caller takes over a lock without a marker.
+        _, location = next(state.live_from(state.nth_live(state.live_count - 1)))
+        marker = Record(read_record(services.logs.log_for(queue), location))
+        task_id = raw_correlation_id(marker.header).decode(errors="replace")
+        return _Wait(queue, task_id, state.received_count)
+
+
+def _describe(wait: _Wait, since_ms: int) -> Problem:
+    name, vhost = wait.queue.name, wait.queue.vhost
+    delete = f"`leveret ctl delete_queue -p {shlex.quote(vhost)} {shlex.quote(name)}`"
+    why = "neither in a queue nor running, perhaps after a purge"
+    if wait.is_chord:
+        text = f"Chord {wait.id} cannot call its callback: its remaining tasks are {why}."
+        remedy = f"Send the chord again, and remove this one with {delete}."
+        return Problem("stuck_chord", name, text, remedy, vhost, since_ms=since_ms)
+    task = name.removeprefix(KEY_QUEUE_PREFIX).rpartition(".")[0]
+    text = f'Calls of the unique task "{task}" are skipped: its lock\'s holder {wait.id} is {why}.'
+    remedy = f"Release the lock with {delete}, or wait until `unique_for` has passed."
+    return Problem("stale_lock", name, text, remedy, vhost, since_ms=since_ms)
