@@ -374,3 +374,11 @@ async def test_a_stream_reader_is_listed_if_it_stops_but_not_if_it_lags(autojump
             site.consume(name, work_s)
 
         assert [("stalled_reader", "stops")] == list(await site.problems(90))
+
+
+async def test_a_growing_backlog_of_slow_work_is_listed(autojump_clock) -> None:
+    async with running() as site:
+        await site.queue("q", every_s=5)
+        site.consume("q", 35)
+
+        assert "more messages than it finishes" in (await site.problems(200))["backlog", "q"]

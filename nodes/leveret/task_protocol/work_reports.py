@@ -14,6 +14,7 @@ RENEWAL_S: Final = 30
 """How often a worker replaces a report of progress. A frozen worker's report stays the same."""
 HANGING_TASK: Final = "hanging_task"
 HANGING_STEP: Final = "hanging_step"
+UNKNOWN_TASK: Final = "unknown_task"
 PROGRESS: Final = "progress"
 RUNNING_GROUP: Final = "group"
 _KEY_BYTES_MAX: Final = 255

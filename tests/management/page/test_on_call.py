@@ -128,3 +128,17 @@ async def test_every_view_says_that_the_majority_is_lost(driver) -> None:
         await trio.to_thread.run_sync(visitor.see, "There is no majority")
         await trio.to_thread.run_sync(visitor.go, "/tasks")
         await trio.to_thread.run_sync(visitor.see, "This page may be empty or outdated")
+
+
+async def test_problems_with_one_cause_are_folded(driver) -> None:
+    def steps(visitor: Visitor) -> None:
+        visitor.log_in()
+        visitor.see("2 related: b, c")
+        visitor.find("//summary[contains(., '2 related')]").click()
+        visitor.see('Queue "c" has dropped 1 message.')
+
+    async with visited(driver) as here, connect(here.broker.url) as c, c.channel() as channel:
+        for name in "abc":
+            await channel.declare_queue(name, arguments={"x-message-ttl": 1})
+            await channel.publish(b"", name)
+        await here.does(steps)

@@ -15,6 +15,7 @@ from leveret.task_protocol.work_reports import (
     PROGRESS,
     RENEWAL_S,
     RUNNING_GROUP,
+    UNKNOWN_TASK,
     AnyAttempt,
     RunningWork,
     WorkReport,
@@ -89,7 +90,7 @@ class LongWorkReporter:
                 break
             report = watch.work.if_hanging._replace(worker=self._hostname)
             patience_s = max(HANGING_AFTER_S, 2 * self._longest_silence_s.get(report.name, 0))
-            if now_s - watch.progressed_s >= patience_s:
+            if report.kind == UNKNOWN_TASK or now_s - watch.progressed_s >= patience_s:
                 hanging.setdefault((report.queue, report.name), report)
             else:
                 reports.add(WorkReport(PROGRESS, report.queue, id=str(int(now_s // RENEWAL_S))))

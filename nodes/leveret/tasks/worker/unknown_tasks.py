@@ -19,6 +19,7 @@ import trio
 from leveret.amqp.system_queues import system_mark
 from leveret.client import ChannelClosed, ClientError
 from leveret.task_protocol import clock
+from leveret.task_protocol.work_reports import UNKNOWN_TASK, RunningWork, WorkReport
 from leveret.tasks.calls.message_groups import retry_headers
 from leveret.tasks.protocol.message import UNKNOWN_SINCE_HEADER
 
@@ -43,7 +44,7 @@ MARKERS_MAX: Final = 100
 MARKER_ARGUMENTS: Final[dict[str, int | str]] = {"x-expires": 10_000, **system_mark("lock")}
 
 
-@dataclass
+@dataclass(eq=False)
 class _MissingTask:
     """A task that this worker lacks, in one queue."""
 
@@ -56,6 +57,7 @@ class _MissingTask:
     runnable_at: float = -math.inf
     """When the queue last had a consumer that may have the task."""
     returns_at: float = -math.inf
+    has_succeeded: bool = False
 
 
 class UnknownTasks:
@@ -113,6 +115,14 @@ class UnknownTasks:
                 return False
             raise RequeueMessage from error
         return True
+
+    def running_work(self) -> Iterator[RunningWork]:
+        """Describe the tasks whose calls keep coming back, because no worker has them."""
+        recent_s = trio.current_time() - 2 * DELAY_MAX_S
+        for queue, tasks in self._by_queue.items():
+            for name, missing in tasks.items():
+                if missing.checked_at > max(recent_s, missing.runnable_at):
+                    yield RunningWork(missing, WorkReport(UNKNOWN_TASK, queue, name), 0)
 
     def _find(self, queue: str, name: str) -> _MissingTask:
         tasks = self._by_queue.get(queue)

@@ -303,6 +303,7 @@ class Worker(WorkerState):
                     task_nursery.start_soon(
                         pipeline.reporter.report_lost_task, task, self._crash_report.exit_reason
                     )
+                long_work.sources.append(pipeline.reporter.unknown_tasks.running_work)
                 task_nursery.start_soon(self._serve_workflows, transport, long_work)
                 await self._consume_queues(
                     transport, task_channel, mailbox, pipeline.reporter.unknown_tasks, task_status

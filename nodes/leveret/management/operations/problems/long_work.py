@@ -17,6 +17,7 @@ from leveret.task_protocol.work_reports import (
     HANGING_TASK,
     PROGRESS,
     RENEWAL_S,
+    UNKNOWN_TASK,
     WorkReport,
 )
 
@@ -56,6 +57,11 @@ def _hanging_problems(context: NodeContext) -> Iterator[Problem]:
                 "Terminate the task or restart its worker, and give it a `time_limit`. If it only "
                 "takes long, let it call `update_state`."
             )
+            yield Problem(kind, queue, text, remedy, vhost)
+        elif kind == UNKNOWN_TASK:
+            names = ", ".join(sorted({f'"{one.name}"' for one in reports})[:EXAMPLES_MAX])
+            text = f'Queue "{queue}" has calls of tasks that none of its workers has: {names}.'
+            remedy = "Start a worker that imports the task, or correct the task's name or route."
             yield Problem(kind, queue, text, remedy, vhost)
         elif kind == HANGING_STEP:
             name = records.split_history_queue_name(queue)[0]

@@ -41,6 +41,7 @@ GROWTH_MIN: Final = 20
 REQUEUES_MAX: Final = 20
 RETRY_NAMES_MAX: Final = 5
 SUBSCRIPTION_PREFIXES: Final = ("mqtt-subscription-", "stomp-subscription-")
+_GROWING: Final = "gets more messages than it finishes"
 _INBOX_PREFIXES: Final = ("amq.gen-", "celeryev.", *SUBSCRIPTION_PREFIXES)
 
 
@@ -214,14 +215,17 @@ def _symptom(seen: QueueObservation, progress: Progress, since_ms: int, patience
         return f"has finished no message for {_duration(idle_ms)}"
     steps = list(pairwise(samples))
     if len(samples) < SAMPLES_MAX or any(a.finished == b.finished for a, b in steps):
-        return ""  # Only steady work shows a trend.
+        # Work that is finished only now and then needs longer to show a trend.
+        is_far_behind = seen.ready >= GROWTH_MIN and now.at_ms - since_ms > 2 * patience_ms
+        is_rising = len(samples) == SAMPLES_MAX and all(a.pending < b.pending for a, b in steps)
+        return _GROWING if is_far_behind and is_rising else ""
     growth, age_ms = now.pending - samples[0].pending, now.at_ms - since_ms
     is_growing = all(a.pending < b.pending for a, b in steps) and now.pending > samples[-2].pending
     if now.pending <= samples[-1].finished - samples[-3].finished:
         is_growing = False  # So little may be a burst or a batch, which the samples happen to hit.
     # A busy queue always has a few seconds of messages in passing.
     if is_growing and growth >= max(GROWTH_MIN, (now.arrived - samples[0].arrived) // 20):
-        return "gets more messages than it finishes"
+        return _GROWING
     is_overtaken = not seen.ready and now.finished - samples[0].finished > seen.held
     if growth >= 0 and age_ms > (patience_ms if is_overtaken else AGE_MAX_MS):
         return f"has a message that has waited for {_duration(age_ms)}"
