@@ -1,4 +1,4 @@
-"""What workers tell the list of problems about their long tasks and steps.
+"""Workers' reports about their long tasks and steps, for the list of problems.
 
 A report is the routing key of a binding to a worker's own queue. So every node sees it, and it
 disappears with its worker.

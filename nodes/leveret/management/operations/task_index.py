@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -18,7 +19,6 @@ from leveret.amqp.editing import HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.stream_arguments import is_stream
-from leveret.management.operations.problems.failure_records import header_text
 from leveret.task_protocol.histories.records import QUEUE_PREFIX
 from leveret.task_protocol.ids import UUID_PATTERN
 
@@ -111,10 +111,10 @@ def _awaited_ids(header: bytes, octets: bytes) -> set[str]:
     if QUEUE_PREFIX.encode() in octets or b"chord_size" in octets:
         # The ID may be in the body, for example if the step is the end of a chain.
         ids = {id_.decode() for id_ in _UUID.findall(octets)}
-    if b"\x05groupS" in header:
-        ids.add(header_text(header, "group"))
-    if b"\x08x-unique" in header:
-        ids.add(header_text(header, "id"))
+    for encoded_name, id_header in (b"\x05groupS", "group"), (b"\x08x-unique", "id"):
+        if encoded_name in header:
+            with suppress(AmqpError):
+                ids.add(str(HeaderEditor(header).get(id_header)))
     if b"\x0bcompressionS" in header:
         ids.add(ANY_GROUP)
     return ids
