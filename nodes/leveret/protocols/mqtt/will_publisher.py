@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
-from leveret.actors import Latch, paced, tell
+from leveret.actors import ActorStopped, Latch, paced, tell
 from leveret.actors.pacing import burst_gate
 from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.broker.announcements.system_publisher import SystemMessage
@@ -121,7 +121,7 @@ class WillPublisher:
     def start(self) -> None:
         """Begin to work, now that clients can reconnect to this node."""
         self._nursery.start_soon(self._publish_due_wills)
-        self._nursery.start_soon(self._watch_nodes)
+        self.start_background(self._watch_nodes)
 
     def start_background(self, work: Callable[..., Awaitable[None]], *arguments: object) -> None:
         """Run a background task. A bug in it doesn't stop the node."""
@@ -129,6 +129,8 @@ class WillPublisher:
         async def run() -> None:
             try:
                 await work(*arguments)
+            except ActorStopped:
+                pass  # The node is stopping, and the catalog keeps the will.
             except Exception:
                 log.exception(
                     "could not publish a client's will message because of an error in "

@@ -8,6 +8,7 @@ Spec: docs/decisions/0039-wills-are-stored-in-the-catalog.md.
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
-from leveret.actors import Latch, tell
+from leveret.actors import ActorStopped, Latch, tell
 from leveret.actors.pacing import PacedQueue
 from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S, no_majority_error
 from leveret.broker.connections.messages import Shutdown
@@ -107,7 +108,7 @@ class WillRegistry:
         """End the client's previous will, and store this one. The catalog must be up to date.
 
         Raises:
-            AmqpError: 506 if that takes too long.
+            AmqpError: 506 if that takes too long, or the node stops.
         """
         await self._copies.wait_for_other_nodes(local.client, TAKEOVER_WAIT_S)
         if local.ref is None:
@@ -124,11 +125,11 @@ class WillRegistry:
                 self._end(previous, publishes=True)
         self._local.setdefault(local.client, {})[local.connection] = local
         if self._services.supports_format(Format.STORED_WILLS):
-            with trio.move_on_after(REQUEST_TIMEOUT_S) as timeout:
+            with trio.move_on_after(REQUEST_TIMEOUT_S), suppress(ActorStopped):
                 await self._replace_previous(local, is_clean=is_clean)
-            if timeout.cancelled_caught:
+                local.is_registered = True
+            if not local.is_registered:
                 raise no_majority_error()
-            local.is_registered = True
         elif local.message is not None:
             self._copies.add(local.client, local.message)
         local.is_armed = True
@@ -221,7 +222,8 @@ class WillRegistry:
 
     def _submit_end(self, command: TriggerWill | DeleteWill) -> None:
         self._ending.add(command.connection)
-        self._catalog.submit(command, lambda _: self._ending.discard(command.connection))
+        with suppress(ActorStopped):  # The node is stopping, so the will ends as if it were lost.
+            self._catalog.submit(command, lambda _: self._ending.discard(command.connection))
 
     def _forget(self, local: LocalWill) -> bool:
         """Return False if the will has already ended."""
