@@ -76,7 +76,9 @@ class Fleet:
                 with trio.move_on_after(1) as silence:
                     while packet := await client.hear():
                         silence.deadline = trio.current_time() + 1
-                        seen.append((packet.topic, packet.payload))
+                        message = packet.topic, packet.payload
+                        if not (packet.is_duplicate and message in seen):  # A fault can lose acks.
+                            seen.append(message)
                         await client.say(PubAck(packet.packet_id))
         assert self.truth == dict(seen)
         assert len(self.online) + len(self.gone) == DEVICE_COUNT
