@@ -24,6 +24,7 @@ from typing import (
 )
 
 from .canvas import chain, chunks, ends_in_group, xmap, xstarmap
+from .config.task_options import warn_about_options
 from .endpoint.async_bridge import run_in_thread
 from .exceptions import ImproperlyConfigured
 from .execution.eager import round_trip_arguments, run_eagerly
@@ -493,6 +494,7 @@ def task_from_function(
     if options.get("pydantic"):
         function = with_pydantic_validation(function, options, current_task)
     base: type[Task[..., Any, Any]] = options.pop("base")
+    warn_about_options(options["name"], options, base)
     task_class = make_task_class(function, base, {n: v for n, v in options.items() if n != "bind"})
     task = task_class.__new__(task_class)
     task.name = options.pop("name")

@@ -40,6 +40,7 @@ from leveret.tasks.calls.message_builder import prepare_message
 from leveret.tasks.config.annotations import find_annotations
 from leveret.tasks.config.configuration import Configuration, config_module_from_env, import_by_name
 from leveret.tasks.config.settings import runs_as_celery
+from leveret.tasks.config.task_options import warn_about_options
 from leveret.tasks.config.timezones import app_timezone
 from leveret.tasks.control import Control
 from leveret.tasks.endpoint.batch import OutgoingMessage
@@ -717,6 +718,7 @@ class App(Producer):
             for option, value in options.items():
                 name = option.removeprefix("@")
                 if name == option:
+                    warn_about_options(task.name, {name: value}, type(task))
                     task.set_option(name, value)
                 else:
                     setattr(task, name, value(getattr(task, name)))

@@ -31,6 +31,7 @@ from leveret.tasks.canvas import (
     split_options,
     upgrade_to_chord,
 )
+from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.endpoint.result_cache import pending_state_message
 from leveret.tasks.exceptions import ImproperlyConfigured
@@ -268,11 +269,9 @@ def plan_single_task(
             capturing_batch.reset(token)
         return
     is_tracked = options.get("track_called")
-    if is_tracked is None and registered_task is not None:
-        is_tracked = registered_task.track_called
-    if options.get("reply_to") and (
-        app.conf.task_track_called if is_tracked is None else is_tracked
-    ):
+    if is_tracked is None and options.get("reply_to"):
+        is_tracked = resolve_option(registered_task, "track_called", app.conf)
+    if options.get("reply_to") and is_tracked:
         batch.messages.append(pending_state_message(call, app.conf.result_serializer))
     batch.messages.append(app.outgoing(call, chain=next_steps))
 

@@ -19,6 +19,7 @@ from django.db.models.functions import Now
 
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import signals, states
+from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.runtime import hook_thread, loop_bridge
@@ -113,8 +114,7 @@ class _ResultTableWriter:
             manager.delete_expired(timedelta(seconds=self._app.conf.result_expires))
 
     def _on_started(self, sender: Task[..., Any, Any], **_: object) -> None:
-        tracked = sender.track_started
-        if self._app.conf.task_track_started if tracked is None else tracked:
+        if resolve_option(sender, "track_started", self._app.conf):
             self._store_state(sender, sender.request, states.STARTED, None, date_started=Now())
 
     def _on_state_updated(

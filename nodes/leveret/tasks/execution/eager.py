@@ -35,6 +35,7 @@ from leveret.tasks.canvas import (
     split_options,
 )
 from leveret.tasks.config.configuration import import_by_name
+from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint import shared_loop
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.exceptions import ChordError
@@ -240,7 +241,7 @@ def round_trip_arguments(
     Raises:
         TypeError, ValueError: they cannot be serialized.
     """
-    serializer = options.get("serializer") or task.serializer or app.conf.task_serializer
+    serializer = options.get("serializer") or resolve_option(task, "serializer", app.conf)
     sent = [list(args), dict(kwargs)]
     content_type, _, body = encoded = serialization.encode(sent, serializer)
     types = serialization.type_headers(sent, encoded).get(TYPES_HEADER)

@@ -22,6 +22,7 @@ from leveret.task_protocol import clock
 from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import signals, states
 from leveret.tasks.config.settings import runs_as_celery
+from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.exceptions import (
     MaxRetriesExceededError,
     OperationalError,
@@ -197,7 +198,7 @@ class RunnableTask(Generic[P, R, T]):
         """Return whether this `async def` task runs on "asyncio" or on "trio"."""
         # Tracing libraries wrap `run`, so prefer the function as it was defined.
         function = getattr(self, "__wrapped__", None) or self.run
-        return choose_library(function, self.async_library or conf.task_async_library)
+        return choose_library(function, resolve_option(self, "async_library", conf))
 
     @cached_property
     def _type_converter(self) -> TypeConverter | None:
@@ -265,7 +266,7 @@ class RunnableTask(Generic[P, R, T]):
 
     def ignores_result(self, conf: Any) -> bool:
         """Return whether the task's results are discarded by default."""
-        return bool(conf.task_ignore_result if self.ignore_result is None else self.ignore_result)
+        return bool(resolve_option(self, "ignore_result", conf))
 
     def is_ignored(self, conf: Any, request: message.Request, state: str) -> bool:
         """Return whether `state` should not be stored for this request."""
@@ -273,13 +274,11 @@ class RunnableTask(Generic[P, R, T]):
         ignores = self.ignores_result(conf) if requested is None else requested
         if not ignores or state not in states.PROPAGATE_STATES:
             return ignores
-        stores = self.store_errors_even_if_ignored
-        return not (conf.task_store_errors_even_if_ignored if stores is None else stores)
+        return not resolve_option(self, "store_errors_even_if_ignored", conf)
 
     def stores_eager_result(self, conf: Any) -> bool:
         """Return whether the results of eager calls are stored."""
-        stores = self.store_eager_result
-        wanted = conf.task_store_eager_result if stores is None else stores
+        wanted = resolve_option(self, "store_eager_result", conf)
         return bool(wanted) and not self.ignores_result(conf)
 
     def apply_async(self, args: Any, kwargs: Any, **options: Any) -> Any:

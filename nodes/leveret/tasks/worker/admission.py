@@ -10,6 +10,7 @@ import trio
 from leveret.client import Message
 from leveret.task_protocol import clock
 from leveret.tasks.calls.message_groups import retry_headers
+from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.utils.functional import LRUCache
@@ -104,7 +105,7 @@ class Admission:
         self._ownership.record_delivery(request, delivery, can_run=task is not None)
         if task is None:
             raise UnknownTask(request)
-        acks_late = self._app.conf.task_acks_late if task.acks_late is None else task.acks_late
+        acks_late = resolve_option(task, "acks_late", self._app.conf)
         # With `ordered_by`, the acknowledgement lets the next call start.
         acks_late = bool(acks_late or task.ordered_by)
         facts = DeliveryFacts(

@@ -12,6 +12,7 @@ from leveret.client import ClientError, Message
 from leveret.task_protocol import clock
 from leveret.tasks import signals, states
 from leveret.tasks.app import trace
+from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.exceptions import (
     InvalidTaskError,
@@ -219,7 +220,9 @@ class TaskExecutor:
         prepare = partial(self._prepare_follow_ups, attempt, progress)
         request.task_context = TaskContext(prepare, self._nursery, self._trio_token)
         limits = self._time_limits(task, request)
-        reports_start = self._events.task_events_enabled or self._tracks_start(task)
+        reports_start = self._events.task_events_enabled or resolve_option(
+            task, "track_started", self._app.conf
+        )
         in_child = is_isolated or self._pools.runs_in_child(task, limits)
         is_rerun = facts.is_redelivered and facts.acks_late and facts.can_isolate
         needs_loop_before_start = (
@@ -317,7 +320,7 @@ class TaskExecutor:
             attempt.pid = pid
             if reports_start:
                 self._events.add_task_event("started", request, pid=pid)
-                if self._tracks_start(task):
+                if resolve_option(task, "track_started", self._app.conf):
                     progress.report(states.STARTED, {"pid": pid, "hostname": request.hostname})
                     await progress.flush()
             if task.Request and not hooks:
@@ -336,7 +339,7 @@ class TaskExecutor:
             before_call=claim.take if can_go_back else lambda: None,
             requeue_if_lost=in_child
             and attempt.facts.acks_late
-            and self._requeues_on_worker_lost(task),
+            and resolve_option(task, "reject_on_worker_lost", self._app.conf),
             in_child=in_child,
         )
         if hooks:
@@ -384,7 +387,7 @@ class TaskExecutor:
         if KEY_HEADER in request.headers:
             await self._unique_keys.acquire(request, acks_early=not attempt.facts.acks_late)
         if request.task not in rate_limiters:
-            rate = attempt.task.rate_limit or self._app.conf.task_default_rate_limit
+            rate = resolve_option(attempt.task, "rate_limit", self._app.conf)
             rate_limiters[request.task] = RateLimiter(rate)
         await rate_limiters[request.task].wait_until_allowed(attempt.delivery)
 
@@ -392,22 +395,13 @@ class TaskExecutor:
         conf = self._app.conf
         hard, soft = request.timelimit
         limits = (
-            hard or task.time_limit or conf.task_time_limit,
-            soft or task.soft_time_limit or conf.task_soft_time_limit,
+            hard or resolve_option(task, "time_limit", conf),
+            soft or resolve_option(task, "soft_time_limit", conf),
         )
         return self._pools.enforced_limits(task, limits)
 
     def _runs_on_asyncio(self, task: Task[..., Any, Any]) -> bool:
         return task.is_async and task._choose_async_library(self._app.conf) == ASYNCIO
-
-    def _tracks_start(self, task: Task[..., Any, Any]) -> bool:
-        tracked = task.track_started
-        return bool(self._app.conf.task_track_started if tracked is None else tracked)
-
-    def _requeues_on_worker_lost(self, task: Task[..., Any, Any]) -> bool:
-        """Return whether to requeue the task if its process dies."""
-        value = task.reject_on_worker_lost
-        return bool(self._app.conf.task_reject_on_worker_lost if value is None else value)
 
 
 def _start(attempt: Attempt, *, in_child: bool) -> None:

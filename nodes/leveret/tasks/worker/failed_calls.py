@@ -17,6 +17,7 @@ from leveret.task_protocol import clock
 from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import states
+from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol import message
 
@@ -76,8 +77,7 @@ class FailedCallKeeper:
             RequeueMessage: it has run, and the worker began to shut down before it was stored.
         """
         task = self._app.tasks.find(request.task)
-        option = None if task is None else task.keep_failed
-        is_wanted = self._app.conf.task_keep_failed if option is None else option
+        is_wanted = resolve_option(task, "keep_failed", self._app.conf)
         is_reported = has_run and self._is_reported(request)
         # A workflow's history has its steps, and other brokers have no tools for kept calls.
         if not is_wanted or is_step(request) or (is_reported and not self._deduplicates):

@@ -26,6 +26,7 @@ from leveret.tasks.calls.planner import (
     plan_messages,
 )
 from leveret.tasks.canvas import first_result_tuples, group, leaf_tasks
+from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER, KEY_TTL_HEADER
 from leveret.tasks.exceptions import Retry
@@ -279,8 +280,8 @@ def _add_retry(app: App, batch: OutgoingBatch, request: Request, retry: Retry) -
     if not (captured.messages or app.has_own_send_task):
         properties, body = message.encode(
             retry_request,
-            serializer=options.get("serializer") or task.serializer or app.conf.task_serializer,
-            compression=options.get("compression") or task.compression or app.conf.task_compression,
+            serializer=options.get("serializer") or resolve_option(task, "serializer", app.conf),
+            compression=options.get("compression") or resolve_option(task, "compression", app.conf),
             now=clock.now(),
         )
         route = app.routes.route(options)

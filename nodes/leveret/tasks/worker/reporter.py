@@ -23,6 +23,7 @@ from leveret.client import (
 from leveret.task_protocol import clock
 from leveret.tasks import signals, states
 from leveret.tasks.app import trace
+from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.exceptions import (
     NotRegistered,
@@ -359,7 +360,6 @@ class OutcomeReporter:
         """
         conf = self._app.conf
         for name in (option, "acks_on_failure_or_timeout"):
-            for value in (getattr(task, name), conf[f"task_{name}"]):
-                if value is not None:
-                    return bool(value)
+            if (value := resolve_option(task, name, conf)) is not None:
+                return bool(value)
         return True

@@ -28,6 +28,7 @@ from leveret.tasks.app import App
 from leveret.tasks.beat import Beat
 from leveret.tasks.calls.message_groups import check_broker_keeps_order
 from leveret.tasks.config.rates import parse_rate
+from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.async_transport import (
     AsyncTransport,
     connect_with_retry,
@@ -170,7 +171,7 @@ class Worker(WorkerState):
         )
         for task in app.tasks.values():
             # Raises now if the rate is invalid.
-            parse_rate(task.rate_limit or app.conf.task_default_rate_limit)
+            parse_rate(resolve_option(task, "rate_limit", app.conf))
             if task.is_async:
                 task._choose_async_library(app.conf)  # raises now if the setting is invalid
         permits.check_limits(app.tasks.values())

@@ -23,6 +23,7 @@ from outcome import Error, Value
 
 from leveret.tasks import signals, states
 from leveret.tasks.app.loader import find_app
+from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.exceptions import SoftTimeLimitExceeded
 from leveret.tasks.execution.runner import (
     TaskKilled,
@@ -182,7 +183,7 @@ class _TaskLoop:
     def _report_state(self, task: Any, request: Request, state: str, meta: object) -> None:
         conf = task.app.conf
         if isinstance(meta, BaseException) and (not state or state in states.EXCEPTION_STATES):
-            meta = portable_error(meta, task.serializer or conf.task_serializer)
+            meta = portable_error(meta, resolve_option(task, "serializer", conf))
         elif not isinstance(meta, CustomEvent):
             check_serializable(task, request, meta)
             if dumps_if_plain(meta) is None:
@@ -245,7 +246,7 @@ def _pickle_outcome(
     value, changes = outcome.value, [getattr(request, name) for name in CHANGEABLE_FIELDS]
     if (pickled := dumps_if_plain(message(value, changes))) is not None:
         return pickled
-    serializer = app.tasks[request.task].serializer or app.conf.task_serializer
+    serializer = resolve_option(app.tasks[request.task], "serializer", app.conf)
     if outcome.state == states.SUCCESS:
         value = portable(value, app.conf.result_serializer)
     else:
