@@ -32,6 +32,7 @@ from .execution.runner import Replaced
 from .runtime.context import Context, RequestStack
 from .runtime.current import current_app, current_task
 from .runtime.runnable import RunnableTask
+from .runtime.send_guard import send_guard
 from .runtime.validation import with_pydantic_validation
 from .signature import Signature
 from .support.introspection import signature_of
@@ -89,7 +90,9 @@ def send_on_commit(
     from django.db import transaction  # noqa: PLC0415 - only in its projects
 
     if _outboxes and not app.conf.task_always_eager:
-        return _outboxes[-1](app, call, using=using, **options)
+        store = partial(_outboxes[-1], app, call, using=using, **options)
+        guard = send_guard.get()
+        return store() if guard is None else app._call_once(guard, call, store)
     transaction.on_commit(send, using=using)
     return None
 

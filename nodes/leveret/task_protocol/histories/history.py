@@ -44,6 +44,8 @@ class History:
         self.versions: dict[str, Record] = {}
         self.warnings: dict[str, Record] = {}
         """The reports of steps whose arguments differed in a replay, by step ID."""
+        self.direct_sends: dict[str, Record] = {}
+        """The calls that the code has sent outside a step, by key."""
         self.forced_cancel: Record | None = None
         self.stopped_steps: set[str] = set()
         """The IDs of the steps that a failure had stopped, before the run was reopened."""
@@ -242,6 +244,8 @@ class History:
                 self._apply_reopen()
             case records.WARNING if record.place not in self.warnings:
                 self.warnings[record.place] = record
+            case records.DIRECT_SEND if record.key not in self.direct_sends:
+                self.direct_sends[record.key] = record
             case records.PAUSED:
                 record.position = self._event_count
                 self.pause_record, self.may_be_listed = record, True
@@ -278,7 +282,7 @@ class History:
             for id_, request in self.pending_requests.items()
             if request.kind != records.SIGNAL or id_ not in self._consumed_ids
         }
-        self._event_count = 0
+        self._event_count, self.direct_sends = 0, {}
         self.has_old_records, self.delivered_position = not record.format, -1
         self._key_renewals, self.stopped_steps, self.reopened_children = {}, set(), set()
         self._start_new_epoch()

@@ -55,6 +55,8 @@ it."""
 
 # The run's worker also writes these kinds of records.
 VERSION: Final = "version"
+DIRECT_SEND: Final = "direct-send"
+"""The code has sent a message outside a step. Earlier releases ignore this record."""
 WARNING: Final = "warning"
 """The kind of record which reports that a replay gave a step other arguments than before."""
 RESTART: Final = "restart"

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
+from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from leveret.task_protocol.names import RESULT_STREAM
@@ -18,8 +19,9 @@ from leveret.tasks.endpoint.async_bridge import run_cooperatively
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.result import AnyResult, AsyncResult, GroupResult, ResultSet
+from leveret.tasks.result import AnyResult, AsyncResult, GroupResult, ResultSet, result_from_tuple
 from leveret.tasks.runtime.current import current_call
+from leveret.tasks.runtime.send_guard import SendGuard, send_guard
 from leveret.tasks.signature import Signature, SignatureApp, signature
 
 from . import lazy_chord, unique
@@ -191,6 +193,9 @@ class Producer(SignatureApp):
         options: Mapping[str, Any],
     ) -> Any:
         """Send a chord whose header is generated lazily, and return its result."""
+        if (guard := send_guard.get()) is not None:
+            send = partial(self.call_coming, tasks, body, args, kwargs, options)
+            return self._call_once(guard, body, send)
         options, parent = validate_options(reject_misspelled(options)), _parent_request()
         reply_to = None if options.get("ignore_result") else self.reply_to()
         inherited = {} if parent is None else self._inherited_options(parent, options)
@@ -227,6 +232,8 @@ class Producer(SignatureApp):
         **options: Any,
     ) -> Any:
         """Send a signature, and return its result once the broker has confirmed the messages."""
+        if (guard := send_guard.get()) is not None and capturing_batch.get() is None:
+            return self._call_once(guard, task, partial(self.call, task, args, kwargs, **options))
         if _is_plain_call(task) and not (options or args or kwargs):
             result, batch, key = self._build_simple_batch(task)
         else:
@@ -237,6 +244,17 @@ class Producer(SignatureApp):
             return unique.send_unique(self, batch, key, result)
         self._send(batch)
         return result
+
+    def _call_once(self, guard: SendGuard, task: Signature, send: Callable[[], Any]) -> Any:
+        """Send a call from a workflow's code. A replay gets a result with the same IDs."""
+
+        def dump(result: AnyResult | None) -> object:
+            return None if result is None else result.as_tuple()
+
+        def load(ids: Any) -> Any:
+            return self.frozen(deepcopy(task)) if ids is None else result_from_tuple(ids, self)
+
+        return guard.send_once(task.task, send, dump, load)
 
     def _send(self, batch: OutgoingBatch) -> None:
         add_sent_events(self, batch)

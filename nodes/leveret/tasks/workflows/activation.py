@@ -156,7 +156,7 @@ class WorkflowActivation:
             except ClientError as error:
                 reader.error = error
             finally:
-                self._replay.scheduler.close()
+                self._replay.close()
             await self._release()
         if not handled_wakeups and reader.error is not None:
             raise reader.error
@@ -198,6 +198,8 @@ class WorkflowActivation:
             is_open = history.start is not None and history.end_record is None
             with trio.move_on_after(OWN_RECORD_TIMEOUT_S), suppress(ClientError):
                 if is_open and history.epoch == self._writer.epoch:
+                    if self._replay.direct_sends.unstored:
+                        await self._store_direct_sends()
                     await self._record_release()
                 await reader.markers.remove(keep_own=is_open and ownership is not None)
                 self._lock.release()
@@ -234,6 +236,7 @@ class WorkflowActivation:
                 f"{WORKER_CRASHES_MAX} workers in a row died while they were executing this run"
             )
         else:
+            self._replay.direct_sends.may_send = True
             await self._replay_new_records()
         if self._is_still_stuck():
             handled = list(self._wakeups)
@@ -435,10 +438,12 @@ class WorkflowActivation:
         """Return whether the code should get a result before it is stored, to see if the run ends.
 
         If another record is stored first, this costs a replay. So runs with signals don't try it.
+        Nor do workflows that send outside a step, because that replay would send again.
         """
         reader = self.reader
         return (
             self._is_waiting_for_only_step
+            and not self._workflow.has_sent_directly
             and self._lock.ownership is not None
             and len(result.body) <= SMALL_RESULT_BYTES_MAX
             and not (reader.unread_messages or reader.is_behind or reader.must_release_run)
@@ -448,18 +453,30 @@ class WorkflowActivation:
     def _plain_end(self) -> Record | None:
         """Return the record of a successful end that needs no other record and misses no signal."""
         replay, outcome = self._replay, self._replay.scheduler.outcome
-        has_records = replay.unstored_versions or replay.warnings or self._pause_error
+        has_records = (
+            replay.unstored_versions
+            or replay.direct_sends.unstored
+            or replay.warnings
+            or self._pause_error
+        )
         if isinstance(outcome, Value) and not (has_records or replay.scheduler.has_had_handlers):
             with suppress(*UNSTORABLE_ERRORS):
                 end = self._end_record(TaskMeta("", states.SUCCESS, outcome.value))
                 return end if len(end.body) <= SMALL_RESULT_BYTES_MAX else None
         return None
 
+    async def _store_direct_sends(self) -> None:
+        sends, self._workflow.has_sent_directly = self._replay.direct_sends, True
+        unstored, sends.unstored = sends.unstored, []
+        await self._writer.write(*unstored)
+
     async def _store_replay_records(self) -> None:
-        """Write the version records and the new warnings that the replay has produced."""
+        """Write the records that the replay has produced."""
         replay = self._replay
         while replay.unstored_versions:
             await self._writer.write_version(replay.unstored_versions.pop(0))
+        if replay.direct_sends.unstored:
+            await self._store_direct_sends()
         while replay.warnings:
             warning = replay.warnings.pop(0)
             if warning.place not in self._history.warnings:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from operator import attrgetter
+from threading import get_ident
 from typing import Any, Final
 
 from outcome import Error, Value
@@ -16,7 +17,10 @@ from leveret.tasks.config.configuration import Configuration
 from leveret.tasks.endpoint.result_cache import decoded_result
 from leveret.tasks.exceptions import UnusableValue
 from leveret.tasks.protocol import serialization
+from leveret.tasks.runtime.send_guard import send_guard
 
+from .diagnostics import running_code
+from .direct_sends import DirectSends
 from .errors import Mismatch, is_outdated
 from .scheduler import RULES, BranchScheduler, Step
 
@@ -40,6 +44,7 @@ class Replay:
     def __init__(self, history: History, conf: Configuration, *, is_strict: bool = False) -> None:
         self.history = history
         self.scheduler = BranchScheduler(self._follows_rule)
+        self.direct_sends = DirectSends(history, self.scheduler)
         self.now_ms = 0
         """The time of the latest record."""
         self.query_handlers: dict[str, Callable[..., object]] = {}
@@ -78,7 +83,7 @@ class Replay:
             (_used_position(event) for event in events if event.epoch), default=-1
         )
         args, kwargs = self.decode_body(start_record)
-        self.scheduler.start_root(function(*args, **kwargs))
+        self._run_code(self.scheduler.start_root, function(*args, **kwargs))
 
     def catch_up(self, count: int) -> bool:
         """Apply up to `count` new records to the workflow's code, and return whether none remain.
@@ -87,12 +92,34 @@ class Replay:
             Mismatch: the code doesn't fit the history. Exception: a record can't be read.
         """
         events = self.history.events
-        for record in events[self._applied_count : self._applied_count + count]:
+        if new := events[self._applied_count : self._applied_count + count]:
+            self._run_code(self._apply_records, new)
+        return self._applied_count == len(events)
+
+    def close(self) -> None:
+        """Unload the code. Its `finally` blocks run, but send nothing."""
+        self.direct_sends.may_send = False
+        self._run_code(self.scheduler.close)
+
+    def _run_code(self, function: Callable[..., None], *args: object) -> None:
+        """Call a function that executes the workflow's code."""
+        token, thread_id = send_guard.set(self.direct_sends), get_ident()
+        running_code[thread_id] = self._progress
+        try:
+            function(*args)
+        finally:
+            running_code.pop(thread_id, None)
+            send_guard.reset(token)
+
+    def _progress(self) -> object:
+        return self, self._applied_count, self.scheduler.current_branch
+
+    def _apply_records(self, new: list[Record]) -> None:
+        for record in new:
             self._applied_count += 1
             self.scheduler.record_number = record.position
             self.now_ms = max(self.now_ms, record.at_ms)
             self._apply_record(record)
-        return self._applied_count == len(events)
 
     def version(self, name: str, *, is_retired: bool) -> bool:
         """Return whether the run uses the new code of the change `name`.

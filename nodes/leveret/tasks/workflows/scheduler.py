@@ -20,6 +20,7 @@ from outcome import Error, Outcome, Value, capture
 
 from leveret.task_protocol.histories.records import Record
 
+from . import diagnostics
 from .errors import CANCELLED_MESSAGE, Cancelled, Mismatch, as_exception, uncaught
 from .options import StepOptions
 from .unread_signals import UnreadSignals
@@ -433,6 +434,7 @@ class BranchScheduler:
             except StopIteration as end:
                 self._finish_branch(branch, Value(end.value))
             except Exception as error:  # noqa: BLE001 - raised by the user's workflow
+                diagnostics.warn_if_from_asyncio(error)
                 self._finish_branch(branch, Error(uncaught(error)))
             except (SystemExit, KeyboardInterrupt):
                 raise
@@ -471,6 +473,7 @@ class BranchScheduler:
         elif isinstance(awaited, NurseryJoin):
             branch.waiting_for = awaited
         else:
+            diagnostics.warn_about_await(branch.coroutine)
             refused = RuntimeError(
                 "a workflow can await only methods of flow: use flow.sleep instead of trio.sleep, "
                 "flow.open_nursery instead of trio.open_nursery, and flow.call for everything else"

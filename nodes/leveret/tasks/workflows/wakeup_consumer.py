@@ -23,6 +23,7 @@ from . import messages
 from .activation import WorkflowActivation, WorkflowWorkerContext
 from .attempt import FailureReporter, ThreadRunner
 from .delivered import DeliveredRecord
+from .diagnostics import watch_for_blocking
 from .errors import UnknownRun
 from .lock import NO_TIMEOUT_CONSUMER_ARGUMENTS
 from .signal_sources import forward_as_signals
@@ -75,21 +76,30 @@ async def serve_workflows(
     watch_steps: gets a function for each workflow, which lists its running steps.
     """
     workflow_list = list(workflows)
-    if workflow_list and not transport.connection.capabilities.is_leveret:
+    if not workflow_list:
+        return
+    if not transport.connection.capabilities.is_leveret:
         raise ImproperlyConfigured(
             "workflows need a Leveret broker, but this worker's broker is not Leveret. Set "
             "broker_url to a Leveret node"
         )
-    async with trio.open_nursery() as nursery:
-        for workflow in workflow_list:
-            consumer = WakeupConsumer(workflow, transport, in_thread, report_failure, stop)
-            watch_steps(consumer.running_work)
-            nursery.start_soon(_keep_consuming, transport, stop, consumer.queue, consumer.consume)
-            for source in workflow.sources:
-                consume = partial(
-                    forward_as_signals, source, workflow.app.conf.task_serializer, transport, stop
+    with watch_for_blocking():
+        async with trio.open_nursery() as nursery:
+            for workflow in workflow_list:
+                consumer = WakeupConsumer(workflow, transport, in_thread, report_failure, stop)
+                watch_steps(consumer.running_work)
+                nursery.start_soon(
+                    _keep_consuming, transport, stop, consumer.queue, consumer.consume
                 )
-                nursery.start_soon(_keep_consuming, transport, stop, source.queue, consume)
+                for source in workflow.sources:
+                    consume = partial(
+                        forward_as_signals,
+                        source,
+                        workflow.app.conf.task_serializer,
+                        transport,
+                        stop,
+                    )
+                    nursery.start_soon(_keep_consuming, transport, stop, source.queue, consume)
 
 
 async def _keep_consuming(

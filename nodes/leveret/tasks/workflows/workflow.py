@@ -28,6 +28,7 @@ from leveret.tasks.protocol import serialization
 from leveret.tasks.result import AsyncResult
 from leveret.tasks.routing import Queue
 from leveret.tasks.runtime import tenants
+from leveret.tasks.runtime.send_guard import SendGuard, send_guard
 from leveret.tasks.runtime.validation import (
     check_arrival,
     convert_arguments,
@@ -102,6 +103,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         self.sources: list[SignalSource] = []
         self.timeout_s = to_seconds(timeout)
         self.pauses_on_changed_arguments = pause_on_changed_arguments
+        self.has_sent_directly = False
         self._keep_s = keep
         self.__doc__ = function.__doc__
 
@@ -125,6 +127,8 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
     def start(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - the same name as in `AsyncResult`
         """Start the run with this ID, or return it if it exists."""
+        if (guard := send_guard.get()) is not None:
+            return self._start_once(guard, id, partial(self.start, id, *args, **kwargs))
         run, batch = self._prepare_start(id, args, kwargs)
         self.app._send(batch)
         return run
@@ -151,6 +155,8 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
     def start_on_commit(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
         """Start the run with this ID after Django's current transaction has committed."""
+        if (guard := send_guard.get()) is not None:
+            return self._start_once(guard, id, partial(self.start_on_commit, id, *args, **kwargs))
         run, start_id = self.run(id), new_id()
         call = self.s(*args, **kwargs).set(task_id=start_id, headers={RUN_ID_HEADER: run.id})
         send_on_commit(self.app, call, partial(self.app.call, call))
@@ -194,7 +200,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         except (Exception, SystemExit) as error:  # noqa: BLE001 - a worker would pause the run
             problem = pause_reason(error)
         finally:
-            replay.scheduler.close()
+            replay.close()
         return ReplayReport(problem, [warning.body.decode() for warning in replay.warnings])
 
     def start_message(
@@ -260,6 +266,11 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
             (call.args, call.kwargs),
             options.get("reply_to"),
             tenant=tenants.for_call(headers),
+        )
+
+    def _start_once(self, guard: SendGuard, id_: str | int, start: Callable[[], Run[T]]) -> Run[T]:
+        return guard.send_once(
+            self.name, start, lambda run: run.id, lambda first_id: self.run(first_id or id_)
         )
 
     def _prepare_start(
@@ -407,6 +418,11 @@ class Run(Generic[T]):
         return batch
 
     def _send(self, record: Record) -> None:
+        guard = send_guard.get()
+        if guard is not None and record.kind in {records.SIGNAL, records.CANCEL}:
+            name = f"{record.kind} {self._workflow.name} {record.name}"
+            guard.send_once(name, partial(self._send, record), lambda _: None, lambda _: None)
+            return
         self._app._run_operation(self._check_exists)
         self._app._send(self._batch_for_record(record))
 

@@ -1,0 +1,63 @@
+"""Records what a workflow's code sends outside a step, so that a replay doesn't send it again.
+
+Only a record suppresses a call. So a worker that dies before it has stored one causes a repeat, as
+in a step, but never a loss. The records aren't steps, because open runs must keep their step IDs.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Record
+from leveret.tasks.runtime.send_guard import send_guard
+
+from . import calls, diagnostics
+from .scheduler import BranchScheduler
+
+T = TypeVar("T")
+
+
+class DirectSends:
+    """The `SendGuard` of one replay."""
+
+    def __init__(self, history: History, scheduler: BranchScheduler) -> None:
+        self.may_send = False
+        """Whether a worker continues the run, as opposed to checking, querying or unloading it."""
+        self.unstored: list[Record] = []
+        self._history = history
+        self._scheduler = scheduler
+        self._counts: dict[str, int] = {}
+
+    def send_once(
+        self,
+        name: str,
+        send: Callable[[], T],
+        dump: Callable[[T], object],
+        load: Callable[[Any], T],
+    ) -> T:
+        """Call `send` unless the history has this call."""
+        diagnostics.warn_about_send()
+        key = self._next_key(name)
+        if (record := self._history.direct_sends.get(key)) is not None:
+            return load(json.loads(record.body))
+        if not self.may_send:
+            return load(None)
+        token = send_guard.set(None)
+        try:
+            result = send()
+        finally:
+            send_guard.reset(token)
+        body = json.dumps(dump(result), default=str).encode()
+        self.unstored.append(Record(records.DIRECT_SEND, key=key, body=body))
+        return result
+
+    def _next_key(self, name: str) -> str:
+        """Identify a call. After a retried step, it has a new position, and so is sent again."""
+        position, branch = self._scheduler.record_number, self._scheduler.current_branch
+        point = calls.digest(repr((position, branch and branch.peek_step_id(), name)))
+        count = self._counts[point] = self._counts.get(point, 0) + 1
+        return f"{point}.{count}"
