@@ -119,6 +119,12 @@ def _load_app_and_user_options(
     help="How many tasks may run at a time [number of processors].",
 )
 @click.option(
+    "--async-concurrency",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="A separate limit for async tasks [they share --concurrency].",
+)
+@click.option(
     "--autoscale", metavar="MAX,MIN", help="Adapt the number of tasks at a time to the load."
 )
 @click.option("-Q", "--queues", metavar="A,B", help="Consume only these queues.")
@@ -403,6 +409,7 @@ async def run_until_signalled(
 
 
 OPTION_SETTINGS = {
+    "async_concurrency": "worker_async_concurrency",
     "max_tasks_per_child": "worker_max_tasks_per_child",
     "max_memory_per_child": "worker_max_memory_per_child",
     "prefetch_multiplier": "worker_prefetch_multiplier",
@@ -446,13 +453,21 @@ def _worker_banner(instance: Worker, *, pool: str, beat: bool) -> str:
         ("app", app.main or "default"),
         ("broker", str(broker)),
         ("results", str(results)),
-        ("concurrency", f"{instance.concurrency} ({pool})"),
+        ("concurrency", f"{instance.concurrency} ({pool}){_describe_async_limit(instance)}"),
         ("periodic", "sent by this worker, too (-B)" if beat else "not sent here (-B)"),
         ("queues", ", ".join(queue.name for queue in instance.queues)),
         ("tasks", "\n               ".join(names) or "none: import their modules (include=…)"),
     ]
     lines = "".join(f"\n  {name:<12} {value}" for name, value in rows)
     return f"Leveret {version()}, worker {instance.hostname}, process {instance.pid}{lines}\n"
+
+
+def _describe_async_limit(instance: Worker) -> str:
+    if instance.pools.async_concurrency:
+        return f", and {instance.pools.async_concurrency} for async tasks"
+    if any(task.is_async for task in instance.app.tasks.values()):
+        return ", including async tasks (--async-concurrency)"
+    return ""
 
 
 def _warn_about_settings(app: App) -> None:

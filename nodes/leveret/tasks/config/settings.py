@@ -177,6 +177,7 @@ SETTINGS: Final[dict[str, Setting]] = {
     "task_track_started": Setting(default=False, parser=parse_bool),
     "task_unknown_timeout": Setting(300.0, _parse_seconds),
     "timezone": Setting(),
+    "worker_async_concurrency": Setting(None, _parse_int),
     "worker_concurrency": Setting(None, _parse_concurrency),
     "worker_direct": Setting(default=False, parser=parse_bool),
     "worker_hijack_root_logger": Setting(None, parse_bool),

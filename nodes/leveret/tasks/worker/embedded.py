@@ -16,6 +16,7 @@ from .worker import Worker
 SUPPORTED_OPTIONS: Final = (
     "queues",
     "concurrency",
+    "async_concurrency",
     "beat",
     "events",
     "autoscale",

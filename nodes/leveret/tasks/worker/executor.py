@@ -193,7 +193,7 @@ class TaskExecutor:
         try:
             with trio.move_on_after(remaining_s) as expiry_scope:
                 permit = await self._cluster_limiter.acquire(
-                    attempt.task, request, attempt.delivery
+                    attempt.task, request, attempt.delivery, self._pools.slot_limiter(attempt.task)
                 )
             if expiry_scope.cancelled_caught:
                 return revoked_outcome(REASON_EXPIRED)
@@ -236,12 +236,12 @@ class TaskExecutor:
                 partial(self._run_in_thread, attempt), partial(self._may_defer_wakeup, attempt)
             )
         else:
-            slots = self._pools.slot_limiter()
+            slots = self._pools.slot_limiter(task)
             if not has_slot:
                 if slots.available_tokens:
                     slots.acquire_nowait()  # saves a pass through the event loop
                 else:
-                    await self._pools.wait_for_slot()
+                    await self._pools.wait_for_slot(slots)
             try:
                 attempt.claim.wait_for(Resource.POOL)
                 if is_rerun:  # only now, because a task that just waits isn't a suspect
@@ -351,7 +351,7 @@ class TaskExecutor:
         if request.callbacks or request.chain or request.chord:  # they wait for the answer
             return 0
         prefetch = self._worker.prefetch
-        granted = self._worker.prefetch_count - prefetch.concurrency - prefetch.held_count
+        granted = self._worker.prefetch_count - prefetch.slot_count - prefetch.held_count
         return min(granted, prefetch.short_task_count) // 2
 
     async def _ack_early(self, request: Request, delivery: Message) -> None:

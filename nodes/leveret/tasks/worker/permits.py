@@ -209,22 +209,21 @@ class ClusterLimiter:
     """
 
     def __init__(
-        self,
-        transport: AsyncTransport,
-        held_messages: HeldMessages,
-        nursery: trio.Nursery,
-        slots: trio.CapacityLimiter,
+        self, transport: AsyncTransport, held_messages: HeldMessages, nursery: trio.Nursery
     ) -> None:
         self._transport = transport
         self._held_messages = held_messages
         self._nursery = nursery
-        self._slots = slots
         self._pools: OrderedDict[str, PermitPool] = OrderedDict()
         self.waiting_count = 0
         """The number of tasks that are waiting for permits."""
 
     async def acquire(
-        self, task: Task[..., Any, Any], request: Request, delivery: Message
+        self,
+        task: Task[..., Any, Any],
+        request: Request,
+        delivery: Message,
+        slots: trio.CapacityLimiter,
     ) -> Permit | None:
         """Wait until a task may start. Return its permit and slot, which the caller must release.
 
@@ -256,7 +255,7 @@ class ClusterLimiter:
             ) from error
         if key is None and callable(task.limit_by):
             return None
-        permit = Permit(self._slots)
+        permit = Permit(slots)
         self.waiting_count += 1
         try:
             for new_pool in pools:

@@ -32,12 +32,15 @@ class AdaptivePrefetch:
         4
     """
 
-    def __init__(self, concurrency: int, *, multiplier: int | None = None) -> None:
+    def __init__(
+        self, concurrency: int, *, async_concurrency: int = 0, multiplier: int | None = None
+    ) -> None:
         self.concurrency = concurrency
+        self._async_concurrency = async_concurrency
         self._multiplier = multiplier
         self.held_count = 0
         """The number of messages that the worker holds but can't run yet."""
-        self._mean_runtime_s = PREFETCH_WORK_S * concurrency
+        self._mean_runtime_s = PREFETCH_WORK_S * self.slot_count
 
     def record_runtime(self, runtime_s: float) -> None:
         """Add a task's run time to the moving average."""
@@ -49,12 +52,17 @@ class AdaptivePrefetch:
 
     def record_stall(self, gap_s: float) -> None:
         """Note that a slot becomes free only every `gap_s`, so the running tasks are slow."""
-        self._mean_runtime_s = max(self._mean_runtime_s, gap_s * self.concurrency)
+        self._mean_runtime_s = max(self._mean_runtime_s, gap_s * self.slot_count)
+
+    @property
+    def slot_count(self) -> int:
+        """The number of tasks of all kinds that can run at once."""
+        return self.concurrency + self._async_concurrency
 
     @property
     def count(self) -> int:
         """The prefetch count to set."""
-        return self.held_count + self.concurrency + self.extra_count
+        return self.held_count + self.slot_count + self.extra_count
 
     @property
     def extra_count(self) -> int:
@@ -66,5 +74,5 @@ class AdaptivePrefetch:
     @property
     def short_task_count(self) -> int:
         """How many tasks the worker finishes in about `PREFETCH_WORK_S`, up to a limit."""
-        ahead = int(self.concurrency * PREFETCH_WORK_S / max(self._mean_runtime_s, 1e-6))
+        ahead = int(self.slot_count * PREFETCH_WORK_S / max(self._mean_runtime_s, 1e-6))
         return min(ahead if ahead > 1 else 0, PREFETCH_EXTRA_MAX)

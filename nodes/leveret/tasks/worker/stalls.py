@@ -40,6 +40,8 @@ BACKLOG_MAX_S: Final = 2.0
 """A worker has stalled if its waiting tasks would take longer than this."""
 STALL_MAX_S: Final = 5.0
 """After this long, a stalled worker gives back its surplus even if the others are busy, too."""
+SHARE_INTERVAL_MAX_S: Final = 30.0
+"""The longest time between two offers of a worker's waiting tasks to the other workers."""
 
 
 class LoopProbe:
@@ -126,6 +128,32 @@ async def watch_slots(
             mailbox, connection, _surplus(attempts, prefetch), Resource.SLOT, limit
         )
         batch_size = max(4 * count, prefetch.concurrency)
+
+
+async def share_waiting_tasks(
+    attempts: RequestTracker, mailbox: WorkerMailbox, connection: Connection
+) -> None:
+    """Let the broker deal out the tasks that wait long for a slot again, until cancelled.
+
+    With two limits, one kind of task can fill the prefetch count of the other. A lower count would
+    shut out that other kind. So some tasks come back, and the interval grows.
+    """
+    interval_s = BACKLOG_MAX_S
+    while True:
+        await attempts.wait_for_any()
+        earlier = {one.request.id for one in attempts}
+        await trio.sleep(interval_s)
+        waiting = [
+            one for one in attempts if one.can_release and one.claim.waits_for is Resource.SLOT
+        ]
+        is_stalled = any(one.request.id in earlier for one in waiting)
+        if is_stalled and await _give_back(
+            mailbox, connection, waiting, Resource.SLOT, len(waiting)
+        ):
+            interval_s = min(2 * interval_s, SHARE_INTERVAL_MAX_S)
+        elif not waiting:
+            interval_s = BACKLOG_MAX_S
+        waiting.clear()  # An idle worker must not keep their arguments in memory.
 
 
 def _surplus(attempts: Iterable[Attempt], prefetch: AdaptivePrefetch) -> list[Attempt]:

@@ -68,7 +68,7 @@ from .poison_tasks import publish_crash_report
 from .pools import PROCESSES, SOLO, THREADS, ExecutionPools, thread_pool
 from .pools.processes import ProcessPool
 from .reporter import OutcomeReporter
-from .stalls import watch_asyncio_loop, watch_slots
+from .stalls import share_waiting_tasks, watch_asyncio_loop, watch_slots
 from .timer import Timer, TimerEntry
 from .unique_keys import UniqueKeyManager
 from .unknown_tasks import UnknownTasks
@@ -99,6 +99,7 @@ class Worker(WorkerState):
     queues: the names of the queues to consume, by default all of the app's.
     concurrency: how many tasks run at once. The default is the number of CPUs, or
         `ASYNC_CONCURRENCY` if all tasks are `async def`.
+    async_concurrency: a separate limit for `async def` tasks, which otherwise share `concurrency`.
     autoscale: the maximum and minimum concurrency, instead of `concurrency`.
     beat: also send the periodic tasks. Any number of workers may do this.
     events: send task events to monitors.
@@ -120,6 +121,7 @@ class Worker(WorkerState):
         *,
         queues: Iterable[str] | None = None,
         concurrency: int | None = None,
+        async_concurrency: int | None = None,
         autoscale: tuple[int, int] | None = None,
         hostname: str | None = None,
         beat: bool = False,
@@ -137,8 +139,15 @@ class Worker(WorkerState):
         scaling = Autoscaler(parse_bounds(*autoscale)) if autoscale else None
         if scaling is not None:
             concurrency = scaling.bounds.minimum
+        async_concurrency = async_concurrency or app.conf.worker_async_concurrency or 0
+        if async_concurrency < 0:
+            raise ImproperlyConfigured(
+                f"worker_async_concurrency must be a positive number, not {async_concurrency}"
+            )
         concurrency = (
-            concurrency or app.conf.worker_concurrency or _default_concurrency(app, cpu_count)
+            concurrency
+            or app.conf.worker_concurrency
+            or _default_concurrency(app, cpu_count, async_concurrency)
         )
         processes = (
             ProcessPool(
@@ -164,7 +173,11 @@ class Worker(WorkerState):
             scaling=scaling,
             events=app.conf.worker_send_task_events if events is None else events,
             pools=ExecutionPools(
-                concurrency, processes=processes, default_pool=pool, celery_pool=celery_pool
+                concurrency,
+                async_concurrency=async_concurrency,
+                processes=processes,
+                default_pool=pool,
+                celery_pool=celery_pool,
             ),
             processes=processes,
             pid=pid or os.getpid(),
@@ -334,9 +347,7 @@ class Worker(WorkerState):
             self.app, transport, held_messages, direct_replies, ownership, task_channel=task_channel
         )
         unique_keys = UniqueKeyManager(transport, held_messages, nursery, ownership)
-        limiter = permits.ClusterLimiter(
-            transport, held_messages, nursery, self.pools.slot_limiter()
-        )
+        limiter = permits.ClusterLimiter(transport, held_messages, nursery)
         admission = Admission(
             self,
             transport,
@@ -559,6 +570,8 @@ class Worker(WorkerState):
             consuming.start_soon(
                 watch_slots, self.registry, mailbox, connection, self.prefetch, lower
             )
+            if self.pools.async_concurrency:
+                consuming.start_soon(share_waiting_tasks, self.registry, mailbox, connection)
             task_status.started()
             if self._journal is not None:
                 self._journal.mark_ready()
@@ -603,7 +616,7 @@ class Worker(WorkerState):
         while True:
             await trio.sleep(CHECK_INTERVAL_S)
             if self._autoscaler is not None:
-                running = len(self.registry.active)
+                running = max(len(self.registry.active) - self.pools.used_async_slots, 0)
                 slots = self._autoscaler.target_slots(
                     now=trio.current_time(), slots=self.concurrency, running=running
                 )
@@ -659,8 +672,8 @@ def _user_tasks(app: App) -> list[Any]:
     return [task for name, task in app.tasks.items() if not name.startswith("celery.")]
 
 
-def _default_concurrency(app: App, cpu_count: int | None) -> int:
+def _default_concurrency(app: App, cpu_count: int | None, async_concurrency: int) -> int:
     own = _user_tasks(app)
-    if own and all(task.is_async for task in own):
+    if own and not async_concurrency and all(task.is_async for task in own):
         return ASYNC_CONCURRENCY
     return cpu_count or os.cpu_count() or 1

@@ -87,7 +87,9 @@ class WorkerState:
         multiplier = None
         if app.conf.is_set("worker_prefetch_multiplier"):
             multiplier = app.conf.worker_prefetch_multiplier or None
-        self.prefetch = AdaptivePrefetch(concurrency, multiplier=multiplier)
+        self.prefetch = AdaptivePrefetch(
+            concurrency, async_concurrency=pools.async_concurrency, multiplier=multiplier
+        )
 
     @property
     def task_pids(self) -> list[int]:

@@ -62,6 +62,7 @@ class ExecutionPools:
     """A worker's concurrency slots, threads and processes.
 
     concurrency: the number of tasks that run at once, in all pools together.
+    async_concurrency: a separate number for `async def` tasks. With 0, they share `concurrency`.
     processes: runs the tasks of the pool "processes" and those with a time limit. With None, they
         run in threads.
     default_pool: the pool for tasks that don't choose one.
@@ -72,6 +73,7 @@ class ExecutionPools:
         self,
         concurrency: int,
         *,
+        async_concurrency: int = 0,
         processes: ProcessPool | None = None,
         default_pool: str = THREADS,
         celery_pool: str | None = None,
@@ -83,6 +85,8 @@ class ExecutionPools:
         self._run_function = None
         """Runs a task in a greenlet or in the main thread, for the pools that do so."""
         self._slots = trio.CapacityLimiter(concurrency)
+        self.async_concurrency = async_concurrency
+        self._async_slots = trio.CapacityLimiter(async_concurrency) if async_concurrency else None
         self._thread_limiter = trio.CapacityLimiter(THREADS_PER_SLOT * concurrency)
         """Limits the number of threads. It is separate from the slots, so that threads abandoned at
         a hard time limit don't block other tasks."""
@@ -95,9 +99,9 @@ class ExecutionPools:
         """Whether any tasks run in the worker's own process."""
 
     @property
-    def running_count(self) -> int:
-        """The number of slots in use."""
-        return self._slots.borrowed_tokens
+    def used_async_slots(self) -> int:
+        """The number of tasks that run under `async_concurrency`."""
+        return 0 if self._async_slots is None else self._async_slots.borrowed_tokens
 
     @property
     def has_processes(self) -> bool:
@@ -147,15 +151,17 @@ class ExecutionPools:
         """
         return self._isolated_limiter if runs < 2 else self._exclusive_limiter
 
-    def slot_limiter(self) -> trio.CapacityLimiter:
-        """Return the limiter to hold while a task runs: `async with pools.slot_limiter()`."""
+    def slot_limiter(self, task: Task[..., Any, Any]) -> trio.CapacityLimiter:
+        """Return the limiter to hold while a task runs."""
+        if self._async_slots is not None and task.is_async:
+            return self._async_slots
         return self._slots
 
-    async def wait_for_slot(self) -> None:
+    async def wait_for_slot(self, slots: trio.CapacityLimiter) -> None:
         """Acquire a slot of `slot_limiter`, and count as waiting until then."""
         self._slot_waiter_count += 1
         try:
-            await self._slots.acquire()
+            await slots.acquire()
         finally:
             self._slot_waiter_count -= 1
 
