@@ -240,12 +240,15 @@ class AsyncResult(ResultBase, Generic[T]):
                 on_interval()
             return future.result(None if timeout is None else max(deadline - time.monotonic(), 0))
         except builtins.TimeoutError:
-            raise TimeoutError(
-                f"the result of task {self.id} did not arrive within {timeout:g} s; the task's "
-                f"state is {self.state}"
-            ) from None
+            raise TimeoutError(self._describe_timeout(timeout)) from None
         finally:
             self.app.replies.cancel_wait(self.id, future)
+
+    def _describe_timeout(self, timeout: float | None) -> str:
+        return (
+            f"the result of task {self.id} did not arrive within {timeout:g} s; the task's "
+            f"state is {self.state}"
+        )
 
     def __await__(self) -> Generator[Any, None, T]:
         return self._wait().__await__()

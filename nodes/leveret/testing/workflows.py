@@ -68,7 +68,10 @@ async def skip_to_timers(
     """
     loop_clock = trio.lowlevel.current_clock()
     if not isinstance(loop_clock, MockClock):
-        raise TypeError("skip_time needs a virtual clock: add the fixture autojump_clock")
+        raise TypeError(
+            "skip_time needs a virtual clock, which only a test on trio has: write the test with "
+            "`async def`, add the fixture autojump_clock, and start the worker with `async with`"
+        )
     timers: list[int] = []
     running, ended = 0, 0
     wake_at, run = RunWriter.wake_at, WorkflowActivation.run

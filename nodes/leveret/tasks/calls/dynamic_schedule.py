@@ -30,6 +30,8 @@ from .message_builder import build_message
 
 QUERY_TTL_MS: Final = 10_000
 """The message TTL of a schedule query, which expires if no scheduler reads it in time."""
+ANSWER_TIMEOUT_S: Final = 30.0
+"""How long `get` waits for a scheduler by default. The query has long expired by then."""
 
 
 def schedule_queue(app: SignatureApp) -> Queue:
@@ -60,6 +62,17 @@ def decode_schedule_message(app: SignatureApp, message: Message) -> Any:
         ContentDisallowed, InvalidTaskError: the message isn't allowed, or is malformed.
     """
     return decode(message.properties.content_type, message.body, accepted(app.conf))
+
+
+class _SchedulerAnswer(AsyncResult[list[dict[str, Any]]]):
+    def get(self, timeout: float | None = None, *args: Any, **options: Any) -> list[dict[str, Any]]:
+        return super().get(ANSWER_TIMEOUT_S if timeout is None else timeout, *args, **options)
+
+    def _describe_timeout(self, timeout: float | None) -> str:
+        return (
+            f"no scheduler answered within {timeout:g} s. Start one with `leveret beat`, or with "
+            "`leveret worker -B`"
+        )
 
 
 class DynamicSchedule:
@@ -106,11 +119,11 @@ class DynamicSchedule:
     def ask(self) -> AsyncResult[list[dict[str, Any]]]:
         """Ask the active scheduler for its entries: name, task, schedule and next due time.
 
-        `get(timeout=…)` raises TimeoutError if no scheduler is running.
+        `get` raises TimeoutError if no scheduler is running, by default after 30 seconds.
         """
         id_ = new_id()
         self._publish({"ask": id_, "reply_to": self._app.reply_to()}, expiration=str(QUERY_TTL_MS))
-        return self._app.AsyncResult(id_)
+        return _SchedulerAnswer(id_, app=self._app)
 
     def _publish(self, payload: Mapping[str, Any], *, expiration: str | None = None) -> None:
         try:
